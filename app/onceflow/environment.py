@@ -131,7 +131,10 @@ class Environment:
         """
 
     def reach(self, point: str) -> None:
-        """Mark a named point in the code. The simulation counts it, and may inject a fault here."""
+        """Mark a named fault injection point. In production this does nothing.
+
+        The simulation counts how often the point is reached, and may inject a fault there.
+        """
 
     def limit(self, name: str, default: int) -> int:
         """Return the value of a named limit or interval. In production it is `default`.

@@ -13,16 +13,24 @@ from enum import StrEnum
 from typing import NamedTuple, NewType
 
 Incarnation = NewType("Incarnation", str)
-"""The random, unique id of a worker instance. A process may continue as a new incarnation."""
+"""The random, unique id of a worker instance.
+
+A process gets an id when it starts, and may later continue under a new id.
+"""
 
 
-def new_incarnation(token_bytes: Callable[[int], bytes] = secrets.token_bytes) -> Incarnation:
+def new_worker_instance_id(
+    token_bytes: Callable[[int], bytes] = secrets.token_bytes,
+) -> Incarnation:
     """Return a random id for a worker process that is starting."""
     return Incarnation(urlsafe_b64encode(token_bytes(9)).decode())
 
 
 CommitEpoch = NewType("CommitEpoch", int)
-"""The number of an incarnation's commit attempt. It grows by one and is never reused."""
+"""The sequence number of a commit attempt within one worker instance.
+
+The number increases by one for each attempt, and is never reused.
+"""
 
 Offset = NewType("Offset", int)
 """A Kafka offset: always the *next* record to read, as in a committed offset."""
@@ -95,8 +103,9 @@ class Partition(NamedTuple):
 class TaskId(NamedTuple):
     """Identifies a task: one partition number across all co-partitioned topics and tables.
 
-    All source topics with ``partition_count`` partitions form one set, because only those can be
-    assigned together; their tables have the same count.
+    All source topics with ``partition_count`` partitions form one co-partitioned set. Only topics
+    with equal partition counts can be assigned together. The tables of these topics have the same
+    partition count.
     """
 
     partition_count: int

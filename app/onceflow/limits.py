@@ -18,7 +18,7 @@ Further measurements are counted, and go into one series with the label value ``
 """
 
 GATE_WINDOW_S = 10.0
-"""Period (100 default epochs) over which the pauses for commits are measured."""
+"""Period over which the pauses for commits are measured: 100 default commit intervals."""
 
 HTTP_CONNECTIONS_MAX = 32
 """Open connections of the status server. At the limit, the oldest is closed for a new one."""
@@ -48,8 +48,8 @@ GIL_SWITCH_INTERVAL_S = 0.0005
 """The shortened GIL switch interval that applies while a client waits for a response."""
 
 STATE_MARKERS_EVERY_S = 0.01
-"""Interval between commit marker reads for strongly consistent queries. One such read costs as much
-as several queries.
+"""Interval between the reads of committed offsets that strongly consistent queries need. One such
+read costs as much as several queries.
 """
 
 STATE_OWNER_CHECK_S = 0.05
@@ -97,9 +97,9 @@ are usually open; a cache miss only costs 1 us of encoding.
 
 STORE_FLUSH_MS = 20_000
 """How long a store's changes may stay in memory before they are flushed to disk. This limits how
-much a killed worker restores from the changelog. The memtable size limits that too, to a second's
-work. A shorter time creates small files that must be merged with large files: at 5 s, a change
-costs 9 us of CPU time instead of 6 (10 million entries, 8,000 changes a second).
+much a killed worker must restore. The memtable size also limits that, to a second's work. Flushing
+more often creates small files that must be merged with large files. At 5 s, a change costs 9 us of
+CPU time instead of 6 (10 million entries, 8,000 changes a second).
 """
 
 STORE_CLOSE_S_MAX = 5.0
@@ -109,8 +109,8 @@ between.
 """
 
 STORE_CLOCK_SKEW_MS = 300_000
-"""How far in the future the time of a store's last write may be. Beyond that, a clock must have
-been wrong, so the store's age is unknown and the store is rebuilt.
+"""How far in the future a store's last-write timestamp may be. A later timestamp means that a clock
+was wrong. The store's age is then unknown, so the store is rebuilt.
 """
 
 STORE_STALL_S_MAX = 1.0
@@ -195,9 +195,9 @@ In this time an agent at 40,000 records a second processes half of the in-flight
 """
 
 HOLD_OTHERS_S = 0.5
-"""Replaces ``HOLD_S`` if the backlog of some partitions starves other partitions. The starved
-partitions are then polled up to 50 % above the in-flight limit. With this value, an agent at
-200,000 records a second loses no throughput.
+"""How long the poll thread waits under backpressure if some partitions starve the others. This
+replaces ``HOLD_S``. The starved partitions are then polled up to 50 % above the in-flight limit.
+With this value, an agent at 200,000 records a second loses no throughput.
 """
 
 HOLD_POLL_INTERVAL_S = 0.1
@@ -228,8 +228,8 @@ CLOSE_S_MAX = 30.0
 """Timeout for leaving the consumer group, including the revocation."""
 
 SLOW_END_TXN_S = 1.0
-"""A commit or abort that takes longer makes its producer unusable: librdkafka may have sent its
-EndTxn twice, and a late duplicate would complete the next transaction half-way (librdkafka #5423).
+"""Duration after which a commit or abort makes its producer unusable. librdkafka may have sent
+EndTxn twice. A late duplicate would end the next transaction halfway (librdkafka #5423).
 """
 
 ABORT_FLUSH_S = 2.0
@@ -241,8 +241,8 @@ BATCH_BYTES = 1_000_000
 """Maximum producer batch size, if the topics allow it: slightly below their default limit."""
 
 WATCHED_EPOCHS = 16
-"""Committed epochs during which sends request delivery reports after a broker rejected a record.
-The rejected record is sent again within the first few of these epochs.
+"""For how many commits the worker tracks each send's delivery after a broker rejected a record.
+Tracking identifies that record, which is sent again within the first few of these commits.
 """
 
 ABORT_STEP_S = 1.0
@@ -272,8 +272,8 @@ with new clients until its own timeout.
 """
 
 ADMIN_LATE_S = 1.0
-"""Extra wait beyond a request's timeout. librdkafka responds at that timeout, so no client is
-replaced while it has a request in flight.
+"""Extra time to wait after an admin request's timeout, so that librdkafka can report the timeout
+first. No client is then replaced while it has a request in flight.
 """
 
 ADMIN_RETRY_S = 0.1
@@ -303,7 +303,7 @@ with each restart in the window, including the first.
 """
 
 RESTART_STEADY_S = 10.0
-"""Time since its previous exit after which a worker counts as stable and restarts immediately."""
+"""If a worker's previous exit was at least this long ago, it is restarted without a delay."""
 
 RESTART_BACKOFF_S_MAX = 16.0
 """Maximum restart delay, so that a worker returns soon after the cause is fixed."""
@@ -375,9 +375,9 @@ close the remaining windows.
 """
 
 CLOSING_SHARE = 0.2
-"""Fraction of ``CLOSING_S_MAX`` after which an epoch may stop closing windows early. It stops only
-if records are waiting, which keeps their wait short. It must also have closed as many windows as it
-changed, so that an agent cannot open windows faster than they are closed.
+"""Fraction of ``CLOSING_S_MAX`` after which an epoch may stop closing windows early. The epoch
+stops only if input records are waiting. It must also have closed as many windows as it changed, so
+that an agent cannot open windows faster than they are closed.
 """
 
 CLOSING_TIMES_BOUNDED = 16
@@ -408,23 +408,25 @@ OFFSETS_RETRY_S = 0.02
 """Delay between attempts to read committed offsets."""
 
 READ_PROOF_POLL_S = 0.001
-"""How often an offset read checks whether its proof (a commit that shows that the read is current)
-is complete. That commit also takes about a millisecond.
+"""How often an offset read checks whether its test commit has arrived. The test commit shows that
+the group coordinator is not stale, and also takes about a millisecond.
 """
 
 READ_PROOF_RETRY_S = 0.5
-"""Time after which an offset read retries with a new client and a new proof commit."""
+"""Time after which an offset read retries with a new client and a new test commit."""
 
 READ_PROOF_EXPECTED_S = 1.0
-"""How long the consumer expects further proofs after one, because queries come in series."""
+"""How long the consumer uses short polls after a test commit for a strongly consistent query.
+Queries come in series, so further test commits are likely.
+"""
 
 READ_PROOF_IDLE_POLL_S = 0.002
-"""Timeout of an empty poll while further proofs are expected."""
+"""Short poll timeout, used while further test commits for consistent queries are likely."""
 
 PENDING_DIAGNOSIS_S = 2.0
-"""Final part of a stable read, used to find out whether an open transaction or a missing
-coordinator blocks it. The client created for this needs a few tenths of a second to find the
-coordinator.
+"""Time reserved at the end of an offset read to find out why the read is blocked. The cause is an
+open transaction or a missing coordinator. The new client for this check needs a few tenths of a
+second to find the coordinator.
 """
 
 REPLICA_POLL_RECORDS = 10_000
@@ -442,13 +444,15 @@ STORE_HEARTBEAT_S = 3_600.0
 """
 
 CAREFUL_RECORDS_MAX = 1_024
-"""After repeated crashes, epochs start small and grow up to this many records. Later epochs are
-unlimited (about 10,000 records). A poison pill is thus found in about 20 crashes.
+"""Maximum records per transaction while a worker searches for a poison pill. After repeated
+crashes, transactions start small and grow to this size. Later transactions are unlimited (about
+10,000 records). This finds a poison pill in about 20 crashes.
 """
 
 CAREFUL_GROWTH = 4
-"""Growth factor of small epochs: six steps from 1 to 1,024 records. A larger factor would get less
-close to the poison pill per restart; a smaller one would delay the return to full speed.
+"""Factor by which transactions grow after repeated crashes: six steps from 1 to 1,024 records. A
+larger factor would need more restarts to isolate a poison pill. A smaller factor would delay the
+return to full speed.
 """
 
 REPLY_TOPICS_KEPT = 1_000
@@ -489,15 +493,17 @@ RESTORE_PROGRESS_S = 1.0
 """How often the progress of a restore is reported."""
 
 WATCH_S = 2.0
-"""If a drain times out, a record is the culprit only if its processing began no later than this
-long after input was paused for the commit.
+"""Decides whether a record is blamed when processing does not finish in time for a commit. The
+record is blamed only if it began at most this long after input was paused for the commit.
 """
 
 PIECE_RECORDS_FIRST = 128
-"""Records in the first chunk of a partition that several readers process in lockstep."""
+"""Records in the first chunk, when several agents read one partition chunk by chunk."""
 
 PIECE_RECORDS_MAX = 2_048
-"""Maximum chunk size. It does not slow fast readers, and still synchronizes them often enough."""
+"""Maximum records per chunk, when several agents read one partition chunk by chunk. This size does
+not slow fast agents, and still synchronizes the agents often enough.
+"""
 
 PIECE_S_LONG = 1.0
 """A chunk of records that took longer than this is too large, as it delays commits."""
@@ -506,7 +512,7 @@ PIECE_S_SHORT = 0.1
 """If a chunk of records was processed faster than this, the next may be larger."""
 
 GID_BYTES_MAX = 63
-"""Maximum length of a branch id in a two-phase sink. MySQL allows 64 bytes, and PostgreSQL 63 for a
+"""Maximum length of a prepared transaction's id. MySQL allows 64 bytes, and PostgreSQL 63 for a
 session name. Sources: https://dev.mysql.com/doc/refman/8.4/en/xa-statements.html,
 https://www.postgresql.org/docs/current/runtime-config-logging.html#GUC-APPLICATION-NAME
 """
@@ -525,12 +531,12 @@ PARTICIPANT_RETRY_S = 0.1
 """Initial delay before retrying an unresponsive two-phase sink. It doubles each time."""
 
 PARTICIPANT_RETRY_S_MAX = 5.0
-"""Maximum delay before retrying a two-phase sink, so that its branches are finished soon after the
-database is back.
+"""Maximum delay before retrying a two-phase sink, so that its prepared transactions are finished
+soon after the database is back.
 """
 
 PARTICIPANTS_MAX = 8
-"""Maximum two-phase sinks per application. Their list must fit into a commit marker."""
+"""Maximum two-phase sinks per application. Their list must fit into the offset metadata."""
 
 PARTICIPANT_STOP_S = 5.0
 """Timeout for closing a two-phase sink at exit. Prepared transactions are not lost."""
@@ -554,8 +560,8 @@ file. Each check lists one directory.
 """
 
 FILES_ADOPT_S = 10.0
-"""How long another worker's rows or unfinished roll must be overdue and unchanged before this
-worker adopts them. Adopting from a running worker is safe and only wastes its work on the roll.
+"""How long a files sink waits before it finishes another worker's overdue, unchanged output. Taking
+over from a running worker is safe, and only wastes that worker's effort on the file.
 """
 
 RELEASE_S_MAX = 2.5
@@ -570,8 +576,8 @@ transactions hold locks in the sink, but do not block the stream.
 """
 
 AWAIT_BRANCHES_S_MAX = 5.0
-"""How long a commit waits for an earlier epoch's prepared sink transaction. Then the epoch is
-reprocessed, because its open Kafka transaction must be decided within 30 s.
+"""How long a commit waits for an earlier prepared sink transaction to finish. After that, the input
+is reprocessed, because the open Kafka transaction must end within 30 s.
 """
 
 PARTICIPANT_LOCK_S_MAX = 3.0
@@ -580,7 +586,7 @@ must not use up the prepare timeout.
 """
 
 FENCE_ROW_LOCK_S = 0.25
-"""How long fencing waits for a locked marker row before it terminates the lock holder's session."""
+"""How long fencing waits for a row lock in a sink before it terminates the holder's session."""
 
 PARTICIPANT_CALL_RETRY_S = 0.02
 """Initial delay between attempts within one call to a two-phase sink. It doubles with each attempt
@@ -694,7 +700,7 @@ PAGE_STALE_S = 5.0
 """Age at which the status page's data counts as stale. It is collected on request."""
 
 PAGE_IN_DOUBT_S = 5.0
-"""Age at which the status page highlights an epoch in doubt. Finishing one takes milliseconds."""
+"""Age at which the status page highlights an in-doubt transaction. Most take milliseconds."""
 
 CLUSTER_POLL_INTERVAL_S = 5.0
 """How often a worker fetches the state of the coordinator nodes for its status page."""
@@ -761,9 +767,8 @@ With Python's default of 700, a tenth of the startup time goes into garbage coll
 """
 
 AVRO_EMPTY_VALUES_MAX = 10_000
-"""Number of nulls and empty records that any Avro value may contain, in addition to
-`VALUES_PER_BYTE_MAX`. A few bytes can declare billions of them, and decoding takes a millisecond
-per thousand.
+"""Number of nulls and empty records allowed in one Avro value, beyond `VALUES_PER_BYTE_MAX`. A few
+bytes can declare billions of them, and decoding takes a millisecond per thousand.
 """
 
 AVRO_DEFAULTS_MAX = 10_000

@@ -1,8 +1,9 @@
 """Adds a suffix to an application's output names: ``onceflow worker MODULE:APP --into _v2``.
 
 The suffix is appended to the application id, its output topics, and the tables and directories of
-its sinks. The copy thus shares only the input topics, which keep their names, with the original.
-The input topics are determined beforehand, by inspecting the application in a separate process.
+its sinks. The input topics keep their names. So the renamed copy of the application shares only its
+input topics with the original. The input topics are determined beforehand, by inspecting the
+application in a separate process.
 """
 
 from __future__ import annotations

@@ -14,8 +14,13 @@ Patch = Callable[[ModuleType], None]
 Decorator = Callable[[Any], Any]
 
 
-def find_patching_spec(name: str, path: Sequence[str] | None, patch: Patch) -> ModuleSpec | None:
-    """Return a spec that imports and then patches a module, or None if it has no source."""
+def find_import_spec_with_patch(
+    name: str, path: Sequence[str] | None, patch: Patch
+) -> ModuleSpec | None:
+    """Return an import spec whose loader runs `patch` after it has loaded the module.
+
+    Return None if the module has no source file.
+    """
     spec = PathFinder.find_spec(name, path)
     if spec is None or not isinstance(spec.loader, SourceFileLoader):
         return None
@@ -34,7 +39,10 @@ class _PatchingLoader(SourceFileLoader):
 
 
 class _PatchedAttribute(NamedTuple):
-    """A replaced attribute. ``original`` is None if the owner had only inherited it."""
+    """Records an attribute that was replaced, so that it can be restored.
+
+    ``original`` is None if the owner inherited the attribute instead of defining it.
+    """
 
     owner: object
     name: str
@@ -60,14 +68,20 @@ class FunctionPatcher:
         self._replacements: list[_PatchedAttribute] = []
 
     def install(self) -> None:
-        """Decorate the targets now or when they are imported. A second call has no effect."""
+        """Decorate the target functions. A second call has no effect.
+
+        A module that is not imported yet is patched when it is imported.
+        """
         if self not in sys.meta_path:
             sys.meta_path.insert(0, self)
             for name in sorted(self._modules.keys() & sys.modules.keys()):
                 self._patch_module(sys.modules[name])
 
     def remove(self) -> None:
-        """Restore the targets, except those that another library has decorated in the meantime."""
+        """Restore the original functions.
+
+        A function is left as it is if another library has decorated it in the meantime.
+        """
         if self in sys.meta_path:
             sys.meta_path.remove(self)
         while self._replacements:
@@ -82,8 +96,12 @@ class FunctionPatcher:
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, _: ModuleType | None = None, /
     ) -> ModuleSpec | None:
-        """Arrange for a module with targets to be patched when it is imported."""
-        return find_patching_spec(name, path, self._patch_module) if name in self._modules else None
+        """Hook into the import of a module, so that its target functions get patched."""
+        return (
+            find_import_spec_with_patch(name, path, self._patch_module)
+            if name in self._modules
+            else None
+        )
 
     def _patch_module(self, module: ModuleType) -> None:
         for path, decorate in self._modules[module.__name__].items():

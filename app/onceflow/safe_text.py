@@ -24,13 +24,16 @@ import msgspec
 import orjson
 
 REASON_BYTES_MAX: Final = 1_000
-"""Maximum size of an error's reason in logs and dead letters. It allows several lines, because some
-libraries put remarks before the cause.
+"""The maximum size of an error message in logs and dead-letter records.
+
+The size allows several lines, because some libraries put remarks before the actual cause.
 """
 
 _FRAMES_MAX: Final = 20
-"""Frames to include from each end of a traceback. A recursion has a thousand frames, and finding a
-frame's line takes time proportional to the length of its function.
+"""The number of frames that are kept at each end of a long traceback.
+
+The limit saves time. A recursion can have a thousand frames, and the time to find a frame's source
+line grows with the length of its function.
 """
 
 _WHOLE: Final = slice(None)
@@ -57,8 +60,11 @@ _UNITS_MS: Final = {"s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 def encode_utf8(text: str, part: slice = _WHOLE) -> bytes:
     """Encode text as UTF-8, without raising for characters that cannot be encoded.
 
-    A lone surrogate, as left when JavaScript cuts an emoji, becomes a backslash escape. ``part``
-    selects a slice of the bytes. A character that the slice cuts in two is dropped.
+    A lone surrogate becomes a backslash escape. Lone surrogates arise, for example, when JavaScript
+    cuts an emoji in two.
+
+    ``part`` selects a slice of the encoded bytes. If the slice splits a character, that character
+    is dropped.
     """
     whole = text.encode(errors="backslashreplace")
     return whole if part is _WHOLE else whole[part].decode(errors="ignore").encode()
@@ -121,7 +127,10 @@ _UNITS: Final = (
     ("ms", 0.001, 0.9995, 0),
     ("s", 1.0, 59.95, 1),
 )
-"""Formats of short durations: unit, seconds per unit, upper limit in seconds, decimal places."""
+"""The units in which short durations are formatted.
+
+Each entry has the unit, the seconds per unit, the upper limit in seconds, and the decimal places.
+"""
 
 
 def format_json(value: object) -> str:
@@ -165,8 +174,8 @@ class ErrorText(NamedTuple):
 def format_error(error: BaseException, clean: Callable[[str], str] = str) -> ErrorText:
     """Return the reason and traceback of an error, even if the error's own methods raise.
 
-    ``clean`` removes secrets. It runs before truncation, because it cannot recognise part of a
-    secret.
+    ``clean`` is a function that removes secrets from the text. The text is cleaned before it is
+    truncated, because a truncated secret would not be recognised.
     """
     reason = stack = ""
     for read in (_format_error_cached, _format_error_uncached):
@@ -218,14 +227,18 @@ def _extract_trimmed_stack(trace: TracebackType | None) -> StackSummary:
 
 
 _TRACEBACK_CACHE_MAX: Final = 256
-"""Formatted tracebacks to cache, a few kilobytes each. Programs fail in few distinct places."""
+"""The maximum number of formatted tracebacks in the cache.
+
+Each traceback takes a few kilobytes. A program usually fails in only a few distinct places.
+"""
 
 _traceback_cache: Final[dict[tuple[tuple[CodeType, int], ...], str]] = {}
 
 
 def _format_error_cached(error: BaseException) -> tuple[str, str]:
-    """Format like `_format_error_uncached`, but 100 times faster if the traceback is already
-    cached.
+    """Return the reason and traceback of an error, using a cache of formatted tracebacks.
+
+    With a cached traceback, this is 100 times faster than `_format_error_uncached`.
     """
     reason = _format_error_type_and_message(error)
     if error.__cause__ is not None:

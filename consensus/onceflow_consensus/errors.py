@@ -35,7 +35,7 @@ class InvalidOptions(ConsensusError):  # noqa: N818 - named by what is wrong, as
     """An option or a combination of options is not allowed. Correct the options."""
 
 
-class DropReason(Enum):
+class RequestDropReason(Enum):
     """Why a proposal or a read was dropped."""
 
     NO_LEADER = "this node knows of no leader"
@@ -53,7 +53,7 @@ class ProposalDropped(ConsensusError):  # noqa: N818 - see above
     The entry is certainly not in the log of this replica, so a retry is safe.
     """
 
-    def __init__(self, reason: DropReason) -> None:
+    def __init__(self, reason: RequestDropReason) -> None:
         super().__init__(f"proposal dropped: {reason.value}; it is not in the log, so retry it")
         self.reason = reason
 
@@ -61,7 +61,7 @@ class ProposalDropped(ConsensusError):  # noqa: N818 - see above
 class ReadDropped(ConsensusError):  # noqa: N818 - see above
     """The read index request was dropped. Reaction: back off, then retry."""
 
-    def __init__(self, reason: DropReason) -> None:
+    def __init__(self, reason: RequestDropReason) -> None:
         super().__init__(f"read dropped: {reason.value}; nothing was read, so retry it")
         self.reason = reason
 
@@ -94,10 +94,11 @@ class ConfChangeRefusalReason(Enum):
 
 
 class ConfChangeRefused(ConsensusError):  # noqa: N818 - see above
-    """A configuration change is invalid. Reaction: propose a valid change.
+    """A membership change is invalid. Reaction: propose a valid change.
 
-    If this is raised for a committed entry, the proposer disabled validation and proposed a change
-    that no replica can apply. The application must then skip the entry on every replica.
+    This error can also be raised for an entry that is already committed. That happens only if the
+    proposer has disabled validation. No replica can apply such a change, so the application must
+    skip the entry on every replica.
     """
 
     def __init__(self, refusal: ConfChangeRefusalReason) -> None:
@@ -128,7 +129,8 @@ class FrameRefused(ConsensusError):  # noqa: N818 - see above
 class RequestRefused(ConsensusError):  # noqa: N818 - see above
     """A node rejected a request, and a retry will not help. Reaction: correct the request.
 
-    ``reason`` is the name of the ``Refusal``, or empty if the client itself rejected the request.
+    ``reason`` is the name of the ``RefusalReason``, or empty if the client itself rejected the
+    request.
     """
 
     def __init__(self, detail: str, reason: str = "") -> None:
@@ -183,10 +185,10 @@ class InvariantViolation(Exception):  # noqa: N818 - see above
 
 
 def invariant(condition: object, message: str, **numbers: object) -> None:
-    """Stop the replica unless ``condition`` holds.
+    """Raise ``InvariantViolation``, which stops the replica, if ``condition`` is false.
 
-    ``message`` begins with the invariant's id, such as ``INV-RAFT-2: ...``; ``numbers`` are
-    appended to it.
+    ``message`` begins with the invariant's id, such as ``INV-RAFT-2: ...``. The keyword arguments
+    are appended to the message.
     """
     if not condition:
         details = ", ".join(f"{name}={value!r}" for name, value in numbers.items())

@@ -38,24 +38,30 @@ class Put(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
     value: bytes
 
 
-class CompareVersion(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
-    """Command: set a key if it has the expected version. 0 means that it must not exist."""
+class PutIfVersionMatches(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
+    """A command that sets a key only if the key has the expected version.
+
+    An expected version of 0 means that the key must not exist.
+    """
 
     key: bytes
     expected: Version
     value: bytes
 
 
-class CompareValue(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=False):
-    """Command: set a key if it has the expected value. None means that it must not exist."""
+class PutIfValueMatches(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=False):
+    """A command that sets a key only if the key has the expected value.
+
+    An expected value of None means that the key must not exist.
+    """
 
     key: bytes
     expected: bytes | None
     value: bytes
 
 
-class Delete(msgspec.Struct, array_like=True, tag=4, frozen=True, gc=False):
-    """Command: delete a key; it need not exist."""
+class DeleteKeyCommand(msgspec.Struct, array_like=True, tag=4, frozen=True, gc=False):
+    """A command that deletes a key. Deleting a missing key is not an error."""
 
     key: bytes
 
@@ -66,11 +72,13 @@ class Get(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
     key: bytes
 
 
-class Scan(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
-    """Query: a page of the keys that begin with ``prefix`` and lie above ``after``, in order.
+class PrefixScanQuery(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
+    """A query for one page of the keys that begin with ``prefix``, in sorted order.
 
-    ``after`` is empty for the first page and the last key of a page for the next one. A page has
-    ``max_entries`` at most, or fewer if a page size limit is reached.
+    Only keys greater than ``after`` are returned. Leave ``after`` empty for the first page. For
+    each further page, set it to the last key of the previous page.
+
+    A page has at most ``max_entries`` entries. It has fewer if a page size limit is reached.
     """
 
     prefix: bytes
@@ -78,47 +86,63 @@ class Scan(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
     max_entries: int = limits.MAX_SCAN_PAGE_ENTRIES
 
 
-class Written(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
-    """Response: the key is set, and has this version."""
+class KeyWrittenResponse(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
+    """The response to a successful write. ``version`` is the key's new version."""
 
     version: Version
 
 
-class Mismatch(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
-    """Response: the comparison failed and nothing changed. ``version`` is the current one, or 0."""
+class CompareFailedResponse(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
+    """The response to a conditional write whose condition was false. Nothing changed.
+
+    ``version`` is the key's current version, or 0 if the key does not exist.
+    """
 
     version: Version
 
 
-class Deleted(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=False):
-    """Response: the key was deleted. ``version`` is its last one, or 0 if it did not exist."""
+class KeyDeletedResponse(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=False):
+    """The response to a command that deletes a key.
+
+    ``version`` is the key's last version, or 0 if the key did not exist.
+    """
 
     version: Version
 
 
-class Refused(msgspec.Struct, array_like=True, tag=4, frozen=True, gc=False):
+class InvalidRequestResponse(msgspec.Struct, array_like=True, tag=4, frozen=True, gc=False):
     """Response: the request is invalid or exceeds a limit. Nothing changed; do not retry."""
 
     reason: str
 
 
-class Found(msgspec.Struct, array_like=True, tag=5, frozen=True, gc=False):
+class GetValueResponse(msgspec.Struct, array_like=True, tag=5, frozen=True, gc=False):
     """Response to ``Get``. The version is 0 if the key does not exist."""
 
     value: bytes
     version: Version
 
 
-class Page(msgspec.Struct, array_like=True, tag=6, frozen=True, gc=False):
-    """Response to ``Scan``. ``more`` is true if further keys follow ``rows``."""
+class ScanPageResponse(msgspec.Struct, array_like=True, tag=6, frozen=True, gc=False):
+    """The response to a prefix scan: one page of entries.
+
+    ``more`` is true if further keys follow the entries in ``rows``.
+    """
 
     rows: list[Row]
     more: bool
 
 
-Command = Put | CompareVersion | CompareValue | Delete
-Query = Get | Scan
-Response = Written | Mismatch | Deleted | Refused | Found | Page
+Command = Put | PutIfVersionMatches | PutIfValueMatches | DeleteKeyCommand
+Query = Get | PrefixScanQuery
+Response = (
+    KeyWrittenResponse
+    | CompareFailedResponse
+    | KeyDeletedResponse
+    | InvalidRequestResponse
+    | GetValueResponse
+    | ScanPageResponse
+)
 
 _ENCODER = msgspec.msgpack.Encoder()
 _COMMANDS = msgspec.msgpack.Decoder(Command)
@@ -179,7 +203,9 @@ class KeyValueMachine:
             try:
                 command = decode(payload)
             except msgspec.DecodeError:
-                responses.append(encode(Refused("not a command of the key-value store")))
+                responses.append(
+                    encode(InvalidRequestResponse("not a command of the key-value store"))
+                )
                 continue
             shard_index = crc32(command.key) % _SHARDS
             shard = self._shards[shard_index]
@@ -192,7 +218,7 @@ class KeyValueMachine:
             ):
                 self._writes = version = self._writes + 1
                 shard[command.key] = (command.value, version)
-                responses.append(encode(Written(version)))
+                responses.append(encode(KeyWrittenResponse(version)))
             else:
                 responses.append(encode(self._apply_command(command, shard_index)))
         return responses
@@ -200,31 +226,33 @@ class KeyValueMachine:
     def _apply_command(self, command: Command, shard_index: int) -> Response:
         key = command.key
         if not 0 < len(key) <= limits.MAX_KEY_BYTES:
-            return Refused(f"a key must have 1 to {limits.MAX_KEY_BYTES} bytes")
+            return InvalidRequestResponse(f"a key must have 1 to {limits.MAX_KEY_BYTES} bytes")
         found = self._shards[shard_index].get(key)
-        if isinstance(command, Delete):
+        if isinstance(command, DeleteKeyCommand):
             return self._delete_key(shard_index, key, found)
         if len(command.value) > limits.MAX_VALUE_BYTES:
-            return Refused(f"a value must have at most {limits.MAX_VALUE_BYTES} bytes")
+            return InvalidRequestResponse(
+                f"a value must have at most {limits.MAX_VALUE_BYTES} bytes"
+            )
         if not isinstance(command, Put) and not _has_expected_version_or_value(command, found):
-            return Mismatch(0 if found is None else found[1])
+            return CompareFailedResponse(0 if found is None else found[1])
         if self._frozen[shard_index]:
             self._copy_shard_before_write(shard_index)
         self._writes = version = self._writes + 1
         self._shards[shard_index][key] = (command.value, version)
         if found is None:
             self._keys.add(key)
-        return Written(version)
+        return KeyWrittenResponse(version)
 
     def _delete_key(self, shard_index: int, key: bytes, found: Value | None) -> Response:
         if found is None:
-            return Deleted(0)
+            return KeyDeletedResponse(0)
         if self._frozen[shard_index]:
             self._copy_shard_before_write(shard_index)
         self._writes += 1
         del self._shards[shard_index][key]
         self._keys.remove(key)
-        return Deleted(found[1])
+        return KeyDeletedResponse(found[1])
 
     def _copy_shard_before_write(self, shard_index: int) -> None:
         self._shards[shard_index] = self._shards[shard_index].copy()
@@ -235,25 +263,25 @@ class KeyValueMachine:
         try:
             query = _QUERIES.decode(question)
         except msgspec.DecodeError:
-            return _ENCODER.encode(Refused("not a query of the key-value store"))
+            return _ENCODER.encode(InvalidRequestResponse("not a query of the key-value store"))
         if isinstance(query, Get):
             value, version = self._shards[crc32(query.key) % _SHARDS].get(query.key, (b"", 0))
-            return _ENCODER.encode(Found(value, version))
+            return _ENCODER.encode(GetValueResponse(value, version))
         return _ENCODER.encode(self._scan_page(query))
 
-    def _scan_page(self, query: Scan) -> Page:
+    def _scan_page(self, query: PrefixScanQuery) -> ScanPageResponse:
         max_entries = max(1, min(query.max_entries, limits.MAX_SCAN_PAGE_ENTRIES))
         rows: list[Row] = []
         page_bytes = 0
-        for key in self._keys.iter_after(query.prefix, query.after):
+        for key in self._keys.iter_keys_after(query.prefix, query.after):
             if not key.startswith(query.prefix):
                 break
             if len(rows) >= max_entries or page_bytes >= limits.MAX_SCAN_PAGE_BYTES:
-                return Page(rows, more=True)
+                return ScanPageResponse(rows, more=True)
             value, version = self._shards[crc32(key) % _SHARDS][key]
             rows.append((key, value, version))
             page_bytes += len(key) + len(value)
-        return Page(rows, more=False)
+        return ScanPageResponse(rows, more=False)
 
     def take_snapshot(self) -> Iterator[bytes]:
         """Return the present state in chunks; see ``StateMachine``."""
@@ -287,9 +315,9 @@ class KeyValueMachine:
 
 
 def _has_expected_version_or_value(
-    command: CompareVersion | CompareValue, found: Value | None
+    command: PutIfVersionMatches | PutIfValueMatches, found: Value | None
 ) -> bool:
-    if isinstance(command, CompareVersion):
+    if isinstance(command, PutIfVersionMatches):
         return command.expected == (0 if found is None else found[1])
     return command.expected == (None if found is None else found[0])
 
@@ -312,9 +340,12 @@ def _encode_snapshot_chunks(
 
 
 class _SortedKeys:
-    """Sorted keys, split into short lists so that an insertion or removal moves few keys.
+    """A sorted set of keys, stored as several short lists.
 
-    Invariant: the lists are not empty, each is sorted, and none holds a key below an earlier one's.
+    Short lists mean that an insertion or removal moves few keys.
+
+    Invariant: each list is sorted and not empty, and its keys are greater than all keys in the
+    lists before it.
     """
 
     def __init__(self, ordered: Sequence[bytes]) -> None:
@@ -344,8 +375,8 @@ class _SortedKeys:
         else:
             del self._lists[at], self._lasts[at]
 
-    def iter_after(self, prefix: bytes, after: bytes) -> Iterator[bytes]:
-        """Yield, in order, the keys that are at least ``prefix`` and greater than ``after``."""
+    def iter_keys_after(self, prefix: bytes, after: bytes) -> Iterator[bytes]:
+        """Yield keys in order, skipping those below ``prefix`` and those up to ``after``."""
         first = max(prefix, after)
         at = bisect_left(self._lasts, first)
         if at == len(self._lists):

@@ -31,7 +31,10 @@ if TYPE_CHECKING:
 
 TABLE_FILE = "legacy_names.txt"
 REMOVED = "removed"
-"""Label of a table line that lists removed names. Other lines begin with a module."""
+"""The label that marks a line of removed names in ``legacy_names.txt``.
+
+All other lines of a section begin with the name of a module.
+"""
 
 
 def install(package: str) -> None:
@@ -44,7 +47,10 @@ def install(package: str) -> None:
 
 
 def legacy_names(module: str) -> dict[str, tuple[str, str]] | None:
-    """Return the current module and name for each old name; None if the module is not listed."""
+    """Map each old name of a module to the object's current module and name.
+
+    Return None if ``legacy_names.txt`` does not list the module.
+    """
     section = _read_legacy_name_table(module.partition(".")[0]).get(module)
     if section is None:
         return None
@@ -57,8 +63,8 @@ def legacy_names(module: str) -> dict[str, tuple[str, str]] | None:
     return names
 
 
-def resolve_name(module: str, name: str) -> Any:
-    """Return the object that a module of an earlier release had under this name.
+def resolve_legacy_name(module: str, name: str) -> Any:
+    """Look up an old name of a module, and return the object that it now refers to.
 
     Raises:
         AttributeError: No release had the name, or its object no longer exists.
@@ -77,7 +83,7 @@ def resolve_name(module: str, name: str) -> Any:
 
 @cache
 def _read_legacy_name_table(package: str) -> dict[str, str]:
-    """Return the unparsed section of each listed module."""
+    """Read a package's ``legacy_names.txt``, and return each module's section as text."""
     path = f"{sys.modules[package].__path__[0]}/{TABLE_FILE}"
     with open(path, encoding="utf-8") as file:  # noqa: PTH123 - pathlib is slow to import
         sections = [each.partition("]") for each in file.read().split("\n[")[1:]]
@@ -85,9 +91,9 @@ def _read_legacy_name_table(package: str) -> dict[str, str]:
 
 
 def _create_module_with_legacy_names(spec: ModuleSpec) -> ModuleType:
-    """Create an empty module whose missing attributes are looked up in the table."""
+    """Create an empty module that looks up missing attributes in ``legacy_names.txt``."""
     module = ModuleType(spec.name)
-    module.__dict__["__getattr__"] = partial(resolve_name, spec.name)
+    module.__dict__["__getattr__"] = partial(resolve_legacy_name, spec.name)
     return module
 
 
@@ -105,7 +111,7 @@ _LOADERS: dict[type, type[_LegacyNamesSourceLoader | _LegacyNamesBytecodeLoader]
 }
 
 
-class _FormerModuleLoader(_LegacyNamesSourceLoader):
+class _RemovedModuleLoader(_LegacyNamesSourceLoader):
     """Loads a module that no longer has a file."""
 
     def exec_module(self, module: ModuleType) -> None:
@@ -131,15 +137,15 @@ class _LegacyModuleFinder:
         spec = PathFinder.find_spec(fullname, path, target)
         if spec is None or spec.origin is None:
             # Without an origin it is only a directory, such as one with a leftover `__pycache__`.
-            return self._find_former_module(fullname) or spec
+            return self._find_removed_module_spec(fullname) or spec
         loader = _LOADERS.get(type(spec.loader))
         if loader is not None and fullname in _read_legacy_name_table(self._package):
             spec.loader = loader(fullname, spec.origin)
         return spec
 
-    def _find_former_module(self, name: str) -> ModuleSpec | None:
+    def _find_removed_module_spec(self, name: str) -> ModuleSpec | None:
         table = _read_legacy_name_table(self._package)
         if name not in table:
             return None
         is_package = any(other.startswith(f"{name}.") for other in table)
-        return ModuleSpec(name, _FormerModuleLoader(name, ""), is_package=is_package)
+        return ModuleSpec(name, _RemovedModuleLoader(name, ""), is_package=is_package)

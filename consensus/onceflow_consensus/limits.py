@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 MAX_MESSAGE_BYTES = 1024 * 1024
-"""Maximum bytes of entries per append message. It is large enough to amortise a round trip, and
-small enough that a lost message costs little and a receiver can limit its frame size.
+"""The maximum bytes of log entries in one append message.
+
+The limit is large enough that a message is worth its round trip. It is small enough that a lost
+message costs little, and that a receiver can limit its frame size.
 """
 
 MAX_INFLIGHT_MESSAGES = 256
-"""Maximum unacknowledged append messages per follower. A deep pipeline hides the round trip; an
-even deeper one only fills the follower's queue and increases commit latency.
+"""The maximum number of unacknowledged append messages per follower.
+
+Sending many messages without waiting hides the round-trip time. A higher limit would only fill the
+follower's queue and increase commit latency.
 """
 
 MAX_INFLIGHT_BYTES = 16 * 1024 * 1024
-"""Maximum unacknowledged bytes per follower. It exceeds the bandwidth-delay product, yet a leader
-can afford to buffer this much for each follower.
+"""The maximum number of unacknowledged bytes per follower.
+
+The limit is large enough to keep the network link busy (it exceeds the bandwidth-delay product). It
+is small enough for a leader to buffer that much for each follower.
 """
 
 MAX_UNCOMMITTED_BYTES = 64 * 1024 * 1024
@@ -23,7 +29,10 @@ log of a leader without a quorum cannot grow indefinitely.
 """
 
 MAX_APPLYING_BYTES = 4 * 1024 * 1024
-"""Maximum bytes of committed entries that the state machine has yet to report as applied."""
+"""The maximum bytes of committed entries that the state machine may be applying.
+
+An entry counts until the state machine reports it as applied.
+"""
 
 MAX_PENDING_READS = 16 * 1024
 """Maximum reads that wait for a heartbeat round. Further reads are dropped, because a leader
@@ -39,34 +48,49 @@ cause an election.
 """
 
 SEGMENT_BYTES = 64 * 1024 * 1024
-"""Size of a log segment. Segments are preallocated, so that a sync writes only data and no file
-size. They are not larger because compaction frees only whole segments.
+"""The size of a log segment file.
+
+Segments are preallocated, so that a sync does not have to update the file size. Larger segments
+would delay freeing disk space, because compaction deletes only whole segments.
 """
 
 MAX_RECORD_BYTES = 32 * 1024 * 1024
-"""A log record with a larger length is corrupt, because no message can carry such an entry."""
+"""The maximum length of a log record.
+
+A record that claims to be longer is corrupt, because no message can carry such an entry.
+"""
 
 MAX_BATCH_BYTES = 8 * 1024 * 1024
-"""Maximum bytes per sync, so that later writes do not delay the first one."""
+"""The maximum bytes that are written with one sync.
+
+Without the limit, the first write of a batch would wait for any number of later writes.
+"""
 
 SNAPSHOT_CHUNK_BYTES = 1024 * 1024
 """Size of the chunks in which a snapshot is read and written."""
 
 KEPT_SNAPSHOTS = 2
-"""Snapshots retained on disk: the newest, and an older one that may still be in transfer."""
+"""The number of snapshots that are kept on disk.
+
+Besides the newest snapshot, an older snapshot is kept because a peer may still be receiving it.
+"""
 
 MAX_SESSIONS = 16 * 1024
-"""Maximum number of open client sessions. Further registrations are rejected.
+"""The maximum number of open client sessions. Further registrations are rejected.
 
-A session takes half a kilobyte. Like all limits on sessions and keys, this limit affects the
-replicated state. Changing the limit therefore changes the format.
+A session takes half a kilobyte. All replicas must use the same limit, because it affects the
+replicated state. Changing it, or any other limit on sessions and keys, is therefore a format
+change.
 """
 
 MIN_SESSION_TIMEOUT_MS = 1_000
-"""Minimum session timeout. It is longer than a leader change."""
+"""The minimum session timeout. It is longer than the time to elect a new leader."""
 
 MAX_SESSION_TIMEOUT_MS = 3_600_000
-"""Maximum session timeout, so that a dead client's outcomes are retained for an hour at most."""
+"""The maximum session timeout.
+
+It ensures that the command results of a dead client are stored for at most an hour.
+"""
 
 SESSION_SWEEP_MS = 1_000
 """Interval between scans of all sessions for expired sessions.
@@ -81,12 +105,17 @@ A client cannot have more commands than this in flight.
 """
 
 MAX_KEPT_OUTCOMES = 256 * 1024
-"""Maximum outcomes retained across all sessions; one batch may exceed it. It limits their memory,
-and the time that a snapshot needs to copy them.
+"""The maximum number of command results that are stored across all sessions.
+
+A single batch of commands may exceed the limit. The limit bounds the memory for the results, and
+the time that a snapshot needs to copy them.
 """
 
 MAX_RESPONSE_BYTES = 4 * 1024
-"""Maximum size of a command's response, which is retained. Use queries for large results."""
+"""The maximum size of a command's response.
+
+The cluster stores each response in case the client retries. Use queries for large results.
+"""
 
 MAX_KEY_BYTES = 4 * 1024
 """Maximum key size in the key-value store. It lets many keys fit into one scan page, and lets an
@@ -112,13 +141,17 @@ MAX_COMMAND_BYTES = 1024 * 1024
 """Maximum size of one command or query."""
 
 MAX_BATCH_ENTRY_BYTES = 128 * 1024
-"""Size limit for batching commands into one entry; the first request may exceed it. An entry is
-replicated and applied as a whole, so a larger one would only delay later entries.
+"""The size up to which client commands are combined into one log entry.
+
+The first request in an entry may exceed the limit. An entry is replicated and applied as a whole,
+so a larger entry would only delay the entries after it.
 """
 
 MAX_PIPELINED_ENTRIES = 4
-"""Batches that may be proposed but not yet applied. Further commands accumulate meanwhile, so
-entries grow with the load.
+"""The maximum number of log entries that are proposed but not yet applied.
+
+At the limit, new commands accumulate for the next entry. Entries therefore get larger as the load
+grows.
 """
 
 MAX_CLIENTS = 1024
@@ -135,22 +168,29 @@ MAX_GREETING_BYTES = 16 * 1024
 """Maximum size of the handshake frame, which limits memory use before authentication."""
 
 MAX_OUTSTANDING_COMMANDS = 16 * 1024
-"""Commands and queries per connection that await a response. Further ones are rejected."""
+"""The maximum number of commands and queries in flight on one client connection.
+
+Further commands and queries are rejected.
+"""
 
 MAX_WAITING_BYTES = 32 * 1024 * 1024
 """Bytes of commands that wait at one node to be proposed. Further commands are rejected."""
 
 MAX_PEER_QUEUE_BYTES = 48 * 1024 * 1024
-"""Maximum bytes queued for one peer. Further messages are dropped, as on a broken network. It
-exceeds the in-flight window, so only a peer that has stopped reading reaches it.
+"""The maximum bytes that are queued for one peer.
+
+Further messages are dropped, as they would be on a broken network. The limit is higher than
+``MAX_INFLIGHT_BYTES``, so it is reached only if the peer has stopped reading.
 """
 
 MAX_CLIENT_QUEUE_BYTES = 16 * 1024 * 1024
 """Bytes of responses queued for one client. A client that exceeds it is disconnected."""
 
 TICK_MS = 24
-"""Length of a tick. With ``ELECTION_TICKS`` a dead leader is detected after 240 to 480 ms: fast for
-clients, yet longer than the pauses of a busy machine.
+"""The length of one tick of the engine's logical clock.
+
+Together with ``ELECTION_TICKS``, it means that a dead leader is detected after 240 to 480 ms. That
+is fast enough for clients, but longer than the pauses of a busy machine.
 """
 
 ELECTION_SPREAD_MAX = 8
@@ -166,47 +206,58 @@ syncs costs less than a leader change.
 """
 
 STATE_SYNC_BYTES = 4 * 1024 * 1024
-"""Bytes between syncs while a state file is written. A single sync at the end would delay the log's
-syncs on the same disk.
+"""How many bytes of a snapshot's state file are written between two syncs.
+
+A single large sync at the end would delay the log's syncs on the same disk.
 """
 
 QUICK_WRITE_BYTES = 8 * 1024
-"""Entries up to this size are written on the event loop if no other write is in flight. Syncing
-them takes about as long as a round trip to the writer thread.
+"""The maximum size of log entries that are written directly on the event loop.
+
+This applies only if no other write is in flight. Syncing such small entries takes about as long as
+passing them to the writer thread and back.
 """
 
 SLOW_WRITE_MS = 4.0
-"""Log writes move from the event loop to the writer thread if their average duration exceeds this.
+"""The average write duration above which log writes move to the writer thread.
 
-Compared with such slow syncs, the thread adds little. On the event loop, each sync would also block
-this node's reads.
+When syncs are this slow, the overhead of the thread hardly matters. On the event loop, each slow
+sync would also block this node's reads.
 """
 
 SLOW_DISK_BACKOFF_MS = 150
-"""How long all writes go to the writer thread after event loop writes were slow. It is short
-because on a busy machine an occasional sync takes tens of milliseconds, which must not make the
-thread the default. A disk that stays slow is detected again within one or two writes.
+"""How long all log writes use the writer thread after the disk was found slow.
+
+The period is short because a busy machine occasionally takes tens of milliseconds for a sync. Such
+outliers must not keep the writes on the thread. If the disk stays slow, that is detected again
+within one or two writes.
 """
 
 COMMIT_NOTICE_MS = 5
 """How long the leader may delay a message that only announces a new commit index.
 
-If the leader sends new entries within this time, that message carries the commit index instead.
+If the leader sends new entries within this time, the commit index is sent with those entries
+instead.
 """
 
 SNAPSHOT_LOG_BYTES = 64 * 1024 * 1024
-"""Log growth that triggers a snapshot. If the last snapshot was larger, its size is used instead,
-so that snapshots never write more than the log does.
+"""The number of bytes by which the log must grow before a snapshot is taken.
+
+If the last snapshot was larger than this value, the log must grow by that snapshot's size.
+Snapshots therefore never write more bytes than the log does.
 """
 
 KEPT_LOG_ENTRIES = 4096
-"""Entries retained before a snapshot, so that a slightly lagging peer needs no snapshot."""
+"""The number of log entries that are kept although a snapshot already covers them.
+
+A peer that lags slightly can catch up from these entries, and needs no snapshot.
+"""
 
 KEPT_LOG_BYTES = 16 * 1024 * 1024
-"""Maximum size of the entries that are retained before a snapshot."""
+"""The maximum bytes of log entries that are kept although a snapshot covers them."""
 
 MAX_STATE_BYTES = 16 * 1024 * 1024 * 1024
-"""A streamed snapshot that announces a larger size is rejected."""
+"""The maximum size of a snapshot that a peer may send. Larger snapshots are rejected."""
 
 UNACKED_MS = 3_000
 """How long sent data may stay unacknowledged before the connection is reopened."""

@@ -26,19 +26,22 @@ PeerMessage = Message | PaxosMessage
 A driver may rely on the common fields ``to``, ``sender``, ``kind`` and ``term``, and in messages to
 the local threads also on ``entries``, ``vote``, ``commit_index``, ``raft_snapshot`` and
 ``responses``. It must report the result of sending any message that carries ``raft_snapshot``; see
-``SendReport``.
+``PeerSendResult``.
 """
 
 ReplicaReady = Ready[Message] | Ready[PaxosMessage]
-"""Work for the driver; the fields are described in ``raft/ready.py``."""
+"""The work that a replica hands to its driver; see ``Ready`` in ``raft/ready.py``."""
 
 
 Replica = ConsensusEngine[Any, Any]
-"""One replica with either engine. ``raft/node.py`` shows how to drive it."""
+"""A Raft or Paxos replica. ``raft/node.py`` shows how to use it."""
 
 
 class Engine(Enum):
-    """The consensus protocol, by its user-facing name. All replicas must use the same one."""
+    """The consensus protocol, Raft or Paxos. The values are the names that users see.
+
+    All replicas of a cluster must use the same protocol.
+    """
 
     RAFT = "raft"
     PAXOS = "paxos"

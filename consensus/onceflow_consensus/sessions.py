@@ -1,7 +1,7 @@
 """Client sessions: a retried command takes effect once (thesis, section 6.3).
 
-``ReplicatedState`` sits between the log and the state machine. It is itself replicated: only log
-entries change it, identically on every replica, and it is part of the snapshot.
+``StateMachineWithSessions`` sits between the log and the state machine. It is itself replicated:
+only log entries change it, identically on every replica, and it is part of the snapshot.
 
 A client registers and gets a session id. It numbers its commands 1, 2, 3, ... and resends a command
 with the same number until it gets a response. A session handles a sequence number as follows:
@@ -45,33 +45,46 @@ from onceflow_consensus.state_machine import (
 RESTORED_SESSION_STRIDE = 1 << 32
 """The amount that is added to the next session id when a backup is restored.
 
-The jump skips all ids that were issued after the backup was taken. A client therefore cannot
-mistake another client's session for its own.
+The old cluster may have issued more ids after the backup was taken. Skipping those ids ensures that
+a client never uses another client's session by mistake.
 """
 
 
 class CommandStatus(IntEnum):
-    """The status of a command, which is the first byte of its outcome."""
+    """The status of a command. It is the first byte of the command's encoded result."""
 
     OK = 0
     """The command was applied exactly once. The state machine's response follows."""
     SESSION_EXPIRED = 1
     """The session ended. Register again; the outcome of pending commands is unknown."""
     SESSION_UNKNOWN = 2
-    """The cluster never issued this session id: it is another cluster, or was restored from a
-    backup. Register again; the outcome of pending commands is unknown.
+    """The cluster does not know this session id.
+
+    The id comes from another cluster, or this cluster was restored from a backup. Register again.
+    The outcome of pending commands is unknown.
     """
     SEQUENCE_GAP = 3
     """Not applied, because an earlier command is missing. Resend all pending commands."""
     ALREADY_ANSWERED = 4
-    """A late duplicate of a command whose response the client has acknowledged. Ignore it."""
+    """The command is a late duplicate, and the client already has its response.
+
+    The client should ignore this status.
+    """
     TOO_MANY_UNANSWERED = 5
-    """Not applied, because too many outcomes are retained. Wait for responses, then retry."""
+    """The command was not applied, because the cluster stores too many results.
+
+    Wait for the responses to earlier commands, and then retry.
+    """
     TOO_MANY_SESSIONS = 6
-    """Not registered. Wait for sessions to expire, or close some."""
+    """The session was not registered, because too many sessions are open.
+
+    Close some sessions, or wait for sessions to expire.
+    """
     BAD_REQUEST = 7
-    """Not applied, because of a malformed registration, an unknown kind or inconsistent sequence
-    numbers. This is a bug in the client; do not retry.
+    """The command was not applied, because it is invalid. Do not retry.
+
+    The client has a bug: it sent a malformed registration, an unknown kind of command, or
+    inconsistent sequence numbers.
     """
 
 
@@ -99,11 +112,11 @@ def decode_session_id(response: bytes) -> int:
     return msgspec.msgpack.decode(response, type=int)
 
 
-class LogClock:
+class LogTimestampClock:
     """The clock that a leader uses to timestamp log entries.
 
-    Each new leader creates such a clock. It continues from the latest timestamp that the leader has
-    applied.
+    Each new leader creates its own clock. The clock starts at the latest timestamp that the leader
+    has applied.
     """
 
     def __init__(self, log_time_ms: int, monotonic_ms: int) -> None:
@@ -118,9 +131,10 @@ class LogClock:
 class _ClientSession:
     """The replicated state of one client session.
 
-    next_sequence: the sequence number expected of the next command.
-    first_kept: number of the first outcome in ``outcomes``. Invariant, between entries:
-        first_kept + len(outcomes) == next_sequence.
+    Attributes:
+        next_sequence: the sequence number that the next command must have.
+        first_kept: the sequence number of the first stored result in ``outcomes``. After each log
+            entry, ``first_kept + len(outcomes) == next_sequence``.
     """
 
     __slots__ = ("first_kept", "heard_ms", "next_sequence", "outcomes", "timeout_ms")
@@ -153,7 +167,7 @@ class _SessionTableSnapshot(msgspec.Struct, array_like=True, frozen=True, gc=Fal
 _HEADER_DECODER = msgspec.msgpack.Decoder(_SessionTableSnapshot)
 
 
-class ReplicatedState:
+class StateMachineWithSessions:
     """The client sessions and the state machine of one replica.
 
     Attributes:
@@ -162,7 +176,7 @@ class ReplicatedState:
     """
 
     def __init__(self, machine: StateMachine) -> None:
-        """Start without sessions. The machine must be in the state of an empty log."""
+        """Start without any sessions. ``machine`` must not have applied any commands yet."""
         self._machine = machine
         self._sessions: dict[int, _ClientSession] = {}
         self.applied_index = 0
@@ -177,7 +191,7 @@ class ReplicatedState:
 
     @property
     def session_count(self) -> int:
-        """Sessions that are open, or expired and not yet swept."""
+        """The number of sessions, including expired sessions that are not yet removed."""
         return len(self._sessions)
 
     def query(self, question: bytes) -> bytes:
@@ -258,7 +272,10 @@ class ReplicatedState:
         self._waiting.clear()
 
     def _apply_special_case_command(self, command: SessionCommand) -> bytes:
-        """Handle a session request, or a command that does not qualify for the fast path."""
+        """Apply one command that cannot be batched with others, and return its result.
+
+        Examples are session requests, duplicate commands, and commands of an expired session.
+        """
         # The code below reads and counts outcomes, so they must be complete.
         self._apply_buffered_commands()
         kind, session_id, sequence, first_unanswered, payload = command
@@ -347,7 +364,10 @@ class ReplicatedState:
         self._kept_outcomes -= len(self._sessions.pop(session_id).outcomes)
 
     def _remove_expired_sessions(self) -> None:
-        """Free the expired sessions. A session counts as expired even before it is removed."""
+        """Remove the expired sessions to free their memory.
+
+        An expired session already rejects commands before it is removed.
+        """
         self._next_sweep_ms = self.log_time_ms + limits.SESSION_SWEEP_MS
         expired = [
             each for each, session in self._sessions.items() if self._is_session_expired(session)
@@ -437,7 +457,10 @@ def _encode_snapshot_blocks(header: bytes, chunks: Iterator[bytes]) -> Iterator[
 
 
 def _read_snapshot_blocks(pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the length-prefixed blocks of a stream that is split into arbitrary pieces."""
+    """Yield the length-prefixed blocks of a snapshot stream.
+
+    The stream may arrive in chunks of any size.
+    """
     held = bytearray()
     for piece in pieces:
         held += piece

@@ -3,7 +3,7 @@
 The application supplies the *state machine*; ``kv.py`` is an example. It sees only bytes. Every
 replica applies the same commands in log order, so the result must depend only on the state and the
 command, and never on a clock, randomness, set order or the environment. Time comes with the log
-(``sessions.ReplicatedState``).
+(``sessions.StateMachineWithSessions``).
 
 A log entry holds a *batch*: the commands of many clients that a leader proposed together. One
 entry, one checksum, one append message and one sync serve all of them, and a batch is decoded by
@@ -36,8 +36,8 @@ class StateMachine(Protocol):
 
         Args:
             index: the index of the log entry that contains the commands. It never decreases.
-            log_time_ms: the log time of that entry, see ``sessions.LogClock``; it never decreases.
-                A state machine must use no other clock.
+            log_time_ms: the log time of that entry, see ``sessions.LogTimestampClock``; it never
+                decreases. A state machine must use no other clock.
             commands: payloads as clients sent them.
 
         Returns:
@@ -73,9 +73,12 @@ class CommandKind(IntEnum):
     """The type of a command in a batch: a regular command or a session operation."""
 
     COMMAND = 0
-    """Apply the payload once, see ``sessions``."""
+    """A regular command. Its payload is applied exactly once; see ``sessions``."""
     REGISTER = 1
-    """Open a session; the payload is ``encode_registration``, the other fields are zero."""
+    """Open a session.
+
+    The payload is the result of ``encode_registration``. The command's other fields are zero.
+    """
     KEEP_ALIVE = 2
     """Keep the session open, and drop the responses that the client has acknowledged."""
     CLOSE = 3
@@ -83,16 +86,19 @@ class CommandKind(IntEnum):
 
 
 SessionCommand = tuple[int, int, int, int, bytes]
-"""A command in a batch: (kind, session id, sequence, first unanswered sequence, payload).
+"""One command in a batch, as a tuple.
 
-It is a plain tuple because a thousand are decoded in one call, and none outlives its batch.
+The items are the kind, the session id, the sequence number, the lowest sequence number without a
+response, and the payload. A plain tuple is used for speed: one call decodes a thousand commands,
+and they are discarded with their batch.
 """
 
 
 class CommandBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The content of a log entry.
+    """The client commands that one log entry contains.
 
-    ``log_time_ms`` is the leader's clock when it proposed, see ``sessions.LogClock``.
+    ``log_time_ms`` is the time at which the leader proposed the entry; see
+    ``sessions.LogTimestampClock``.
     """
 
     version: int

@@ -10,8 +10,8 @@ variant's rows are compared with those of the first.
 
 Variants: ``loop`` is a hand-written orjson + dict loop and ``polars`` a hand-written
 ``read_ndjson`` + ``group_by``, both with one pass over the changed windows in Python; ``fold`` is
-``WindowedFold`` as the engine uses it; then without the question whether a window is empty
-(``fold/reads``), and without any memory across epochs (``fold/nocache``).
+``ColumnarWindowAggregator`` as the engine uses it; then without the question whether a window is
+empty (``fold/reads``), and without any memory across epochs (``fold/nocache``).
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ import orjson
 import polars as pl
 from rocksdict import Options, Rdict, WriteBatch
 
-from onceflow.columns.aggregate import AggregateSpec, WindowedFold
+from onceflow.columns.aggregate import AggregateSpec, ColumnarWindowAggregator
 from onceflow.columns.batch import RecordBatch
 
 if TYPE_CHECKING:
@@ -186,13 +186,13 @@ class Polars(ByHand):
 
 
 class Fold:
-    """WindowedFold, as the engine uses it."""
+    """ColumnarWindowAggregator, as the engine uses it."""
 
     asks_absent, cached_rows_max = True, 250_000
 
     def __init__(self, stores: Stores) -> None:
         self.stores = stores
-        self.fold = WindowedFold(SPEC, cached_rows_max=self.cached_rows_max)
+        self.fold = ColumnarWindowAggregator(SPEC, cached_rows_max=self.cached_rows_max)
 
     def update(self, partition: int, batch: RecordBatch) -> None:
         absent = self.stores.absent(partition) if self.asks_absent else None

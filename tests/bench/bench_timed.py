@@ -31,7 +31,12 @@ from onceflow.ids import Partition
 from onceflow.kafka.offsets import OffsetAndMetadata
 from onceflow.kafka.records import RecordRun
 from onceflow.state.keys import to_changelog_key
-from onceflow.state.timer_rows import LEGACY_INDEX_VALUE, ROWS_FROM, pack_timed_row, timer_index_key
+from onceflow.state.timer_rows import (
+    LEGACY_INDEX_VALUE,
+    ROWS_FROM,
+    pack_timer_or_session_row,
+    timer_index_key,
+)
 from onceflow.testing import TopologyDriver
 from onceflow.testing.memory_clients import MemoryLog, PendingRecord
 
@@ -96,7 +101,7 @@ class Prepared(MemoryLog):
         if offset % 2:
             return to_changelog_key(timer_index_key(row_key, alarm_ms)), LEGACY_INDEX_VALUE
         row = TimerOrSessionRow(alarm_ms, (TimerOrSession(START_MS, alarm_ms, b"1"),))
-        return to_changelog_key(row_key), pack_timed_row(row)
+        return to_changelog_key(row_key), pack_timer_or_session_row(row)
 
 
 def make_app(kind: str) -> onceflow.App:

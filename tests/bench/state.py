@@ -25,7 +25,7 @@ from bench.topics import ends_of, make_topics, partitions_of, read_columns
 from bench.watch import CommittedOffsets, wait_idle, watch
 from onceflow.engine.clients.context import wall_ms
 from onceflow.state.keys import GRACE_KEY, from_changelog_key, split_window_key
-from onceflow.state.timer_rows import ROWS_FROM, unpack_timed_row
+from onceflow.state.timer_rows import ROWS_FROM, unpack_timer_or_session_row
 
 WARM_SHARE = 0.2
 RESTORED_PER_S = 50_000
@@ -60,7 +60,7 @@ def session(key, value):
     store_key = from_changelog_key(key)
     if store_key < ROWS_FROM or store_key == GRACE_KEY:
         return None
-    return split_window_key(store_key).inner, unpack_timed_row(value).spans[0].row
+    return split_window_key(store_key).inner, unpack_timer_or_session_row(value).spans[0].row
 
 
 def streams_window(key, value):

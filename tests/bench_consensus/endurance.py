@@ -12,7 +12,7 @@ from bench_consensus.group import lost_of, running, settle, write_count, write_k
 from bench_consensus.measure import VALUE
 from bench_consensus.reckoning import growth
 from bench_consensus.usage import disk_mb, rss_mb
-from onceflow_consensus.transport.codec import Consistency
+from onceflow_consensus.transport.codec import QueryConsistencyLevel
 
 OUTSTANDING = 1_000
 KEYS = 1_000
@@ -71,7 +71,7 @@ async def _recovery(group, size):
         caught_up_s = time.perf_counter() - began
         chosen = random.Random(0).sample(keys, min(READ_BACK, len(keys)))
         async with group.client(follower) as alone:
-            lost = await lost_of(alone, chosen, Consistency.STALE)
+            lost = await lost_of(alone, chosen, QueryConsistencyLevel.STALE)
     return {
         "keys": len(keys),
         "state_mb": size.state_mb,

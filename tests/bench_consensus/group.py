@@ -16,8 +16,8 @@ from bench.places import RunFailed
 from bench_consensus.measure import KEY, VALUE
 from bench_consensus.processes import ProcessGroup
 from harness.consensus.in_process_cluster import get, put
-from onceflow_consensus.kv import Found, Written, decode_response
-from onceflow_consensus.transport.codec import Consistency, StatusRequest
+from onceflow_consensus.kv import GetValueResponse, KeyWrittenResponse, decode_response
+from onceflow_consensus.transport.codec import QueryConsistencyLevel, StatusRequest
 
 SETTLE_S = 30.0
 LOOK_S = 0.02
@@ -61,7 +61,7 @@ async def settle(group, client):
 async def write_count(client):
     """How many writes took effect so far, this one included."""
     response = decode_response(await client.submit(put(KEY, VALUE)))
-    if not isinstance(response, Written):
+    if not isinstance(response, KeyWrittenResponse):
         raise RunFailed(f"a write was answered with {response}")
     return response.version
 
@@ -84,7 +84,7 @@ class Acts:
         await write_count(self._client)
         self._expected = await self._client.query(self._get)
         found = decode_response(self._expected)
-        if not isinstance(found, Found) or found.value != VALUE:
+        if not isinstance(found, GetValueResponse) or found.value != VALUE:
             raise RunFailed(f"what was written was not read: {found}")
 
     async def write(self):
@@ -97,7 +97,7 @@ class Acts:
 
     async def stale(self):
         """Read them from the member's state as it is."""
-        answer = await next(self._clients).query(self._get, Consistency.STALE)
+        answer = await next(self._clients).query(self._get, QueryConsistencyLevel.STALE)
         self.wrong += answer != self._expected
 
 
@@ -118,12 +118,12 @@ def key_of(number):
     return number.to_bytes(8, "big")
 
 
-async def lost_of(client, numbers, consistency=Consistency.LINEARIZABLE):
+async def lost_of(client, numbers, consistency=QueryConsistencyLevel.LINEARIZABLE):
     """How many of these keys cannot be read back."""
     numbers, lost = [*numbers], 0
     for begin in range(0, len(numbers), 1_000):
         questions = [get(key_of(number)) for number in numbers[begin : begin + 1_000]]
         answers = await asyncio.gather(*[client.query(each, consistency) for each in questions])
         found = [decode_response(answer) for answer in answers]
-        lost += sum(not isinstance(each, Found) or each.value != VALUE for each in found)
+        lost += sum(not isinstance(each, GetValueResponse) or each.value != VALUE for each in found)
     return lost

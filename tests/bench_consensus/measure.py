@@ -24,7 +24,7 @@ import uvloop
 
 from bench_consensus.processes import ProcessGroup
 from harness.consensus.in_process_cluster import get, put
-from onceflow_consensus.transport.codec import Consistency, StatusRequest
+from onceflow_consensus.transport.codec import QueryConsistencyLevel, StatusRequest
 
 if TYPE_CHECKING:
     from onceflow_consensus.client import GroupClient
@@ -106,7 +106,7 @@ async def run(group: ProcessGroup, arguments: argparse.Namespace) -> None:
             await client.query(get(KEY))
 
         async def read_stale() -> None:
-            await client.query(get(KEY), Consistency.STALE)
+            await client.query(get(KEY), QueryConsistencyLevel.STALE)
 
         for outstanding in arguments.outstanding:
             before = await applied_commands(client)

@@ -25,7 +25,7 @@ TOP_LEVEL = {
 LOOP_ROOTS: dict[str, str] = {
     "onceflow.engine.adapter.agent:Agent._execute_actor": "an agent raised; on_error decides",
     "onceflow.engine.adapter.agent:Agent._report_failure": "the user's callback raised; the worker ends",
-    "onceflow.engine.event_time.callbacks:CallbackRunner._invoke_callback": "a callback raised; it is named",
+    "onceflow.engine.event_time.callbacks:WindowAndTimerCallbackRunner._invoke_callback": "a callback raised; it is named",
     "onceflow.engine.event_time.callbacks:_resume_coroutine": "the callback gets what it waited for raised",
     "onceflow.engine.joins.foreign_key_join:ForeignKeyJoin._get_stored_subscription": "by= raised; likewise",
     "onceflow.engine.commit.epoch_driver:EpochDriver._run_event_loop": "a bug here ends the worker",
@@ -39,12 +39,12 @@ LOOP_ROOTS: dict[str, str] = {
     "onceflow.engine.adapter.topic:Topic.send": "a user's codec raised; it is named and raised",
     "onceflow.engine.adapter.topic:Topic._encode_columns": "likewise, of one record of a batch",
     "onceflow.engine.execution.engine_loop:_start_call": "a call's error goes to the calling thread",
-    "onceflow.engine.execution.sensor_errors:SensorGuard.call": "a sensor raised; it is logged",
-    "onceflow.engine.intake.async_io:AgentAsyncCalls._run_call": "a called function raised; on_error decides",
+    "onceflow.engine.execution.sensor_errors:SensorErrorGuard.call": "a sensor raised; it is logged",
+    "onceflow.engine.intake.async_io:AgentAsyncCallRunner._run_call": "a called function raised; on_error decides",
     "onceflow.engine.execution.savepoint_scope:with_savepoints": "an actor gets what it waited for raised",
-    "onceflow.engine.intake.async_io:AgentAsyncCalls._invoke_function": "a codec raised; the agent meets it too",
+    "onceflow.engine.intake.async_io:AgentAsyncCallRunner._invoke_function": "a codec raised; the agent meets it too",
     "onceflow.engine.execution.async_io_results:_try_pickle": "a class refuses to be copied; it is called again",
-    "onceflow.engine.execution.timestamp_extraction:TimestampExtractor._extract_times_singly": "its record is to blame",
+    "onceflow.engine.execution.timestamp_extraction:TimestampExtractor._extract_times_one_by_one": "its record is to blame",
     "onceflow.engine.execution.timestamp_extraction:TimestampExtractor._extract_times": "likewise, when it is found",
     "onceflow.engine.execution.timestamp_extraction:TimestampExtractor._extract_single_time": "time= raised; it is named and raised",
     "onceflow.safe_text:format_error": "an error's own methods raised; its class is named",
@@ -52,15 +52,15 @@ LOOP_ROOTS: dict[str, str] = {
     "onceflow.kafka.hanging_transactions:HangingTxnRepair.run": "aiokafka or a token source raised; it is reported",
     "onceflow.kafka.poll_thread:PollThread._run_thread": "the root of the poll thread; it must not end unseen",
     "onceflow.kafka.threads:BlockingCallThread._run_jobs": "a call's error goes to who waits for it",
-    "onceflow.kafka.oauth_tokens:TokenCache._refresh": "a token source's error is logged and retried",
+    "onceflow.kafka.oauth_tokens:OAuthTokenCache._refresh": "a token source's error is logged and retried",
     "onceflow.kafka.threads:call_reporting_errors": "what the event loop was told raised; the worker ends",
     "onceflow.schemas.schema_cache:SchemaCache.fetch_schema": "a foreign schema; its records are to blame",
     "onceflow.simulation.runner:_handle_requests": "a run raised; the parent process reports it",
     "onceflow.simulation.scheduler:Scheduler._run_timer_callback": "a timer raised; Scheduler.run raises it",
     "onceflow.simulation.scheduler:SimulatedThread._main": "the root of a simulated thread",
-    "onceflow.simulation.threads:_run_into_future": "a call's error goes to its future",
-    "onceflow.sinks.files.sink:_OpenFileSink._roll_periodically": "the root of the thread that rolls; prepare raises it",
-    "onceflow_consensus.server.core:MemberCore.run_guarded": "the root of a member's loop; it stops it",
+    "onceflow.simulation.threads:_run_and_set_future_result": "a call's error goes to its future",
+    "onceflow.sinks.files.sink:_OpenFileSink._write_output_files_periodically": "the root of the thread that rolls; prepare raises it",
+    "onceflow_consensus.server.core:SharedNodeState.run_or_stop_node_on_error": "the root of a member's loop; it stops it",
 }
 """Functions that may catch everything, because nobody above them would see the error."""
 
@@ -68,9 +68,9 @@ BORDERS = {"state": "rocksdict raises bare Exception, which is translated and ra
 """Packages that may have a catch-all handler if its last statement raises."""
 
 MODE_FLAGS: dict[str, str] = {
-    "onceflow.decisions.commit.marker:count_attempts_at_commit.moved": "a fact about the epoch",
+    "onceflow.decisions.commit.marker:compute_attempt_count_on_commit.moved": "a fact about the epoch",
     "onceflow.state.set_rows:_to_set_prefix.windowed": "a fact about the table's keys",
-    "onceflow.state.set_rows:fold_set_operations.windowed": "a fact about the table's keys",
+    "onceflow.state.set_rows:set_operations_to_rows.windowed": "a fact about the table's keys",
     "onceflow.state.set_rows:split_member_key.windowed": "a fact about the table's keys",
 }
 """Keyword-only booleans, as ``module:function.parameter``, that do not select a mode."""

@@ -1,4 +1,4 @@
-"""Every effect of a record passes through `admit_effect`.
+"""Every effect of a record passes through `admit_send_or_write`.
 
 A function that changes the open epoch either calls it, or is listed here with the reason why what
 it does is no effect of a record. So a new kind of effect cannot be added without a decision.
@@ -10,19 +10,19 @@ import ast
 
 from codebase.sources import dotted, expect_none, functions, parse, production
 
-ADMITTING = {"admit_effect", "_admit_send"}
+ADMITTING = {"admit_send_or_write", "_check_send_and_get_producer"}
 PRODUCING = {"produce", "produce_many"}
 
 NOT_FOR_A_RECORD = {
-    "Sender.produce_pending": "sends without a record, which an abort repeats",
+    "OutputRecordSender.produce_pending_sends": "sends without a record, which an abort repeats",
     "PendingSend.produce": "likewise",
-    "DeadLetterWriter._send_dead_letter": "through Sender.produce",
-    "MisroutedRecordHandler.forward_record": "through Sender.produce",
-    "_TrackingProducer.produce": "a wrapper of the producer",
-    "_TrackingProducer.produce_many": "likewise",
-    "UndoLog.prepare_effect": "called by admit_effect",
-    "UndoLog.make_final": "ends the savepoints of admitted effects",
-    "UndoLog.roll_back": "takes admitted effects back",
+    "DeadLetterWriter._send_dead_letter": "through OutputRecordSender.produce",
+    "MisroutedRecordHandler.forward_record": "through OutputRecordSender.produce",
+    "_DeliveryReportingProducer.produce": "a wrapper of the producer",
+    "_DeliveryReportingProducer.produce_many": "likewise",
+    "RecordUndoLog.take_savepoint_before_write": "called by admit_send_or_write",
+    "RecordUndoLog.make_final": "ends the savepoints of admitted effects",
+    "RecordUndoLog.roll_back": "takes admitted effects back",
 }
 
 COMMITTING = (
@@ -42,7 +42,7 @@ def changes_the_epoch(node: ast.AST) -> bool:
 
 
 def bypassing(module) -> set[str]:
-    """Return the functions that change the epoch without calling `admit_effect`."""
+    """Return the functions that change the epoch without calling `admit_send_or_write`."""
     found = set()
     for function in functions(module):
         nodes = list(ast.walk(function.node))
@@ -70,7 +70,7 @@ def test_a_record_gets_a_table_partition_for_writing_only_by_admission():
         for module in engine()
         for function in functions(module)
         if "parts[batch." in (code := ast.unparse(function.node)).replace("record.batch", "batch")
-        and "admit_effect(" not in code
+        and "admit_send_or_write(" not in code
         and module.name != "onceflow.engine.tasks.table_backfill"  # fills a new table at a takeover
     ]
     expect_none(found)
@@ -79,6 +79,6 @@ def test_a_record_gets_a_table_partition_for_writing_only_by_admission():
 def test_an_effect_that_bypasses_admission_is_recognised():
     module = parse(
         "def new_effect(record):\n    transaction.produce('topic', b'', None)\n"
-        "def admitted(record):\n    admit_effect(gate, record)\n    transaction.produce()\n"
+        "def admitted(record):\n    admit_send_or_write(gate, record)\n    transaction.produce()\n"
     )
     assert bypassing(module) == {"new_effect"}

@@ -44,24 +44,24 @@ SOURCES = {
             "operate.state.table_reader:StateRow",
         ],
         "`state set`, `state delete`": [
-            "cli.state:_edit_entry",
+            "cli.state:_set_or_delete_table_entry",
             "operate.state_edit:plan_state_edit",
         ],
         "`try`": [
-            "operate.records.trial_run:SentRecord",
-            "cli.record_output:ResultPrinter.print_tables",
+            "operate.records.trial_run:DecodedOutputRecord",
+            "cli.record_output:LocalRunPrinter.print_tables",
             "engine.tables.row_layouts:WindowBounds",
         ],
         "`simulate`": ["operate.simulation.report:SimulationReport"],
         "`replay`": [
-            "operate.replay.runner:ProcessedRecord",
+            "operate.replay.runner:ReplayedInputRecord",
             "operate.replay.state_comparison:ChangedEntry",
-            "operate.replay.saved_results:ResultChange",
+            "operate.replay.saved_results:ReplayResultDifference",
         ],
         "`audit`": ["operate.replay.audit:AuditResult"],
         "Dead-letter record": [
             "cli.record_output:summarize_dead_letter",
-            "operate.dlq.dead_letters:RecordOrigin",
+            "operate.dlq.dead_letters:FailedRecordOrigin",
             "operate.dlq.dead_letters:RedriveReceipt",
         ],
         "`dlq list`": ["cli.dlq:list_records"],
@@ -71,7 +71,7 @@ SOURCES = {
         ],
         "`dlq replay`": [
             "cli.record_output:build_redrive_document",
-            "operate.dlq.dead_letters:TableLateness",
+            "operate.dlq.dead_letters:LateDeadLetterSummary",
             "operate.dlq.redrive:RedriveStatus",
         ],
         "`reset`": ["cli.reset:build_reset_document", "operate.reset.planning:DuplicatedOutputs"],
@@ -91,12 +91,12 @@ SOURCES = {
         "`upgrade finish`": [
             "cli.upgrade_finish:finish",
             "cli.upgrade_finish:_build_finish_document",
-            "operate.upgrade.finish:VersionRemoval",
+            "operate.upgrade.finish:VersionRemovalPlan",
         ],
         "`txn list`": ["cli.txn_actions:fetch_transaction_list"],
         "Transaction": [
             "cli.txn_actions:summarize_transaction",
-            "coordinator.messages:HeuristicEntry",
+            "coordinator.messages:HeuristicOutcomeEntry",
             "coordinator.messages:TxnState",
             "coordinator.messages:TxnCategory",
             "coordinator.messages:TxnDecision",
@@ -105,11 +105,14 @@ SOURCES = {
             "cli.txn_actions:fetch_transaction_details",
             "cli.txn_actions:describe_transaction",
         ],
-        "`txn resolve`": ["cli.txn_actions:ManualResolution.run"],
-        "Evidence": ["cli.txn_actions:describe_evidence", "operate.resolve_transaction:TxnVerdict"],
+        "`txn resolve`": ["cli.txn_actions:ManualTxnResolution.run"],
+        "Evidence": [
+            "cli.txn_actions:describe_evidence",
+            "operate.resolve_transaction:TxnOutcomeVerdict",
+        ],
         "`txn end-forgotten`": ["cli.txn:end_forgotten"],
         "`meta transfer`": ["cli.meta:transfer"],
-        "`meta backup`": ["cli.meta_backup:take_backup"],
+        "`meta backup`": ["cli.meta_backup:back_up_coordinator_state"],
         "`meta kv get`": ["cli.meta_kv:get"],
         "`meta kv scan`": ["cli.meta_kv:scan"],
         "`meta kv put`, `meta kv cas`, `meta kv delete`": ["cli.meta_kv:_submit_write"],
@@ -121,8 +124,8 @@ SOURCES = {
             "observe.health:WorkerHealth.check_liveness",
             "observe.health:WorkerHealth._build_readiness_verdict",
             "observe.health:WorkerHealth._describe_heartbeats",
-            "observe.health:_build_reason",
-            "observe.health:_describe_task",
+            "observe.health:_build_health_reason_entry",
+            "observe.health:_describe_task_health",
             "observe.health:HealthReason",
             "observe.health:WorkerState",
             "observe.health:TaskState",
@@ -132,13 +135,13 @@ SOURCES = {
             "engine.runtime.query_service:build_value_response",
             "engine.runtime.query_service:_format_row",
             "engine.runtime.query_service:QueryService._query_page",
-            "engine.runtime.query_service:QueryService.build_as_of",
+            "engine.runtime.query_service:QueryService.build_freshness_info",
             "engine.tables.row_layouts:WindowBounds",
             "http.row_connection:encode_http_reply",
         ],
         "Worker status": ["observe.status_snapshot:WorkerStatusDocument"],
         "Coordinator health checks": [
-            "observe.node_monitoring:NodeMonitor._build_verdict",
+            "observe.node_monitoring:NodeMonitor._build_health_verdict",
             "observe.node_monitoring:NodeHealthReason",
         ],
         "Coordinator status": ["observe.node_monitoring:NodeStatusDocument"],
@@ -171,7 +174,7 @@ def collect(source: object, found: Found) -> None:
 
 def keys_in(function: typing.Any) -> set[str]:
     """The constant keys that a function writes into dicts."""
-    # A command that is decorated with `with_options` is in the closure of its wrapper.
+    # A command that is decorated with `with_dataclass_options` is in the closure of its wrapper.
     function = inspect.getclosurevars(function).nonlocals.get("function", function)
     keys: list[ast.expr | None] = []
     for node in ast.walk(ast.parse(textwrap.dedent(inspect.getsource(function)))):

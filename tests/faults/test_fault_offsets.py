@@ -17,8 +17,8 @@ from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.offsets import (
     CommittedOffsetReader,
+    OffsetReadConsistency,
     OffsetsPending,
-    OffsetStability,
     commit_as_non_member,
 )
 from onceflow.kafka.producer import BlockingCallThread, TransactionalProducer
@@ -85,7 +85,7 @@ class Reader:
     """
 
     def __init__(self, offsets, group, committer, partition):
-        self.answers = dict.fromkeys(OffsetStability, 0)
+        self.answers = dict.fromkeys(OffsetReadConsistency, 0)
         self._offsets, self._group = offsets, group
         self._committer, self._partition = committer, partition
 
@@ -98,7 +98,7 @@ class Reader:
         at = found[self._partition]
         self.answers[stability] += 1
         # A new coordinator may not know the last commit yet, see `kafka.offsets`.
-        known = before if stability is OffsetStability.PROVEN else before - 1
+        known = before if stability is OffsetReadConsistency.PROVEN else before - 1
         assert known <= (at.offset or 0) <= self._committer.tried
         assert at.metadata == (f"at {at.offset}" if at.offset else "")
 
@@ -107,7 +107,7 @@ class Reader:
         while not reached():
             told = (self.answers, self._committer.tried, self._committer.done)
             assert time.monotonic() < deadline, told
-            for stability in OffsetStability:
+            for stability in OffsetReadConsistency:
                 self.read(stability)
 
     def read_on(self):
@@ -161,16 +161,20 @@ def test_proven_offset_read_does_not_trust_a_stale_group_coordinator(three_broke
     offsets = CommittedOffsetReader(ClientConfig(near))
     try:
         assert (
-            offsets.read_blocking(group, {partition}, OffsetStability.STABLE, 4.0)[partition].offset
+            offsets.read_blocking(group, {partition}, OffsetReadConsistency.STABLE, 4.0)[
+                partition
+            ].offset
             == 5
         )
         with pytest.raises((OffsetsPending, Unreachable)):
-            offsets.read_blocking(group, {partition}, OffsetStability.PROVEN, 4.0)
+            offsets.read_blocking(group, {partition}, OffsetReadConsistency.PROVEN, 4.0)
     finally:
         for number in addresses:
             three_brokers.resume(number)
     assert (
-        offsets.read_blocking(group, {partition}, OffsetStability.PROVEN, 60.0)[partition].offset
+        offsets.read_blocking(group, {partition}, OffsetReadConsistency.PROVEN, 60.0)[
+            partition
+        ].offset
         == 9
     )
     offsets.close()

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.kafka, pytest.mark.long]
 
 SOURCE = """
     import faust
-    from onceflow.demo.fault_injection import InjectedFault, break_agent
+    from onceflow.demo.fault_injection import InjectedFault, inject_record_fault_into_agent
 
     class Order(faust.Record, include_metadata=False):
         id: int
@@ -37,7 +37,7 @@ SOURCE = """
             yield order.id  # the demo breaks agents that yield
 
     if "BREAK" in os.environ:
-        break_agent(add, InjectedFault(os.environ["BREAK"]))
+        inject_record_fault_into_agent(add, InjectedFault(os.environ["BREAK"]))
 """
 CUSTOMERS = [f"customer-{number}" for number in range(80)]
 AFFECTED = 1000

@@ -9,18 +9,18 @@ from harness.consensus.process_cluster import HOST, READY_S, open_process_cluste
 from onceflow.coordinator.client import CoordinatorClient
 from onceflow.coordinator.messages import (
     Aborted,
-    ChangeBatch,
-    ChangeResult,
     Committed,
     TxnCategory,
     TxnDecision,
+    TxnLogChangeResult,
+    TxnLogCommand,
 )
 from onceflow.coordinator.reporter import CoordinatorReporter, ReporterIdentity
 from onceflow.ids import BranchId, Incarnation, Partition
 from onceflow.observe.metrics import WorkerMetrics
 from onceflow_consensus.client import ClientOptions
 from onceflow_consensus.transport.addresses import parse_address
-from onceflow_consensus.transport.codec import Consistency
+from onceflow_consensus.transport.codec import QueryConsistencyLevel
 
 SCOPE, APP, OWN = "5c09e0000000cafe", "orders", Incarnation("w")
 EPOCHS = 60
@@ -88,14 +88,16 @@ async def test_coordinator_reports_continue_while_the_leader_is_killed(tmp_path)
         await working
         await until(lambda: records.is_connected and not records.waiting)
         assert (records.dropped, records.rejected) == (0, 0)
-        rows, _offsets, _ = await state_of(group.endpoints.split(","), Consistency.LINEARIZABLE)
+        rows, _offsets, _ = await state_of(
+            group.endpoints.split(","), QueryConsistencyLevel.LINEARIZABLE
+        )
         assert {row.commit_epoch: row.decision for row in rows} == {
             each: decision_of(each) for each in range(1, EPOCHS + 1)
         }
         await until(lambda: not records._backlog.has_offsets)
         await group.wait_equal()
         views = [
-            await state_of([f"{HOST}:{port}"], Consistency.STALE)
+            await state_of([f"{HOST}:{port}"], QueryConsistencyLevel.STALE)
             for port in group.client_ports.values()
         ]
         assert views[0] == views[1] == views[2], group.logs()
@@ -113,8 +115,8 @@ async def test_coordinator_reports_continue_while_the_leader_is_killed(tmp_path)
                 else Committed(OWN, each, "", "v")
                 for each in (1, 3, EPOCHS)
             ]
-            outcomes = await client.submit_changes(ChangeBatch(SCOPE, APP, 1, opposite))
-            assert outcomes == [ChangeResult.CONTRADICTS] * 3
+            outcomes = await client.submit_changes(TxnLogCommand(SCOPE, APP, 1, opposite))
+            assert outcomes == [TxnLogChangeResult.CONTRADICTS] * 3
             assert (await client.fetch_alarms())[1] == 3
         assert (await run_meta_command("kv", "put", "a", "b", f"--endpoints={group.endpoints}"))[
             0
@@ -141,6 +143,6 @@ async def test_without_a_majority_reports_are_queued_and_processing_continues(tm
         for member in killed:
             group.start(member)
         await until(lambda: records.is_connected and not records.waiting)
-        rows, _, _ = await state_of(group.endpoints.split(","), Consistency.LINEARIZABLE)
+        rows, _, _ = await state_of(group.endpoints.split(","), QueryConsistencyLevel.LINEARIZABLE)
         assert len(rows) == 20
         await records.stop(READY_S)

@@ -15,8 +15,8 @@ from onceflow.demo.names import (
     SCHEMA_VARIABLE,
     sink_name_for_schema,
 )
-from onceflow.demo.postgres_schema import LOCAL, OFF, DemoSchema, choose_statistics_database
-from onceflow.demo.run import DemoPlan, run_demo
+from onceflow.demo.postgres_schema import LOCAL, OFF, DemoPostgresSchema, choose_statistics_database
+from onceflow.demo.run import DemoRunOptions, run_demo
 from onceflow.demo.verify import VerificationResult, report_leftover_prepared_txns
 from onceflow.errors import ConfigError, Unreachable
 
@@ -122,7 +122,7 @@ def test_leftover_prepared_transactions_are_reported_and_rolled_back_before_the_
 
 
 def test_an_unreachable_server_yields_a_statement_for_manual_cleanup():
-    place = DemoSchema("host=127.0.0.1 port=1", "onceflow_demo_ab12")
+    place = DemoPostgresSchema("host=127.0.0.1 port=1", "onceflow_demo_ab12")
     told: list[str] = []
     place.remove(told.append)
     assert "DROP SCHEMA onceflow_demo_ab12 CASCADE" in told[0]
@@ -151,7 +151,7 @@ def _on_shared_kafka(kafka, admin, monkeypatch):
 @pytest.mark.kafka
 @pytest.mark.usefixtures("_on_shared_kafka", "_in_postgres")
 def test_statistics_in_postgresql_are_verified_although_workers_are_killed(postgres):
-    outcome = run_demo(DemoPlan(flights=2_500, kills=1))
+    outcome = run_demo(DemoRunOptions(flights=2_500, kills=1))
     assert outcome.findings.examples == []
     assert outcome.verified
     assert ours(postgres) == []
@@ -163,7 +163,7 @@ def test_statistics_in_postgresql_are_verified_although_workers_are_killed(postg
 def test_a_broken_run_fails_in_postgresql_too(postgres, monkeypatch):
     monkeypatch.delenv("ONCEFLOW_BROKER", raising=False)
     monkeypatch.setattr(verify, "_EXAMPLES_MAX", 1_000)
-    outcome = run_demo(DemoPlan(flights=2_500, kills=0, breakage=InjectedFault.DOUBLE))
+    outcome = run_demo(DemoRunOptions(flights=2_500, kills=0, breakage=InjectedFault.DOUBLE))
     assert outcome.format_verdict().startswith("FAILED")
     assert outcome.findings.doubled > 0
     assert outcome.findings.lost == 0

@@ -9,7 +9,7 @@ import pytest
 from onceflow.demo.fault_injection import InjectedFault
 from onceflow.demo.names import POSTGRES_VARIABLE
 from onceflow.demo.postgres_schema import OFF
-from onceflow.demo.run import DemoPlan, run_demo
+from onceflow.demo.run import DemoRunOptions, run_demo
 from onceflow.errors import ConfigError
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.configuration import ClientConfig
@@ -27,7 +27,7 @@ def _own_kafka(monkeypatch):
 @pytest.mark.long
 @pytest.mark.usefixtures("_own_kafka")
 def test_flights_are_verified_although_workers_are_killed():
-    outcome = run_demo(DemoPlan(flights=12_000, kills=2))
+    outcome = run_demo(DemoRunOptions(flights=12_000, kills=2))
     assert outcome.findings.examples == []
     assert outcome.verified
     assert outcome.survived == 2
@@ -53,7 +53,7 @@ def test_flights_are_verified_although_workers_are_killed():
     ],
 )
 def test_a_broken_run_fails_with_its_symptom(breakage, symptom):
-    outcome = run_demo(DemoPlan(flights=2_500, kills=0, breakage=breakage))
+    outcome = run_demo(DemoRunOptions(flights=2_500, kills=0, breakage=breakage))
     assert not outcome.verified
     counts = {name: getattr(outcome.findings, name) for name in ("lost", "doubled", "wrong")}
     assert counts[symptom] > 0
@@ -69,7 +69,7 @@ async def test_a_kafka_with_topics_of_these_names_is_left_alone(kafka, monkeypat
     monkeypatch.setenv("ONCEFLOW_BROKER", kafka.bootstrap)
     try:
         with pytest.raises(ConfigError, match=r"weather\) already exist"):
-            await asyncio.to_thread(run_demo, DemoPlan(flights=10, kills=0))
+            await asyncio.to_thread(run_demo, DemoRunOptions(flights=10, kills=0))
     finally:
         await admin.delete_topics(["weather"])
         admin.close()

@@ -15,7 +15,7 @@ from harness.commands.operated_app import OperatedApp
 from harness.kafka.topics import UNLIMITED_RETENTION, committed_values
 from onceflow import limits
 from onceflow.cli import dlq
-from onceflow.decisions.commit.marker import CommitMarker, MarkerWatermark, ReleaseState
+from onceflow.decisions.commit.marker import CommitMarker, MarkerWatermark, PartitionReleaseState
 from onceflow.ids import CommitEpoch, Incarnation, Partition
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.configuration import ClientConfig
@@ -155,7 +155,7 @@ def test_late_dead_letters_are_flagged_before_replay_and_count_with_a_new_timest
             CommitMarker(
                 Incarnation("w"),
                 CommitEpoch(1),
-                released=ReleaseState.RELEASED,
+                released=PartitionReleaseState.RELEASED,
                 clock=MarkerWatermark(ms),
             ).encode(),
         )

@@ -22,7 +22,7 @@ from onceflow.decisions.commit.marker import parse_marker
 from onceflow.engine.execution.timestamp_propagation import EventTimeHeader, parse_time_header
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import CommittedOffsetReader, OffsetStability
+from onceflow.kafka.offsets import CommittedOffsetReader, OffsetReadConsistency
 
 pytestmark = pytest.mark.kafka
 
@@ -206,7 +206,7 @@ def test_a_delayed_source_partition_causes_no_late_records(kafka, unique, tmp_pa
         """Whether all partitions behind have the clock of the slow one, with news of the other."""
         send(0, 100)
         behind = frozenset(Partition(by_shop, number) for number in (0, 1))
-        found = offsets.read_blocking(app_id, behind, OffsetStability.LATEST)
+        found = offsets.read_blocking(app_id, behind, OffsetReadConsistency.LATEST)
         markers = [parse_marker(at.metadata) for at in found.values()]
         clocks = {marker.clock and marker.clock.clock_ms for marker in markers if marker}
         return clocks == {(AT_S + 1) * 1000}

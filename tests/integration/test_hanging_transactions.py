@@ -17,14 +17,14 @@ from harness.waiting import until
 from harness.workers.app_workers import Program
 from onceflow.engine.clients.context import offset_backup_topic_name
 from onceflow.engine.clients.kafka_clients import transactional_ids
-from onceflow.engine.clients.offset_backup import encode_scattered_table_record
+from onceflow.engine.clients.offset_backup import encode_not_key_partitioned_record
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.hanging_transactions import (
     HangingTxnRepair,
-    RepairBudget,
+    HangingTxnRepairLimits,
     coordinator_partition_for,
     find_blocked_partitions,
 )
@@ -190,7 +190,7 @@ def test_a_worker_ends_a_hanging_transaction_that_blocks_only_its_metadata_recor
     cluster, tmp_path
 ):
     """The worker used to wait for the transaction timeout, which never ends a hanging one."""
-    topic, note = offset_backup_topic_name("noted"), encode_scattered_table_record("other")
+    topic, note = offset_backup_topic_name("noted"), encode_not_key_partitioned_record("other")
     create(cluster, only_at_away(topic, **{"cleanup.policy": "compact"}))
     confirm(cluster, writer_of(cluster, "noted"), topic, (note.key, note.value))
 
@@ -205,7 +205,9 @@ def repair(kafka, topic, ids, log_bytes=1 << 20):
         with closing(KafkaAdmin(config)) as admin:
             survey = await find_blocked_partitions(admin, config.group, [topic], {})
             assert survey.blocked.keys() == {Partition(topic, 0)}
-            attempt = HangingTxnRepair(admin, config, re.compile(ids), RepairBudget(60, log_bytes))
+            attempt = HangingTxnRepair(
+                admin, config, re.compile(ids), HangingTxnRepairLimits(60, log_bytes)
+            )
             await attempt.run(survey.blocked)
             return attempt
 

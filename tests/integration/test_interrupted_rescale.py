@@ -11,7 +11,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 import onceflow
 from onceflow.engine.tables.row_layouts import create_row_decoder
 from onceflow.ids import Partition
-from onceflow.kafka.command_writer import CommandTxnWriter, OutgoingRecord
+from onceflow.kafka.command_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.partitioner import partition_for
 from onceflow.operate.rescale.row_migration import PLAIN_KEY_FORMS, RowPartitionMover
@@ -59,7 +59,7 @@ class Log:
 def log(kafka, unique, monkeypatch):
     monkeypatch.setattr(changelog_rows, "RESCALE_PIECE_RECORDS", 1)
     topic = unique("log")
-    with CommandTxnWriter(ClientConfig(kafka.bootstrap), topic) as writer:
+    with CliTransactionWriter(ClientConfig(kafka.bootstrap), topic) as writer:
         writer.take_over()
         yield Log(kafka, topic, writer)
 

@@ -13,7 +13,7 @@ from harness.kafka.topics import produce
 from harness.kafka.wire_format import Api
 from onceflow.errors import NameRefused, TopologyError, Unreachable
 from onceflow.ids import Partition
-from onceflow.kafka.admin import KafkaAdmin, LogOffsets
+from onceflow.kafka.admin import KafkaAdmin, LogStartAndEndOffsets
 from onceflow.kafka.configuration import ClientConfig, ClientHooks, build_producer_config
 from onceflow.kafka.offsets import CommittedOffsetReader
 from onceflow.kafka.producer import TransactionalProducer
@@ -81,8 +81,8 @@ async def test_watermarks_times_and_deleted_records(kafka, admin, unique):
     rows = [{"value": b"v", "partition": 0, "timestamp": 1_000 * (i + 1)} for i in range(10)]
     await asyncio.to_thread(produce, kafka.bootstrap, topic, rows)
     assert await admin.fetch_watermarks([zero, one]) == {
-        zero: LogOffsets(0, 10),
-        one: LogOffsets(0, 0),
+        zero: LogStartAndEndOffsets(0, 10),
+        one: LogStartAndEndOffsets(0, 0),
     }
     found = await admin.offsets_for_times({zero: 4_500, one: 4_500})
     assert found == {zero: 4, one: None}

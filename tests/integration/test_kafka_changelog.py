@@ -14,7 +14,7 @@ from onceflow.engine.execution.input_partition import InputPartitions
 from onceflow.engine.tasks.table_backfill import BackfillRange, TableBackfill
 from onceflow.errors import DataAtRisk, Unreachable
 from onceflow.ids import Partition
-from onceflow.kafka.changelog_reader import LOG_END, LOG_START, ChangelogReader, LogStartJump
+from onceflow.kafka.changelog_reader import LOG_END, LOG_START, ChangelogReader, SkipToLogStart
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.producer import TransactionalProducer
 
@@ -169,7 +169,7 @@ async def test_a_start_offset_below_the_log_is_reported_and_one_beyond_it_is_rej
     await fill(kafka.bootstrap, topic, 100, 1)
     await admin.delete_records({partition: 40})
     reader = await opened(config, {partition: 10})
-    assert reader.jumps == [LogStartJump(partition, 10, 40)]
+    assert reader.jumps == [SkipToLogStart(partition, 10, 40)]
     assert len(values(await drain(reader))) == 60
     reader.close()
     with pytest.raises(DataAtRisk, match="deleted and recreated"):

@@ -23,8 +23,8 @@ from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.offsets import (
     CommittedOffsetReader,
     OffsetAndMetadata,
+    OffsetReadConsistency,
     OffsetsPending,
-    OffsetStability,
 )
 
 pytestmark = pytest.mark.kafka
@@ -111,10 +111,10 @@ def test_a_reader_is_no_member_of_the_group_it_reads(clients, group, offsets):
     group.send(3)
     group.commit()
     assert offsets.read_blocking(
-        group.name, group.wanted, OffsetStability.STABLE, FAR_S
+        group.name, group.wanted, OffsetReadConsistency.STABLE, FAR_S
     ) == group.expected(3)
     assert offsets.read_blocking(
-        group.name, group.wanted, OffsetStability.LATEST, FAR_S
+        group.name, group.wanted, OffsetReadConsistency.LATEST, FAR_S
     ) == group.expected(3)
     described = clients.admin.describe_consumer_groups([group.name])[group.name].result(FAR_S)
     assert described.members == []
@@ -143,27 +143,32 @@ def test_pending_offsets_are_reported_within_the_timeout_and_later_reads_work(gr
     group.send(1)
     for _ in range(2):
         with pytest.raises(OffsetsPending, match=r"are still pending after 0\.5 s") as pending:
-            offsets.read_blocking(group.name, group.wanted, OffsetStability.STABLE, 0.5, FAR_S)
+            offsets.read_blocking(
+                group.name, group.wanted, OffsetReadConsistency.STABLE, 0.5, FAR_S
+            )
         assert pending.value.partitions == group.wanted
     empty = {group.partition: OffsetAndMetadata(None, "")}
-    assert offsets.read_blocking(group.name, group.wanted, OffsetStability.LATEST, FAR_S) == empty
+    assert (
+        offsets.read_blocking(group.name, group.wanted, OffsetReadConsistency.LATEST, FAR_S)
+        == empty
+    )
     group.commit()
     assert offsets.read_blocking(
-        group.name, group.wanted, OffsetStability.STABLE, FAR_S
+        group.name, group.wanted, OffsetReadConsistency.STABLE, FAR_S
     ) == group.expected(1)
 
 
 def test_an_unresponsive_broker_is_unreachable_not_pending(proxy, group, offsets):
     group.send(1)
-    assert offsets.read_blocking(group.name, group.wanted, OffsetStability.LATEST, FAR_S)
+    assert offsets.read_blocking(group.name, group.wanted, OffsetReadConsistency.LATEST, FAR_S)
     proxy.block()
-    for stability in OffsetStability:
+    for stability in OffsetReadConsistency:
         with pytest.raises(Unreachable, match="no response within"):
             offsets.read_blocking(group.name, group.wanted, stability, 0.5)
     proxy.unblock()
     group.commit()
     assert offsets.read_blocking(
-        group.name, group.wanted, OffsetStability.STABLE, FAR_S
+        group.name, group.wanted, OffsetReadConsistency.STABLE, FAR_S
     ) == group.expected(1)
 
 
@@ -178,7 +183,7 @@ def test_threads_keep_reading_while_others_time_out_and_while_the_reader_closes(
         # The last two never give up, so that something is read however slow the broker is.
         bound_s = 0.2 + number / 20 if number < 6 else FAR_S
         while not stopping.is_set():
-            stability = list(OffsetStability)[number % 2]
+            stability = list(OffsetReadConsistency)[number % 2]
             with suppress(OffsetsPending, Unreachable):
                 found.append(offsets.read_blocking(group.name, group.wanted, stability, bound_s))
             with turned:

@@ -28,18 +28,18 @@ from onceflow.errors import (
     Unreachable,
 )
 from onceflow.ids import Partition
-from onceflow.kafka.command_writer import CommandTxnWriter, OutgoingRecord
+from onceflow.kafka.command_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig, GroupProtocol
 from onceflow.kafka.offsets import (
     CommittedOffsetReader,
     OffsetAndMetadata,
+    OffsetReadConsistency,
     OffsetsPending,
-    OffsetStability,
 )
 from onceflow.kafka.partitioner import partition_for
 from onceflow.kafka.producer import (
     BlockingCallThread,
-    PlainProducer,
+    NonTransactionalProducer,
     ProducerFull,
     TransactionalProducer,
     TxnEndOutcome,
@@ -195,18 +195,18 @@ async def test_offsets_and_marker_commit_with_the_epoch_and_hold_stable_reads_ba
         rows = [(both[0], 0, "m1"), (both[1], 0, "m1")]
         await blocking(producer.send_offsets, rows, metadata)
         assert (await blocking(producer.commit_transaction, FAR_S)).error is None
-        stable = await offsets.fetch_committed(group, both, OffsetStability.STABLE, FAR_S)
+        stable = await offsets.fetch_committed(group, both, OffsetReadConsistency.STABLE, FAR_S)
         assert stable == {p: OffsetAndMetadata(0, "m1") for p in both}
         producer.begin()
         rows = [(both[0], 7, "m2"), (both[1], 0, "m2")]
         await blocking(producer.send_offsets, rows, metadata)
-        latest = await offsets.fetch_committed(group, both, OffsetStability.LATEST, FAR_S)
+        latest = await offsets.fetch_committed(group, both, OffsetReadConsistency.LATEST, FAR_S)
         assert latest == {p: OffsetAndMetadata(0, "m1") for p in both}
         with pytest.raises(OffsetsPending) as pending:
-            await offsets.fetch_committed(group, both, OffsetStability.STABLE, 0.5, FAR_S)
+            await offsets.fetch_committed(group, both, OffsetReadConsistency.STABLE, 0.5, FAR_S)
         assert pending.value.partitions == frozenset(both)
         await blocking(producer.commit_transaction, FAR_S)
-        found = await offsets.fetch_committed(group, both, OffsetStability.STABLE, FAR_S)
+        found = await offsets.fetch_committed(group, both, OffsetReadConsistency.STABLE, FAR_S)
         assert found == {both[0]: OffsetAndMetadata(7, "m2"), both[1]: OffsetAndMetadata(0, "m2")}
 
 
@@ -270,7 +270,7 @@ async def test_partitions_without_a_commit_have_no_offset(admin, offsets, unique
     await admin.create_topic(topic, 1)
     partition = Partition(topic, 0)
     found = await offsets.fetch_committed(
-        unique("group"), [partition], OffsetStability.STABLE, FAR_S
+        unique("group"), [partition], OffsetReadConsistency.STABLE, FAR_S
     )
     assert found == {partition: OffsetAndMetadata(None, "")}
 
@@ -412,7 +412,7 @@ async def test_a_plain_producer_serves_each_event_loop(kafka, admin, unique):
     """Web servers without ASGI use one event loop per request."""
     topic = unique("out")
     await admin.create_topic(topic, 1)
-    producer = PlainProducer(ClientConfig(kafka.bootstrap))
+    producer = NonTransactionalProducer(ClientConfig(kafka.bootstrap))
 
     async def send():
         return (await producer.send(topic, b"v", b"k")).offset
@@ -430,7 +430,7 @@ async def test_a_plain_producer_waits_for_the_first_write_to_a_new_partition(
 ):
     topic = unique("out")
     await admin.create_topic(topic, 1)
-    producer = PlainProducer(ClientConfig(proxy.bootstrap))
+    producer = NonTransactionalProducer(ClientConfig(proxy.bootstrap))
     refused = proxy.rule(Api.PRODUCE, Fault.REFUSE_PRODUCE)
     sent = [producer.send(topic, b"first", b"k")]
     await asyncio.to_thread(refused.wait_hit)
@@ -668,7 +668,7 @@ async def test_a_plain_producer_completes_futures_on_the_loop(
 ):
     topic = unique("out")
     await admin.create_topic(topic, 1)
-    producer = PlainProducer(config)
+    producer = NonTransactionalProducer(config)
     sent_ms = time.time_ns() // 1_000_000
     futures = [producer.send(topic, b"%d" % i, None, headers=[("h", b"1")]) for i in range(500)]
     deliveries = await asyncio.gather(*futures)
@@ -686,7 +686,7 @@ async def test_the_tool_writer_limits_batch_sizes_and_reports_a_rejected_record(
 ):
     topic = unique("small")
     await admin.create_topic(topic, 1, config={"max.message.bytes": "20000"})
-    with CommandTxnWriter(config, unique("tool")) as writer:
+    with CliTransactionWriter(config, unique("tool")) as writer:
         await blocking(writer.take_over)
         many = [OutgoingRecord(topic, 0, b"k", os.urandom(1_000)) for _ in range(100)]
         await blocking(writer.write, many)

@@ -13,12 +13,12 @@ from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin, describe_group
 from onceflow.kafka.changelog_reader import read_to_end
-from onceflow.kafka.command_writer import CommandTxnWriter, OutgoingRecord
+from onceflow.kafka.command_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.offsets import (
     CommittedOffsetReader,
     OffsetAndMetadata,
-    OffsetStability,
+    OffsetReadConsistency,
     commit_as_non_member,
 )
 
@@ -66,7 +66,7 @@ def test_external_offset_commits_succeed_only_while_the_group_is_empty(kafka, un
     assert asyncio.run(members()) == ()
     commit_as_non_member(config, group, {Partition(topic, 0): (1, "again")})
     offsets = CommittedOffsetReader(config)
-    assert offsets.read_blocking(group, frozenset(wanted), OffsetStability.STABLE, 30.0) == {
+    assert offsets.read_blocking(group, frozenset(wanted), OffsetReadConsistency.STABLE, 30.0) == {
         Partition(topic, 0): OffsetAndMetadata(1, "again"),
         Partition(topic, 1): OffsetAndMetadata(0, "first"),
     }
@@ -78,7 +78,7 @@ def test_a_second_writer_with_the_same_id_fences_the_first(kafka, unique, monkey
     monkeypatch.setattr(limits, "SLOW_END_TXN_S", 60.0)
     config = ClientConfig(kafka.bootstrap)
     topic, name = topic_of(kafka, unique("out")), unique("tool")
-    with CommandTxnWriter(config, name) as earlier, CommandTxnWriter(config, name) as later:
+    with CliTransactionWriter(config, name) as earlier, CliTransactionWriter(config, name) as later:
         earlier.take_over()
         earlier.write([OutgoingRecord(topic, 0, b"k", b"1")])
         later.take_over()

@@ -11,7 +11,7 @@ import pytest
 
 from onceflow.demo.names import POSTGRES_VARIABLE
 from onceflow.demo.postgres_schema import OFF
-from onceflow.demo.run import DemoPlan, run_demo
+from onceflow.demo.run import DemoRunOptions, run_demo
 from onceflow.kafka.broker_probe import fetch_api_versions
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.membership import supports_consumer_protocol
@@ -50,7 +50,7 @@ def test_the_demo_is_verified_on_this_kafka_version(monkeypatch, version, protoc
     monkeypatch.setenv("KAFKA_HOME", str(distribution(version)))
     monkeypatch.setenv("ONCEFLOW_GROUP_PROTOCOL", protocol)
     monkeypatch.setenv(POSTGRES_VARIABLE, OFF)
-    outcome = run_demo(DemoPlan(flights=12_000, kills=1))
+    outcome = run_demo(DemoRunOptions(flights=12_000, kills=1))
     assert outcome.verified, outcome.format_verdict()
     assert outcome.survived == 1
 

@@ -19,7 +19,7 @@ import pytest
 from harness.releases.stored_data import archived_kafka, unpack
 from harness.workers.app_workers import Program
 from onceflow.supervisor.embedded_coordinator import (
-    build_directory_arguments,
+    build_coordinator_directory_args,
     run_embedded_coordinator,
 )
 
@@ -111,7 +111,7 @@ def test_a_worker_resumes_from_data_stored_by_an_earlier_version(place, has_stor
     if not has_stores:
         shutil.rmtree(place / "kept-data" / "v1")
     coordinator = run_embedded_coordinator(
-        build_directory_arguments(place / "kept-data" / "coordinator")
+        build_coordinator_directory_args(place / "kept-data" / "coordinator")
     )
     with archived_kafka(place) as kafka, coordinator as address:
         program = Program(place, SOURCE, bootstrap=kafka.bootstrap, app_id="kept", static=True)

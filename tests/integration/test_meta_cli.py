@@ -17,7 +17,7 @@ from onceflow_consensus.client import ClientOptions
 from onceflow_consensus.errors import GroupUnreachable
 from onceflow_consensus.testing.trace_judge import main as judge_traces
 from onceflow_consensus.transport.addresses import Address
-from onceflow_consensus.transport.codec import BackupRequest, HelloAccepted, encode_message
+from onceflow_consensus.transport.codec import BackupRequest, HandshakeAccepted, encode_message
 from onceflow_consensus.transport.connection import encode_frame
 
 CERTIFICATES = Path(__file__).parents[1] / "harness" / "certificates"
@@ -311,7 +311,7 @@ async def test_a_node_that_disconnects_without_a_response_is_not_treated_as_empt
     """A backup can then continue with the next node."""
 
     async def greet_and_leave(reader, writer):
-        writer.write(encode_frame(encode_message(HelloAccepted(1, 1 << 20))))
+        writer.write(encode_frame(encode_message(HandshakeAccepted(1, 1 << 20))))
         await reader.read(1)
         writer.close()
 

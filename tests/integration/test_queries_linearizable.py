@@ -43,14 +43,14 @@ SOURCE = """
         PollThread._run_iteration = turn_later
 
     if "BELIEVES" in os.environ:  # that a partition which is open is still its own
-        from onceflow.decisions.query_routing import OwnershipProof
+        from onceflow.decisions.query_routing import PartitionOwnershipStatus
         from onceflow.engine.clients.kafka_clients import KafkaClients
         from onceflow.engine.runtime.query_service import QueryService
-        from onceflow.kafka.offsets import OffsetStability
+        from onceflow.kafka.offsets import OffsetReadConsistency
 
-        QueryService.evaluate_marker = lambda *_: OwnershipProof.OURS
+        QueryService.get_ownership_from_marker = lambda *_: PartitionOwnershipStatus.OURS
         read = KafkaClients.read_offsets
-        unproven = {OffsetStability.PROVEN: OffsetStability.STABLE}
+        unproven = {OffsetReadConsistency.PROVEN: OffsetReadConsistency.STABLE}
         KafkaClients.read_offsets = lambda self, which, how: \
 read(self, which, unproven.get(how, how))
 """

@@ -14,7 +14,7 @@ from harness.kafka.topics import read_committed_records
 from onceflow import limits
 from onceflow.engine.clients.context import wall_ms
 from onceflow.errors import Unreachable
-from onceflow.kafka.command_writer import CommandTxnWriter
+from onceflow.kafka.command_writer import CliTransactionWriter
 from onceflow.kafka.partitioner import partition_for
 from onceflow.operate.rescale import row_migration
 from onceflow.operate.state import changelog_rows
@@ -92,7 +92,7 @@ class Growing(AppWithWorkers):
 
     def killed_anywhere(self, monkeypatch, *options):
         """Run the command until one comes to the end; each dies a step later than the last one."""
-        write, kills = CommandTxnWriter.write, 0
+        write, kills = CliTransactionWriter.write, 0
         words = ("rescale", "APP", f"{self.source}=6", "--record-key", "tens=same", "--execute")
         while True:
             left = iter(range(kills + 1))
@@ -105,9 +105,9 @@ class Growing(AppWithWorkers):
                     message = "killed before the transaction, or behind it"
                     raise Unreachable(message)
 
-            monkeypatch.setattr(CommandTxnWriter, "write", dying)
+            monkeypatch.setattr(CliTransactionWriter, "write", dying)
             code, _, err = self.run(*words, *options)
-            monkeypatch.setattr(CommandTxnWriter, "write", write)
+            monkeypatch.setattr(CliTransactionWriter, "write", write)
             if code == 0:
                 return kills
             assert code == 3, err

@@ -24,7 +24,7 @@ from onceflow.decisions.commit.marker import CommitMarker
 from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.errors import Unreachable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
-from onceflow.kafka.command_writer import CommandTxnWriter
+from onceflow.kafka.command_writer import CliTransactionWriter
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.offsets import commit_as_non_member
 from onceflow.operate.reset import execute
@@ -99,7 +99,12 @@ def test_an_application_starts_from_scratch_even_after_a_reset_killed_at_any_ste
     assert shop.live() == [2, 3, 2]
 
     # Killed behind the guard, in the middle of the changelogs, and before the last commit.
-    for step in ("_empty_changelogs", "_empty_partition", "remove_stores", "commit_as_non_member"):
+    for step in (
+        "_empty_changelogs",
+        "_tombstone_changelog_partition",
+        "remove_stores",
+        "commit_as_non_member",
+    ):
         _interrupt(monkeypatch, step)
         code, _, err = shop.run("reset", "APP", "--execute")
         assert code == 3, err
@@ -136,7 +141,7 @@ def _interrupt(monkeypatch, step):
         if step == "commit_as_non_member" and len(calls) == 1:
             return real(*arguments)
         # Some changelogs are emptied, others are not.
-        if step == "_empty_partition" and len(calls) == 1:
+        if step == "_tombstone_changelog_partition" and len(calls) == 1:
             return real(*arguments)
         message = f"killed in {step}"
         raise Unreachable(message)
@@ -189,7 +194,7 @@ def test_a_stalled_reset_changes_nothing_after_another_reset_finished(shop, monk
     # Each commit spends the writer, as one does that takes long, so that it takes its id anew.
     monkeypatch.setattr(limits, "SLOW_END_TXN_S", 0.0)
     monkeypatch.setattr(execute, "TOMBSTONES_MAX", 1)
-    take_over, calls = CommandTxnWriter.take_over, []
+    take_over, calls = CliTransactionWriter.take_over, []
 
     def take_over_late(writer):
         calls.append(writer)
@@ -198,7 +203,7 @@ def test_a_stalled_reset_changes_nothing_after_another_reset_finished(shop, monk
             shop.send(changelog, [(b'"b"', b"2", 0, None)])
         take_over(writer)
 
-    monkeypatch.setattr(CommandTxnWriter, "take_over", take_over_late)
+    monkeypatch.setattr(CliTransactionWriter, "take_over", take_over_late)
     code, _, err = shop.run("reset", "APP", "--execute")
     assert (code, "Another reset" in err) == (4, True)
     assert [

@@ -14,7 +14,7 @@ from onceflow.engine.adapter.joins import SchemaPairCodec
 from onceflow.errors import ConfigError
 from onceflow.schemas.registered_schema import encode_schema_prefix
 from onceflow.schemas.registry import RegistryClient
-from onceflow.state.join_buffer_rows import pack_pair
+from onceflow.state.join_buffer_rows import pack_joined_values
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 
@@ -68,10 +68,14 @@ def test_the_schemas_of_pairs_are_those_of_their_values(unique):
     app = onceflow.App(unique("app"))
     left, right = (app.topic(unique(name), value_serializer="avro") for name in ("a", "b"))
     pairs = SchemaPairCodec(left=left, right=right)
-    values = [pack_pair(b"1", b"2"), pack_pair(b"3", None), None]
+    values = [pack_joined_values(b"1", b"2"), pack_joined_values(b"3", None), None]
     assert sorted(filter(None, pairs.iter_schema_payloads(values))) == [b"1", b"2", b"3"]
     nested = SchemaPairCodec(left=app.topic(unique("c"), value_serializer=pairs), right=right)
-    assert {*nested.iter_schema_payloads([pack_pair(values[0], b"4")])} == {b"1", b"2", b"4"}
+    assert {*nested.iter_schema_payloads([pack_joined_values(values[0], b"4")])} == {
+        b"1",
+        b"2",
+        b"4",
+    }
 
 
 async def test_a_foreign_key_join_rejects_keys_with_a_schema_id(schema_registry, unique, tmp_path):

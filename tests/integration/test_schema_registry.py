@@ -225,7 +225,9 @@ async def test_a_message_is_decoded_by_its_class_and_another_type_is_dead_letter
     registry.register(f"{source}-value", "PROTOBUF", proto())
     other = proto().replace("Order", "Payment")
     number = registry.register(f"{unique('payments')}-value", "PROTOBUF", other)
-    generated, _ = ProtobufSchema(proto("optional string note = 3;"), {}).find_message("shop.Order")
+    generated, _ = ProtobufSchema(
+        proto("optional string note = 3;"), {}
+    ).find_message_class_and_indexes("shop.Order")
     app = make_app(schema_registry, unique("app"), on_error="dead_letter")
     orders = app.topic(source, value_type=generated, value_serializer="protobuf")
     seen = agent_that_keeps(app, orders)
@@ -247,7 +249,7 @@ async def test_proto_imports_of_a_class_are_registered_with_its_schema(
     target, money = unique("orders"), f"{unique('money')}.proto"
     texts = {money: 'syntax = "proto3"; package shop; message Money { int64 cents = 1; }'}
     text = f'syntax = "proto3"; import "{money}"; message Order {{ shop.Money price = 1; }}'
-    generated, _ = ProtobufSchema(text, texts).find_message("Order")
+    generated, _ = ProtobufSchema(text, texts).find_message_class_and_indexes("Order")
     app = make_app(schema_registry, unique("app"), schema_registration="allow")
     orders = app.topic(target, value_type=generated, value_serializer="protobuf")
     seen = agent_that_keeps(app, orders)
@@ -259,7 +261,10 @@ async def test_proto_imports_of_a_class_are_registered_with_its_schema(
         assert seen == [message]
     latest = registry.fetch_latest(f"{target}-value").schema
     assert [*latest.references] == [money]
-    assert ProtobufSchema(latest.text, latest.references).find_message("Order")[1] == b"\0"
+    assert (
+        ProtobufSchema(latest.text, latest.references).find_message_class_and_indexes("Order")[1]
+        == b"\0"
+    )
     runtime = get_runtime(app)
     found = check_schema_compatibility(runtime)
     assert [each.level for each in found] == [FindingLevel.OK, FindingLevel.OK], found[0].message
@@ -450,8 +455,10 @@ async def test_a_message_of_another_class_is_not_sent(schema_registry, registry,
     registry.register(f"{target}-value", "PROTOBUF", proto())
     app = make_app(schema_registry, unique("app"))
     untyped = app.topic(target, value_serializer="protobuf")
-    other, _ = ProtobufSchema(proto().replace("Order", "Payment"), {}).find_message(None)
-    newer, _ = ProtobufSchema(proto("string note = 3;"), {}).find_message(None)
+    other, _ = ProtobufSchema(
+        proto().replace("Order", "Payment"), {}
+    ).find_message_class_and_indexes(None)
+    newer, _ = ProtobufSchema(proto("string note = 3;"), {}).find_message_class_and_indexes(None)
     typed = app.topic(target, value_type=newer, value_serializer="protobuf")
     async with TopologyDriver(app, tmp_path):
         with pytest.raises(SerializationError, match=r"the value is a shop\.Payment"):

@@ -25,13 +25,13 @@ from harness.monitoring.page_documents import (
     troubled_worker,
 )
 from harness.programs.prerequisites import require_program
-from onceflow.http.server import AddressOrigin, HttpAddress, HttpDataSources, HttpServer
+from onceflow.http.server import HttpAddress, HttpDataSources, HttpServer, ListenAddressOrigin
 from onceflow.limits import PAGE_PARTITIONS_MAX
 from onceflow.observe.health import WorkerHealth
 from onceflow.observe.metrics import WorkerMetrics
-from onceflow.observe.status_snapshot import WorkerFacts, truncate_rows
+from onceflow.observe.status_snapshot import WorkerStatusValues, truncate_rows
 
-ANY_PORT = HttpAddress(port=0, origin=AddressOrigin.EXPLICIT)
+ANY_PORT = HttpAddress(port=0, origin=ListenAddressOrigin.EXPLICIT)
 
 TEXT = "document.getElementById('{}').textContent.trim()"
 WORKER_SECTIONS = [
@@ -200,7 +200,7 @@ async def test_it_refreshes_itself_and_keeps_its_place(browser, served):
         await tab.value("window.scrollTo(0, 700)")
         before = await tab.value(TEXT.format("offset_lag"))
         facts = board.build_document()
-        board.publish(WorkerFacts(facts.partitions, offset_lag=31_337))
+        board.publish(WorkerStatusValues(facts.partitions, offset_lag=31_337))
         add_ended_epochs(board, 3)
         await tab.until(f"{TEXT.format('offset_lag')} === '31,337'")
         assert before == "2,259"
@@ -242,7 +242,7 @@ async def test_of_very_many_partitions_it_shows_the_worst_and_how_many_there_are
     rows = [
         dataclasses.replace(first, topic="t" * 240, partition=number) for number in range(3_000)
     ]
-    board.publish(WorkerFacts(truncate_rows(rows, PAGE_PARTITIONS_MAX)))
+    board.publish(WorkerStatusValues(truncate_rows(rows, PAGE_PARTITIONS_MAX)))
     server = served(board)
     async with browser.tab() as tab:
         await tab.open(server.url, width=390)

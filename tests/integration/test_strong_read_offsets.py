@@ -9,13 +9,17 @@ import pytest
 from confluent_kafka import Consumer, TopicCollection, TopicPartition
 
 from harness.commands.operated_app import AppWithWorkers, apps_in_folder, running_coordinator
-from onceflow.decisions.commit.marker import OffsetBackupRecord, ReleaseState, parse_marker
+from onceflow.decisions.commit.marker import OffsetBackupRecord, PartitionReleaseState, parse_marker
 from onceflow.engine.clients.context import offset_backup_topic_name
 from onceflow.engine.clients.offset_backup import encode_backup_record
 from onceflow.ids import Partition
 from onceflow.kafka.blocking_requests import CONSUMER_OFFSETS_TOPIC
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import CommittedOffsetReader, OffsetStability, ProbeOffsetPartition
+from onceflow.kafka.offsets import (
+    CommittedOffsetReader,
+    CoordinatorProbePartition,
+    OffsetReadConsistency,
+)
 
 pytestmark = pytest.mark.kafka
 
@@ -89,7 +93,7 @@ def shop(tmp_path, kafka, unique, monkeypatch):
 
 def assert_proves_nothing(metadata):
     marker = parse_marker(metadata)
-    assert (marker.released, marker.with_participants) == (ReleaseState.RELEASED, 0)
+    assert (marker.released, marker.with_participants) == (PartitionReleaseState.RELEASED, 0)
 
 
 def test_a_strong_read_commits_no_offset_that_earlier_versions_read(shop):
@@ -103,9 +107,9 @@ def test_a_strong_read_commits_no_offset_that_earlier_versions_read(shop):
 def test_a_strong_read_commit_on_the_offset_backup_topic_is_a_valid_marker(shop):
     witness = Partition(shop.topic(shop.positions), 0)
     with closing(CommittedOffsetReader(ClientConfig(shop.bootstrap))) as offsets:
-        offsets.witness = ProbeOffsetPartition(witness)
+        offsets.witness = CoordinatorProbePartition(witness)
         offsets.read_blocking(
-            shop.app_id, frozenset({Partition(shop.source, 0)}), OffsetStability.PROVEN, 60
+            shop.app_id, frozenset({Partition(shop.source, 0)}), OffsetReadConsistency.PROVEN, 60
         )
     assert_proves_nothing(shop.stored(shop.positions).metadata)
 

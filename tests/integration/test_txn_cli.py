@@ -16,7 +16,7 @@ from harness.commands.operated_app import running_coordinator
 from harness.sinks.sqlite_participant import SqliteParticipant
 from onceflow.cli.option_groups import now_ms
 from onceflow.coordinator.client import CoordinatorClient
-from onceflow.coordinator.messages import ChangeBatch, Leased
+from onceflow.coordinator.messages import Leased, TxnLogCommand
 from onceflow.decisions.commit.marker import CommitMarker
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.sinks.gid import Scope
@@ -80,7 +80,7 @@ class Shop:
             address = parse_address(find_running_coordinator(self.folder / "data" / "coordinator"))
             async with CoordinatorClient(ClientOptions("onceflow", [address])) as client:
                 lease = Leased(OWNER, "w-0", "host", 4, 600_000)
-                told = ChangeBatch(self.scope.scope, self.app_id, told_unix_ms, [lease])
+                told = TxnLogCommand(self.scope.scope, self.app_id, told_unix_ms, [lease])
                 await client.submit_changes(told)
 
         asyncio.run(tell())

@@ -15,7 +15,7 @@ from harness.waiting import until
 from harness.workers.app_workers import Program
 from harness.workers.fork_server import script
 from onceflow.supervisor.embedded_coordinator import (
-    build_directory_arguments,
+    build_coordinator_directory_args,
     run_embedded_coordinator,
 )
 
@@ -147,7 +147,7 @@ class Bank:
 @pytest.fixture
 def bank(kafka, unique, tmp_path, postgres_place):
     with run_embedded_coordinator(
-        build_directory_arguments(tmp_path / "coordinator")
+        build_coordinator_directory_args(tmp_path / "coordinator")
     ) as coordinator:
         bank = Bank(tmp_path, kafka.bootstrap, unique("bank"), postgres_place, coordinator)
         yield bank

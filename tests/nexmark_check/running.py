@@ -25,7 +25,7 @@ from nexmark_check.judge import QUERIES, Form
 from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.decisions.event_time.grace_period import LATE_WINDOWS_HEADER
 from onceflow.supervisor.embedded_coordinator import (
-    build_directory_arguments,
+    build_coordinator_directory_args,
     run_embedded_coordinator,
 )
 
@@ -83,7 +83,7 @@ def run(place, names, kills=()):
         told = {"NEXMARK_QUERIES": ",".join(names)}
         if any(QUERIES[name].form is Form.FILES for name in names):
             group = run_embedded_coordinator(
-                build_directory_arguments(place.directory / "coordinator")
+                build_coordinator_directory_args(place.directory / "coordinator")
             )
             told["ONCEFLOW_COORDINATOR"] = stack.enter_context(group)
         if len(names) == 1:

@@ -139,7 +139,7 @@ class Both:
                 self.turns.schedule_retry(at, each.offset, many)
             else:
                 each.state, each.size_bytes, each.together = "ended", many, self.together
-                self.turns.mark_completed(at, each.offset, many)
+                self.turns.mark_record_completed(at, each.offset, many)
             self.loop.look()
 
     def commit(self, at, *_):
@@ -147,7 +147,7 @@ class Both:
         records = self.loop.records[at]
         going = self.loop.going(at, [each.offset for each in records])
         gone, self.loop.records[at] = [each.offset for each in records[:going]], records[going:]
-        assert self.turns.pop_committed(at, gone[-1] + 1 if gone else 0) == gone
+        assert self.turns.pop_committed_offsets(at, gone[-1] + 1 if gone else 0) == gone
 
     def abort(self, at, *_):
         """All records since the last commit come again; their calls are not repeated."""
@@ -158,7 +158,7 @@ class Both:
         """The agent has nothing else to read."""
         waiting = [each.offset for each in self.loop.records[at] if each.state != "ended"]
         if waiting:
-            self.turns.mark_urgent(at, waiting[0])
+            self.turns.exempt_record_from_memory_budget(at, waiting[0])
             self.loop.urged[at] = waiting[0]
 
     def repeat(self, at, *_):
@@ -166,7 +166,7 @@ class Both:
         for each in self.loop.records[at]:
             if each.state == "ended" and each.key is None:
                 each.state, each.size_bytes = "waits", 0
-                self.turns.requeue_completed(at, each.offset)
+                self.turns.requeue_completed_record(at, each.offset)
                 self.loop.look()
 
     def lose(self, at, *_):
@@ -185,7 +185,7 @@ class Both:
         for each, records in self.loop.records.items():
             offsets = [record.offset for record in records]
             assert self.turns.count_deliverable(each, offsets) == self.loop.going(each, offsets)
-            assert self.turns.first_uncommitted(each) == next(iter(offsets), None)
+            assert self.turns.get_first_uncommitted_offset(each) == next(iter(offsets), None)
 
 
 STEPS = st.lists(
@@ -216,7 +216,7 @@ def test_after_a_cancel_only_records_with_finished_calls_are_delivered():
         turns.add_record(first, offset)
     turns.start_next_call()
     turns.on_call_returned(first)
-    turns.mark_completed(first, 0)
+    turns.mark_record_completed(first, 0)
     turns.start_next_call()
     turns.cancel_queued_calls([first, PARTITIONS[1]])
     assert turns.start_next_call() is None

@@ -13,7 +13,10 @@ import pytest
 
 import onceflow
 from harness.driver.event_time_scenarios import commit_at_random_times
-from onceflow.decisions.event_time.bounded_run import ClosingTarget, WorkerExitCondition
+from onceflow.decisions.event_time.bounded_run import (
+    WindowClosingTargetWatermark,
+    WorkerExitCondition,
+)
 from onceflow.engine.runtime import bounded_run
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
@@ -22,7 +25,7 @@ SEEDS = 6
 TOPICS = "counted", "visited", "rung", "summed", "late"
 
 
-class BySeconds(ClosingTarget):
+class BySeconds(WindowClosingTargetWatermark):
     """Waits after each second in which anything is told."""
 
     def limit_after_callback(self, due_ms, sent_to):
@@ -110,7 +113,7 @@ async def test_results_match_closing_second_by_second(seed, tmp_path, monkeypatc
     monkeypatch.setattr(bounded_run, "POLL_S", 0.001)
     monkeypatch.setattr("onceflow.engine.event_time.callbacks.CLOSING_S_MAX", 3600.0)
     with monkeypatch.context() as by_seconds:
-        by_seconds.setattr(bounded_run, "ClosingTarget", BySeconds)
+        by_seconds.setattr(bounded_run, "WindowClosingTargetWatermark", BySeconds)
         expected, steps = await closed(seed, tmp_path / "many")
     found, fewer = await closed(seed, tmp_path / "few")
     assert found == expected

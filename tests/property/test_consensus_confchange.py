@@ -12,17 +12,17 @@ from onceflow_consensus.errors import ConfChangeRefused
 from onceflow_consensus.quorum.majority import VoteResult
 from onceflow_consensus.raft.confchange import (
     LEAVE_JOINT,
-    ChangeOp,
     ConfChange,
     ConfChangeTransition,
+    MembershipChangeOp,
     SinglePeerChange,
     change_configuration,
     create_configuration,
-    leave_joint,
+    leave_joint_configuration,
 )
 from onceflow_consensus.raft.tracker import ProgressTracker
 
-singles = st.builds(SinglePeerChange, st.sampled_from(ChangeOp), st.integers(0, 5))
+singles = st.builds(SinglePeerChange, st.sampled_from(MembershipChangeOp), st.integers(0, 5))
 changes = st.one_of(
     st.just(LEAVE_JOINT),
     st.builds(
@@ -72,4 +72,4 @@ def test_a_joint_change_equals_applying_its_operations_one_by_one(operations):
         )
     except ConfChangeRefused:
         return
-    assert leave_joint(joint.configuration).configuration == by_one
+    assert leave_joint_configuration(joint.configuration).configuration == by_one

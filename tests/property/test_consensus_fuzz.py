@@ -25,10 +25,10 @@ from onceflow_consensus.raft.messages import (
 from onceflow_consensus.storage.durable_log import DurableLog, WriteRequest
 from onceflow_consensus.storage.records import LogBase
 from onceflow_consensus.testing import casefile
-from onceflow_consensus.testing.casefile import CaseUnreadable
-from onceflow_consensus.testing.history import HistoryUnreadable, parse_history
+from onceflow_consensus.testing.casefile import CaseFileFormatError
+from onceflow_consensus.testing.history import UncheckableHistoryError, parse_history
 from onceflow_consensus.testing.memory_disk import MemoryDisk
-from onceflow_consensus.testing.trace_lines import TraceUnreadable, parse_trace
+from onceflow_consensus.testing.trace_lines import TraceFormatError, parse_trace
 from onceflow_consensus.transport.addresses import decode_address_book
 from onceflow_consensus.transport.codec import (
     PAXOS_CODEC,
@@ -271,9 +271,9 @@ TRACE = """
 @pytest.mark.parametrize(
     ("read", "text", "refusal"),
     [
-        (casefile.parse_directives, STORY, CaseUnreadable),
-        (parse_history, HISTORY, HistoryUnreadable),
-        (parse_trace, TRACE, TraceUnreadable),
+        (casefile.parse_directives, STORY, CaseFileFormatError),
+        (parse_history, HISTORY, UncheckableHistoryError),
+        (parse_trace, TRACE, TraceFormatError),
     ],
     ids=["case", "history", "trace"],
 )

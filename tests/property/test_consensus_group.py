@@ -20,9 +20,9 @@ from onceflow_consensus.paxos.node import PaxosNode
 from onceflow_consensus.paxos.state import ProposerPhase
 from onceflow_consensus.raft.confchange import (
     EMPTY_CONFIGURATION,
-    ChangeOp,
     ConfChange,
     ConfChangeTransition,
+    MembershipChangeOp,
     SinglePeerChange,
     create_configuration,
 )
@@ -34,9 +34,9 @@ from onceflow_consensus.raft.messages import (
 )
 from onceflow_consensus.raft.node import RaftNode
 from onceflow_consensus.raft.options import RaftOptions, StorageMode
-from onceflow_consensus.raft.ready import SendReport
+from onceflow_consensus.raft.ready import PeerSendResult
 from onceflow_consensus.raft.state import Role
-from onceflow_consensus.raft.tracker import ProgressState
+from onceflow_consensus.raft.tracker import FollowerReplicationMode
 from onceflow_consensus.testing.memory_disk import MemoryLog
 
 PEERS = range(1, 6)
@@ -257,7 +257,7 @@ class World:
         elif choice == 2:
             node.transfer_leadership(self.random.choice(list(PEERS)))
         elif choice == 3:
-            node.report(self.random.choice(list(PEERS)), self.random.choice(list(SendReport)))
+            node.report(self.random.choice(list(PEERS)), self.random.choice(list(PeerSendResult)))
         elif choice == 4:
             self.disturb_leadership(peer)
         else:
@@ -268,7 +268,9 @@ class World:
         if self.random.random() < 0.2:
             return ConfChange()
         singles = tuple(
-            SinglePeerChange(self.random.choice(list(ChangeOp)), self.random.choice(list(PEERS)))
+            SinglePeerChange(
+                self.random.choice(list(MembershipChangeOp)), self.random.choice(list(PEERS))
+            )
             for _ in range(self.random.choice([1, 1, 2, 3]))
         )
         return ConfChange(singles, self.random.choice(list(ConfChangeTransition)))
@@ -336,8 +338,8 @@ class World:
                 node.tick(self.random.randrange(4, 8))
                 for follower, progress in node.status.progress.items():
                     # A driver tells how the sending of a snapshot went.
-                    if progress.state is ProgressState.SNAPSHOT:
-                        node.report(follower, SendReport.SNAPSHOT_DELIVERED)
+                    if progress.state is FollowerReplicationMode.SNAPSHOT:
+                        node.report(follower, PeerSendResult.SNAPSHOT_DELIVERED)
             for _ in range(3):
                 self.do_ready(peer)
                 self.do_thread(peer, 0)

@@ -13,24 +13,24 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from harness.sampling import examples
 from onceflow_consensus.kv import (
-    CompareValue,
-    CompareVersion,
-    Delete,
-    Deleted,
-    Found,
+    CompareFailedResponse,
+    DeleteKeyCommand,
     Get,
+    GetValueResponse,
+    KeyDeletedResponse,
     KeyValueMachine,
-    Mismatch,
+    KeyWrittenResponse,
+    PrefixScanQuery,
     Put,
-    Scan,
-    Written,
+    PutIfValueMatches,
+    PutIfVersionMatches,
     decode_response,
     encode_command,
     encode_query,
 )
 from onceflow_consensus.sessions import (
     CommandStatus,
-    ReplicatedState,
+    StateMachineWithSessions,
     decode_session_id,
     encode_registration,
     split_status_and_response,
@@ -45,9 +45,9 @@ keys = st.sampled_from(KEYS)
 values = st.sampled_from(VALUES)
 commands = st.one_of(
     st.builds(Put, keys, values),
-    st.builds(CompareValue, keys, st.one_of(st.none(), values), values),
-    st.builds(CompareVersion, keys, st.integers(0, 5), values),
-    st.builds(Delete, keys),
+    st.builds(PutIfValueMatches, keys, st.one_of(st.none(), values), values),
+    st.builds(PutIfVersionMatches, keys, st.integers(0, 5), values),
+    st.builds(DeleteKeyCommand, keys),
 )
 
 
@@ -60,18 +60,18 @@ class Model:
 
     def apply(self, command):
         value, version = self.entries.get(command.key, (None, 0))
-        if isinstance(command, Delete):
+        if isinstance(command, DeleteKeyCommand):
             if version:
                 self.writes += 1
                 del self.entries[command.key]
-            return Deleted(version)
-        if isinstance(command, CompareValue) and command.expected != value:
-            return Mismatch(version)
-        if isinstance(command, CompareVersion) and command.expected != version:
-            return Mismatch(version)
+            return KeyDeletedResponse(version)
+        if isinstance(command, PutIfValueMatches) and command.expected != value:
+            return CompareFailedResponse(version)
+        if isinstance(command, PutIfVersionMatches) and command.expected != version:
+            return CompareFailedResponse(version)
         self.writes += 1
         self.entries[command.key] = (command.value, self.writes)
-        return Written(self.writes)
+        return KeyWrittenResponse(self.writes)
 
 
 class Client:
@@ -91,7 +91,7 @@ class Sessions(RuleBasedStateMachine):
 
     def __init__(self):
         super().__init__()
-        self.state = ReplicatedState(KeyValueMachine())
+        self.state = StateMachineWithSessions(KeyValueMachine())
         self.model = Model()
         self.clients: list[Client] = []
         self.log: list[bytes] = []
@@ -169,25 +169,27 @@ class Sessions(RuleBasedStateMachine):
 
     @rule()
     def restart_from_a_snapshot(self):
-        restored = ReplicatedState(KeyValueMachine())
+        restored = StateMachineWithSessions(KeyValueMachine())
         restored.restore(self.state.take_snapshot())
         self.state = restored
 
     @rule()
     def replay_gives_the_same_state(self):
-        replayed = ReplicatedState(KeyValueMachine())
+        replayed = StateMachineWithSessions(KeyValueMachine())
         for index, data in enumerate(self.log, 1):
             replayed.apply(index, data)
         assert b"".join(replayed.take_snapshot()) == b"".join(self.state.take_snapshot())
 
     @invariant()
     def the_space_is_that_of_the_model(self):
-        page = decode_response(self.state.query(encode_query(Scan(b""))))
+        page = decode_response(self.state.query(encode_query(PrefixScanQuery(b""))))
         assert {row[0]: row[1:] for row in page.rows} == self.model.entries
         assert [row[0] for row in page.rows] == sorted(self.model.entries)
         for key in KEYS:
             found = self.model.entries.get(key, (b"", 0))
-            assert decode_response(self.state.query(encode_query(Get(key)))) == Found(*found)
+            assert decode_response(self.state.query(encode_query(Get(key)))) == GetValueResponse(
+                *found
+            )
 
 
 TestSessions = Sessions.TestCase

@@ -15,20 +15,20 @@ from onceflow.coordinator import app_state
 from onceflow.coordinator.messages import (
     Aborted,
     Begun,
-    ChangeBatch,
-    ChangeResult,
     Committed,
     Ended,
     Finding,
     Heuristic,
     Leased,
     Left,
-    ListTransactions,
+    ListTransactionsQuery,
     Observed,
     OffsetsMoved,
     Prepared,
     TxnCategory,
     TxnDecision,
+    TxnLogChangeResult,
+    TxnLogCommand,
     decode_query_response,
     decode_response,
     encode_command,
@@ -62,7 +62,7 @@ CHANGES = st.one_of(
 )
 COMMANDS = st.builds(
     lambda scope, unix_ms, changes: encode_command(
-        ChangeBatch(scope, "app-" + scope, unix_ms, changes)
+        TxnLogCommand(scope, "app-" + scope, unix_ms, changes)
     ),
     st.sampled_from("ab"),
     st.integers(0, 9),
@@ -101,7 +101,7 @@ class Replica:
 
 def rows_of(machine):
     for standing in TxnCategory:
-        question = encode_query(ListTransactions("", standing))
+        question = encode_query(ListTransactionsQuery("", standing))
         yield from decode_query_response(machine.query(question)).rows
 
 
@@ -159,13 +159,13 @@ def test_the_first_of_two_conflicting_decisions_wins(entries, incarnation, epoch
     replica = Replica()
     for entry in entries:
         replica.apply(entry)
-    told = ChangeBatch(
+    told = TxnLogCommand(
         "a", "app-a", 0, [Committed(incarnation, epoch, "", "x"), Aborted(incarnation, epoch, "x")]
     )
     (response,) = replica.apply((0, [encode_command(told)]))
     assert decode_response(response).outcomes in (
-        [ChangeResult.APPLIED, ChangeResult.CONTRADICTS],
-        [ChangeResult.ALREADY, ChangeResult.CONTRADICTS],
-        [ChangeResult.CONTRADICTS, ChangeResult.ALREADY],
-        [ChangeResult.FORGOTTEN, ChangeResult.FORGOTTEN],
+        [TxnLogChangeResult.APPLIED, TxnLogChangeResult.CONTRADICTS],
+        [TxnLogChangeResult.ALREADY, TxnLogChangeResult.CONTRADICTS],
+        [TxnLogChangeResult.CONTRADICTS, TxnLogChangeResult.ALREADY],
+        [TxnLogChangeResult.FORGOTTEN, TxnLogChangeResult.FORGOTTEN],
     )

@@ -14,26 +14,26 @@ from random import Random
 import pytest
 
 from harness.sampling import seeds
-from onceflow.decisions.commit.events import StartPosition
+from onceflow.decisions.commit.events import PartitionStartPosition
 from onceflow.decisions.commit.marker import (
     CommitEpoch,
     CommitMarker,
     Incarnation,
-    count_attempts_at_claim,
-    count_attempts_at_commit,
-    count_isolated_attempts,
+    compute_attempt_count_on_commit,
+    compute_attempt_count_on_takeover,
+    count_single_record_attempts,
 )
 from onceflow.decisions.error_policy import (
     PERMANENT_AFTER_FAILURES,
     PROBE_ONE_IN,
     AbortAndRetry,
-    CommitAttemptCountFirst,
+    CommitAttemptCountBeforeRetry,
     FailureAction,
     FailureKind,
     FailureOptions,
     FailurePolicy,
     PauseSuspectPartitions,
-    ProcessInIsolation,
+    ProcessRecordsInOwnEpoch,
     ReadUntilSuspectRecord,
     RecordFailure,
     RepeatedFailureTracker,
@@ -91,10 +91,12 @@ class Application:
                 Incarnation("x"), CommitEpoch(1), attempts=self.attempts[partition]
             )
             waiting = any(each >= self.committed[partition] for each in self.offsets[partition])
-            self.attempts[partition] = count_attempts_at_claim(marker, {NEXT}) if waiting else 0
-        policy.on_claimed(
+            self.attempts[partition] = (
+                compute_attempt_count_on_takeover(marker, {NEXT}) if waiting else 0
+            )
+        policy.on_partitions_taken_over(
             {
-                each: StartPosition(Offset(self.committed[each]), self.attempts[each])
+                each: PartitionStartPosition(Offset(self.committed[each]), self.attempts[each])
                 for each in PARTITIONS
             }
         )
@@ -120,7 +122,7 @@ class Application:
         positions = dict(self.committed)
         done: list[tuple[Partition, int]] = []
         dead: list[tuple[Partition, int]] = []
-        noted = {plan.partition} if isinstance(plan, CommitAttemptCountFirst) else set()
+        noted = {plan.partition} if isinstance(plan, CommitAttemptCountBeforeRetry) else set()
         for partition, batch in self.batches(policy, plan, hands):
             failed = self.give(policy, partition, batch, done, dead)
             if failed is not None:
@@ -139,10 +141,10 @@ class Application:
             left = [o for o in self.offsets[partition] if o >= self.committed[partition]]
             size = self.random.randrange(1, self.batch_max + 1)
             match plan:
-                case CommitAttemptCountFirst():
+                case CommitAttemptCountBeforeRetry():
                     return
-                case ProcessInIsolation(suspect, records):
-                    end = policy.get_isolation_limit(suspect) or float("inf")
+                case ProcessRecordsInOwnEpoch(suspect, records):
+                    end = policy.get_isolation_end_offset(suspect) or float("inf")
                     below = sum(offset < end for offset in left)
                     size = min(records, max(1, below))
                     left = left[:size] if partition == suspect else []
@@ -159,7 +161,7 @@ class Application:
 
     def give(self, policy, partition, batch, done, dead) -> RecordFailure | None:
         """One batch to the agent, all or nothing."""
-        if len(batch) == 1 and not policy.is_clear:
+        if len(batch) == 1 and not policy.has_no_pending_failures:
             ending = policy.get_failure_action(partition, Offset(batch[0]), "agent")
             if ending is not None:
                 assert ending is FailureAction.DEAD_LETTER
@@ -193,7 +195,7 @@ class Application:
     def commit(self, policy, positions, noted) -> None:
         for partition, offset in positions.items():
             moved = offset > self.committed[partition]
-            self.attempts[partition] = count_attempts_at_commit(
+            self.attempts[partition] = compute_attempt_count_on_commit(
                 self.attempts[partition], moved=moved, is_isolating=partition in noted
             )
             self.committed[partition] = offset
@@ -265,10 +267,10 @@ def test_a_poison_pill_far_past_the_committed_offset_is_found_in_few_restarts(bl
 
 def test_policy_and_commit_marker_agree_on_recorded_attempts():
     policy = FailurePolicy({}, OPTIONS)
-    policy.on_claimed(
-        {PARTITIONS[0]: StartPosition(Offset(5), attempts=2 + OPTIONS.retries_max + 1)}
+    policy.on_partitions_taken_over(
+        {PARTITIONS[0]: PartitionStartPosition(Offset(5), attempts=2 + OPTIONS.retries_max + 1)}
     )
-    assert count_isolated_attempts(2 + OPTIONS.retries_max + 1) == OPTIONS.retries_max + 1
+    assert count_single_record_attempts(2 + OPTIONS.retries_max + 1) == OPTIONS.retries_max + 1
     assert policy.get_failure_action(PARTITIONS[0], Offset(5), "agent") is FailureAction.DEAD_LETTER
 
 
@@ -312,16 +314,16 @@ def test_a_cause_that_failed_many_records_in_a_row_is_dead_lettered_without_retr
 
     for offset in range(PERMANENT_AFTER_FAILURES):
         for _ in range(OPTIONS.retries_max + 1):
-            assert policy.get_immediate_action(failed(offset)) is None
+            assert policy.get_action_if_not_retried(failed(offset)) is None
             policy.handle_failure(failed(offset))
         policy.on_commit(
             dict.fromkeys(PARTITIONS, Offset(offset + 1)), dict.fromkeys(PARTITIONS, 0)
         )
-    assert policy.get_immediate_action(failed(100)) is FailureAction.DEAD_LETTER
-    assert policy.get_immediate_action(failed(100, "another")) is None
+    assert policy.get_action_if_not_retried(failed(100)) is FailureAction.DEAD_LETTER
+    assert policy.get_action_if_not_retried(failed(100, "another")) is None
     policy.handle_failure(failed(100, "another"))
     policy.on_commit(dict.fromkeys(PARTITIONS, Offset(101)), dict.fromkeys(PARTITIONS, 0))
-    assert policy.get_immediate_action(failed(102)) is None, (
+    assert policy.get_action_if_not_retried(failed(102)) is None, (
         "a retry succeeded, so failures may pass"
     )
 

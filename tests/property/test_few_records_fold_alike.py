@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from harness.sampling import examples
 from onceflow.columns import aggregate, column_extraction
-from onceflow.columns.aggregate import AggregateSpec, WindowedFold
+from onceflow.columns.aggregate import AggregateSpec, ColumnarWindowAggregator
 from onceflow.columns.aggregate_rows import decode_window_start_ms
 from onceflow.columns.batch import RecordBatch
 from onceflow.errors import ColumnDecodeError, ProcessingError
@@ -89,8 +89,8 @@ class Worker:
         self.rows = {}
         self.tables = []
         with self.limit():
-            self.fold = WindowedFold(spec)
-            self.typed = WindowedFold(spec, output_values=self.values)
+            self.fold = ColumnarWindowAggregator(spec)
+            self.typed = ColumnarWindowAggregator(spec, output_values=self.values)
 
     @contextmanager
     def limit(self):

@@ -14,8 +14,8 @@ from onceflow.decisions.event_time.watermark_propagation import (
     SourceWatermarks,
 )
 from onceflow.decisions.event_time.watermarks import (
-    IdleTimeout,
     InputWatermark,
+    PartitionIdleTimeout,
     Progress,
     WatermarkState,
 )
@@ -56,8 +56,8 @@ class Stage:
         }
         for _ in range(self.world.random.choice((0, 1, 6))):
             self.world.act(self)  # anything may happen in between
-        now_ms, patience = self.world.now_ms, IdleTimeout(idle_after_ms)
-        self.known = self.known.after_poll(looks, now_ms, lambda _: 0, patience)
+        now_ms, patience = self.world.now_ms, PartitionIdleTimeout(idle_after_ms)
+        self.known = self.known.with_poll_result(looks, now_ms, lambda _: 0, patience)
         self.marks.discard_reached_watermarks(self.marker_ms)
         self.marks.add(len(self.log), self.known)
 
@@ -84,7 +84,7 @@ class Stage:
         after = self.task.after_epoch(
             {self.partition: progress},
             self.world.now_ms,
-            lambda _: IdleTimeout(idle_after_ms),
+            lambda _: PartitionIdleTimeout(idle_after_ms),
             [frozenset({self.partition.topic})],
         )
         self.undecided = transaction, position, read, after

@@ -19,7 +19,11 @@ from onceflow.errors import ConfigError
 from onceflow.schemas import json_validation
 from onceflow.schemas.avro_reader import _AvroReaderFactory
 from onceflow.schemas.json_validation import create_json_validator
-from onceflow.schemas.registered_schema import RegisteredSchema, SchemaText, encode_schema_prefix
+from onceflow.schemas.registered_schema import (
+    RegisteredSchema,
+    SchemaDefinition,
+    encode_schema_prefix,
+)
 from onceflow.schemas.schema_cache import SCHEMA_READ_ERRORS, SchemaCache, SchemaWriterSpec
 
 PREFIX = encode_schema_prefix(1)
@@ -42,7 +46,7 @@ class Having:
 
 def use(kind, text, value=b"", references=None):
     """Read and write with a schema; return why it cannot be read, and why not be written with."""
-    schemas = SchemaCache(lambda: Having(SchemaText(kind, text, references or {})))
+    schemas = SchemaCache(lambda: Having(SchemaDefinition(kind, text, references or {})))
     unwritable = None
     with limit_steps(STEPS):
         schemas.fetch_schema(PREFIX)
@@ -178,7 +182,7 @@ def test_a_value_that_a_library_cannot_convert_is_unreadable():
         ("AVRO", json.dumps(decimal), b"1" * 5_000, "a decimal has 5,000 bytes"),
         ("PROTOBUF", google, bytes([0, 10, len(nan)]) + nan, "number_value"),
     ):
-        schemas = SchemaCache(lambda kind=kind, text=text: Having(SchemaText(kind, text, {})))
+        schemas = SchemaCache(lambda kind=kind, text=text: Having(SchemaDefinition(kind, text, {})))
         schemas.fetch_schema(PREFIX)
         with pytest.raises(ValueError, match=reason):
             schemas.read(PREFIX + value)
@@ -187,7 +191,7 @@ def test_a_value_that_a_library_cannot_convert_is_unreadable():
 def test_memory_for_absent_protobuf_fields_is_limited_by_the_value_size():
     fields = "".join(f"string f{at} = {at}; " for at in range(1, 301))
     text = f"message All {{ repeated Wide all = 1; }} message Wide {{ {fields} }}"
-    schemas = SchemaCache(lambda: Having(SchemaText("PROTOBUF", text, {})))
+    schemas = SchemaCache(lambda: Having(SchemaDefinition("PROTOBUF", text, {})))
     schemas.fetch_schema(PREFIX)
     assert len(schemas.read(PREFIX + b"\0" + b"\x0a\0" * 500)["all"]) == 500
     with pytest.raises(ValueError, match="too many fields: more than 176,048"):
@@ -217,11 +221,11 @@ def test_exponential_schema_references_abort_validation():
     twice = {f"L{at}": {"allOf": [{"$ref": f"#/definitions/L{at + 1}"}] * 2} for at in range(30)}
     known = {"$schema": "http://json-schema.org/draft-07/schema#", "properties": {"a": {}}}
     schema = {"$ref": "#/definitions/L0", "definitions": twice | {"L30": known}}
-    check = create_json_validator(SchemaText("JSON", json.dumps(schema), {}))
+    check = create_json_validator(SchemaDefinition("JSON", json.dumps(schema), {}))
     with limit_steps(4 * STEPS), pytest.raises(ValueError, match="refers to itself too often"):
         check(b"{}")
     check = create_json_validator(
-        SchemaText("JSON", json.dumps(known | {"items": {"$ref": "#"}}), {})
+        SchemaDefinition("JSON", json.dumps(known | {"items": {"$ref": "#"}}), {})
     )
     check(b"[" * 50 + b"1, 2, 3" + b"]" * 50)
 
@@ -243,7 +247,9 @@ def test_a_catastrophically_slow_pattern_aborts_validation(schema, value, monkey
     monkeypatch.setattr(json_validation, "JSON_SCHEMA_PATTERNS_S_MAX", 0.05)
     draft = {"$schema": "http://json-schema.org/draft-07/schema#"}
     other = json.dumps(draft | {"pattern": SLOW})
-    check = create_json_validator(SchemaText("JSON", json.dumps(draft | schema), {"other": other}))
+    check = create_json_validator(
+        SchemaDefinition("JSON", json.dumps(draft | schema), {"other": other})
+    )
     text = json.dumps(value).replace("?", "a" * 60 + "b")
     with pytest.raises(ValueError, match="patterns took longer than"):
         check(text.encode())
@@ -266,7 +272,7 @@ NAMED = {"properties": {"id": {}}, "patternProperties": {"^x": {"type": "integer
     ],
 )
 def test_patterns_are_applied_as_json_schema_says(schema, value, reason):
-    check = create_json_validator(SchemaText("JSON", json.dumps(schema), {}))
+    check = create_json_validator(SchemaDefinition("JSON", json.dumps(schema), {}))
     with nullcontext() if reason is None else pytest.raises(ValueError, match=reason):
         check(json.dumps(value).encode())
 

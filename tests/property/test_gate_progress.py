@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness.sampling import examples
-from onceflow.engine.execution.gate import Cursor, Gate
+from onceflow.engine.execution.gate import RecordDeliveryGate, SubscriptionCursor
 from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.errors import InvariantViolation
 from onceflow.ids import AttemptId, Partition
@@ -31,9 +31,9 @@ class World:
 
     def __init__(self, readers: int, seed: int) -> None:
         self.random = random.Random(seed)
-        self.gate = Gate(AttemptId(1, 0))
+        self.gate = RecordDeliveryGate(AttemptId(1, 0))
         self.freed: list[InFlightBatch] = []
-        self.cursors = [Cursor(self.gate, self.freed.append) for _ in range(readers)]
+        self.cursors = [SubscriptionCursor(self.gate, self.freed.append) for _ in range(readers)]
         self.handed: list[dict[Partition, list[int]]] = [{} for _ in self.cursors]
         for cursor in self.cursors:
             self.gate.add(cursor)
@@ -62,7 +62,9 @@ class World:
         while True:
             batch = await cursor.next_batch()
             while cursor.batch is batch:
-                if self.gate.closed and not await self.gate.wait_for_admission(cursor, batch):
+                if self.gate.closed and not await self.gate.wait_until_record_allowed(
+                    cursor, batch
+                ):
                     continue
                 index = cursor.index
                 cursor.in_progress += 1
@@ -148,8 +150,8 @@ def test_an_aborted_attempt_leaves_nothing_behind(seed: int, cut: int) -> None:
 
 def test_offsets_are_rejected_while_a_record_is_in_progress() -> None:
     async def scenario() -> None:
-        gate = Gate(AttemptId(1, 0))
-        cursor = Cursor(gate, lambda _: None)
+        gate = RecordDeliveryGate(AttemptId(1, 0))
+        cursor = SubscriptionCursor(gate, lambda _: None)
         gate.add(cursor)
         cursor.done[PARTITIONS[0]] = 0
         cursor.in_progress = 1

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from onceflow.engine.serde.json_codec import (
     build_record_factory,
     install_json_codec,
-    is_plain_record,
+    is_record_without_conversions,
 )
 
 
@@ -109,7 +109,11 @@ def test_a_fast_path_record_equals_the_one_its_class_builds(record, members, is_
 
 
 def test_classes_with_code_of_their_own_are_not_plain():
-    assert [record for record in RECORDS if is_plain_record(record)] == [Plain, Filled, Derived]
+    assert [record for record in RECORDS if is_record_without_conversions(record)] == [
+        Plain,
+        Filled,
+        Derived,
+    ]
 
 
 def test_no_code_of_a_plain_class_runs(monkeypatch):

@@ -13,18 +13,18 @@ import pytest
 import onceflow
 from harness.commands.in_memory import RestartableApp, topic
 from onceflow.engine.delivery import branch_resolution
-from onceflow.operate.reset.planning import ResetRequest, StartAt, TableResetMode
+from onceflow.operate.reset.planning import ResetRequest, ResetStartPosition, TableResetMode
 
 SEEDS = [*range(4), *[pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 40)]]
 ANEW = ResetRequest()
-STANDING = ResetRequest(StartAt.KEPT, tables=TableResetMode.KEPT)
+STANDING = ResetRequest(ResetStartPosition.KEPT, tables=TableResetMode.KEPT)
 OUTPUTS = "told", "last"
 GRACE = 1000
 STEPS = (
     None,
     None,
     "_empty_changelogs",
-    "_empty_partition",
+    "_tombstone_changelog_partition",
     "remove_stores",
     "commit_as_non_member",
 )
@@ -152,7 +152,7 @@ class Life:
                 await driver.advance(self.random.choice((0, 5000)))
                 await feed(driver, self.some())
             await driver._wait_for_processing()
-            await driver._end_epoch()
+            await driver._commit_current_epoch()
             if self.random.random() < 0.5:
                 driver._on_worker_exit(RuntimeError("killed"), 9)
 

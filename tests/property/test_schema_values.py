@@ -13,9 +13,13 @@ from hypothesis import strategies as st
 
 from harness.sampling import examples
 from harness.steps import limit_steps
-from onceflow.schemas.avro_reader import create_value_reader, parse_avro
-from onceflow.schemas.avro_writer import create_lossless_check, create_union_resolver
-from onceflow.schemas.registered_schema import RegisteredSchema, SchemaText, encode_schema_prefix
+from onceflow.schemas.avro_reader import create_value_reader, parse_avro_schema
+from onceflow.schemas.avro_writer import create_data_loss_check, create_union_resolver
+from onceflow.schemas.registered_schema import (
+    RegisteredSchema,
+    SchemaDefinition,
+    encode_schema_prefix,
+)
 from onceflow.schemas.schema_cache import SCHEMA_READ_ERRORS, SchemaCache, SchemaWriterSpec
 from onceflow.schemas.schema_cache import _create_format_writer as writer_of
 
@@ -63,7 +67,7 @@ def types(draw, names, depth=0):
 
 
 def reader(schema, start=0):
-    parsed, named = parse_avro(SchemaText("AVRO", json.dumps(schema), {}))
+    parsed, named = parse_avro_schema(SchemaDefinition("AVRO", json.dumps(schema), {}))
     return parsed, create_value_reader(parsed, named, start)
 
 
@@ -73,7 +77,9 @@ def test_avro_is_read_as_fastavro_reads_it(data):
     schema, values = data.draw(types([]).filter(lambda found: found[0] != "bytes"))
     parsed, read = reader(schema)
     value = data.draw(values)
-    check = create_lossless_check(*parse_avro(SchemaText("AVRO", json.dumps(schema), {})))
+    check = create_data_loss_check(
+        *parse_avro_schema(SchemaDefinition("AVRO", json.dumps(schema), {}))
+    )
     assert check is None or check(value) is None or schema in ("float", "double")
     written = io.BytesIO()
     fastavro.schemaless_writer(written, parsed, value)
@@ -115,7 +121,7 @@ def test_avro_writes_the_given_value_exactly_or_fails(kind, around, value):
     value = {"a": value} if around == "record" else value
     _, read = reader(schema, 5)
     wish = SchemaWriterSpec("orders", "value", "AVRO", None, None, lambda _: None, bytes)
-    registered = RegisteredSchema(1, SchemaText("AVRO", json.dumps(schema), {}))
+    registered = RegisteredSchema(1, SchemaDefinition("AVRO", json.dumps(schema), {}))
     try:
         written = writer_of(registered, wish)(value)
     except SCHEMA_READ_ERRORS:
@@ -170,7 +176,7 @@ def test_the_types_of_unions_are_those_that_fastavro_chooses(draw):
     drawn = Unions(draw)
     schema = [drawn.type(name) for name in "PQR"]
     value = drawn.value(schema)
-    parsed, named = parse_avro(SchemaText("AVRO", json.dumps(schema), {}))
+    parsed, named = parse_avro_schema(SchemaDefinition("AVRO", json.dumps(schema), {}))
 
     def written(given):
         out = io.BytesIO()
@@ -197,7 +203,7 @@ def test_mutually_recursive_records_are_written_in_few_steps(last):
     first = chain("A")
     first["fields"][0] = {"name": "next", "type": ["null", "A", chain("B")]}
     wish = SchemaWriterSpec("orders", "value", "AVRO", None, None, lambda _: None, bytes)
-    write = writer_of(RegisteredSchema(1, SchemaText("AVRO", json.dumps(first), {})), wish)
+    write = writer_of(RegisteredSchema(1, SchemaDefinition("AVRO", json.dumps(first), {})), wish)
     value = {"next": None, "last": last}
     for _ in range(60):
         value = {"next": value | {"-type": "A"}, "last": 1}
@@ -225,9 +231,9 @@ class Known:
 
     def fetch_by_prefix(self, prefix):
         texts = {
-            encode_schema_prefix(1): SchemaText("AVRO", json.dumps(RECURSIVE), {}),
-            encode_schema_prefix(2): SchemaText("PROTOBUF", PROTO, {}),
-            encode_schema_prefix(3): SchemaText("JSON", "{}", {}),
+            encode_schema_prefix(1): SchemaDefinition("AVRO", json.dumps(RECURSIVE), {}),
+            encode_schema_prefix(2): SchemaDefinition("PROTOBUF", PROTO, {}),
+            encode_schema_prefix(3): SchemaDefinition("JSON", "{}", {}),
         }
         return texts.get(prefix)
 

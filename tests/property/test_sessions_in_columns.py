@@ -130,7 +130,7 @@ class Life:
         self.check_rows()
 
     def attempt(self, batches, over_ms, clock_ms, ringing):
-        self.fold.set_close_time(over_ms)
+        self.fold.set_session_close_time(over_ms)
         late = [self.fold.update(batch) for batch, _ in batches]
         return late, self.fold.collect_changes(clock_ms, ringing)
 

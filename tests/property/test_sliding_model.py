@@ -35,7 +35,7 @@ class Key:
     def add(self, at_ms, name):
         """Add a name to the value at a time; return how many blocks that changed."""
         blocks = SlidingBlockUpdater(self.blocks.get, joined, self.size_ms)
-        changed = blocks.plan_update(at_ms, lambda value: (*(value or ()), name))
+        changed = blocks.compute_changed_blocks(at_ms, lambda value: (*(value or ()), name))
         self.blocks |= changed
         return len(changed)
 

@@ -23,12 +23,12 @@ from harness.state.task_stores import open_store
 from onceflow.errors import DeserializationError
 from onceflow.state.database import StoreMemoryBudget
 from onceflow.state.keys import (
-    decode_seconds,
-    encode_seconds,
+    build_window_store_key,
+    decode_sortable_seconds,
+    encode_sortable_seconds,
     from_changelog_key,
     split_window_key,
     to_changelog_key,
-    window_key,
 )
 from onceflow.state.task_store import TableChanges
 
@@ -46,10 +46,12 @@ RANGES = st.tuples(KEYS, KEYS).map(sorted)
 
 @given(BOUNDS, BOUNDS)
 def test_encoded_seconds_sort_as_numbers_and_round_trip(one, other):
-    assert decode_seconds(encode_seconds(one)) == one
-    assert math.copysign(1, decode_seconds(encode_seconds(one))) == math.copysign(1, one)
+    assert decode_sortable_seconds(encode_sortable_seconds(one)) == one
+    assert math.copysign(1, decode_sortable_seconds(encode_sortable_seconds(one))) == math.copysign(
+        1, one
+    )
     if one != other:
-        assert (encode_seconds(one) < encode_seconds(other)) == (one < other)
+        assert (encode_sortable_seconds(one) < encode_sortable_seconds(other)) == (one < other)
 
 
 @given(st.tuples(BOUNDS, BOUNDS, st.text()), st.tuples(BOUNDS, BOUNDS, st.text()))
@@ -58,7 +60,7 @@ def test_window_keys_sort_as_start_end_and_inner_bytes(one, other):
     (one, other) = (
         (start + 0.0, end + 0.0, orjson.dumps(inner)) for start, end, inner in (one, other)
     )
-    keys = [window_key(inner, start, end) for start, end, inner in (one, other)]
+    keys = [build_window_store_key(inner, start, end) for start, end, inner in (one, other)]
     assert (keys[0] < keys[1]) == (one < other)
     assert split_window_key(keys[0]) == (one[2], one[0], one[1])
 
@@ -67,7 +69,7 @@ def test_window_keys_sort_as_start_end_and_inner_bytes(one, other):
 def test_windowed_changelog_keys_round_trip(key, start, end):
     changelog_key = orjson.dumps([key, [start, end]])
     store_key = from_changelog_key(changelog_key)
-    assert store_key == window_key(orjson.dumps(key), start, end)
+    assert store_key == build_window_store_key(orjson.dumps(key), start, end)
     assert to_changelog_key(store_key) == changelog_key
 
 
@@ -140,7 +142,7 @@ class StoreModel(RuleBasedStateMachine):
     def lose_the_changelogs_end(self):
         self.abort()
         if self.store.changelog_position("counts") is not None:
-            assert not self.store.validate_position_or_clear("counts", self.position - 1)
+            assert not self.store.validate_changelog_offset_or_clear("counts", self.position - 1)
         self.store.rebuild_reasons.clear()
         self.position = 0
         self.committed = {}

@@ -11,15 +11,15 @@ import pytest
 
 from onceflow.decisions.joins.stream_join import JoinKind
 from onceflow.decisions.joins.table_join import (
+    ForeignKeySubscription,
     JoinedPair,
-    Subscription,
     SubscriptionResponseStatus,
     SubscriptionState,
-    ValueChange,
+    TableValueChange,
     join_values,
     last_emitted_result,
-    plan_foreign_key_effects,
-    restart_notification_ranges,
+    plan_foreign_key_join_actions,
+    plan_subscriber_ranges_to_notify,
 )
 
 SEEDS = 300
@@ -57,15 +57,15 @@ class World:
             )
         )
         heard = self.hear(key) if self.random.random() < 0.3 else self.asked.get(key)
-        self.end_epoch(key, ValueChange(before, now), heard)
+        self.end_epoch(key, TableValueChange(before, now), heard)
 
     def end_epoch(self, key, row, heard):
         """Do what an epoch does for a left row."""
         named = None if row.now is None or row.now[:1] == b"-" else row.now[:1]
-        question = named and Subscription(named, 0, self.versions)
+        question = named and ForeignKeySubscription(named, 0, self.versions)
         before = self.asked.get(key)
         stood = last_emitted_result(self.kind, row.before, before)
-        after = plan_foreign_key_effects(self.kind, row.now, question, before, heard, stood)
+        after = plan_foreign_key_join_actions(self.kind, row.now, question, before, heard, stood)
         if after.cancelled is not None:
             self.questions[after.cancelled.key].append((key, None))
         if after.is_new:
@@ -90,7 +90,7 @@ class World:
         key = self.random.choice(RIGHT)
         self.versions += 1
         self.right[key] = self.random.choice((None, b"%d" % self.versions))
-        self.untold[key] = restart_notification_ranges(self.untold[key], EVERYONE)
+        self.untold[key] = plan_subscriber_ranges_to_notify(self.untold[key], EVERYONE)
 
     def tell(self, key, most):
         """Tell some of those who ask for a right row that it has changed."""
@@ -137,7 +137,7 @@ class World:
             case _:
                 asker = self.random.choice(LEFT)
                 row = self.left.get(asker)
-                self.end_epoch(asker, ValueChange(row, row), self.hear(asker))
+                self.end_epoch(asker, TableValueChange(row, row), self.hear(asker))
 
     def finish(self):
         """Deliver everything."""
@@ -149,7 +149,7 @@ class World:
                 self.tell(key, 1)
             for asker in LEFT:
                 row = self.left.get(asker)
-                self.end_epoch(asker, ValueChange(row, row), self.hear(asker))
+                self.end_epoch(asker, TableValueChange(row, row), self.hear(asker))
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, 100))

@@ -18,8 +18,8 @@ from onceflow.decisions.event_time.watermark_propagation import (
     SourceWatermarks,
 )
 from onceflow.decisions.event_time.watermarks import (
-    IdleTimeout,
     InputWatermark,
+    PartitionIdleTimeout,
     Progress,
     WatermarkState,
 )
@@ -28,7 +28,7 @@ from onceflow.ids import Partition
 SIZE_MS, GRACE_MS = 600_000, 2_000
 NOW_MS, DAY_MS = 1_800_000_000_000, 86_400_000
 PAUSE_MS_MAX = 50 * 60_000
-PATIENCE = IdleTimeout(5_000)
+PATIENCE = PartitionIdleTimeout(5_000)
 KINDS = ("live", "live restarted", "past", "past restarted", "silent", "never used")
 SHAPES = ("one table", "group_by", "joined after group_by")
 
@@ -132,7 +132,9 @@ class Behind:
             )
             for each in self.sources
         }
-        self.known = self.known.after_poll(looks, self.world.now_ms, self.world.age_ms, PATIENCE)
+        self.known = self.known.with_poll_result(
+            looks, self.world.now_ms, self.world.age_ms, PATIENCE
+        )
         self.marks.add(0, self.known)
         read, self.log = self.log, []
         followed = self.marks.progress_at(0)

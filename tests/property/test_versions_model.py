@@ -21,9 +21,9 @@ from onceflow.decisions.event_time.versioned_values import (
 )
 from onceflow.errors import ConfigError
 from onceflow.state.versioned_rows import (
-    node_store_key,
+    build_version_node_key,
     pack_version_row,
-    split_node_key,
+    split_version_node_key,
     unpack_version_row,
 )
 
@@ -42,11 +42,11 @@ class Key:
         return self.clock_ms - self.history.grace_ms
 
     def _read(self, place):
-        row = self.rows.get(node_store_key(place, b'"a"'))
+        row = self.rows.get(build_version_node_key(place, b'"a"'))
         return None if row is None else unpack_version_row(row)
 
     def _write(self, place, node):
-        self.rows[node_store_key(place, b'"a"')] = pack_version_row(node)
+        self.rows[build_version_node_key(place, b'"a"')] = pack_version_row(node)
         self.written += 1
 
     def add(self, at_ms, row):
@@ -61,7 +61,7 @@ class Key:
         """Delete what an epoch deletes."""
         self.clock_ms += length_ms
         for key in sorted(self.rows):
-            place, _ = split_node_key(key)
+            place, _ = split_version_node_key(key)
             if self.history.due_ms(place.end_ms / 1000) <= self.clock_ms:
                 del self.rows[key]
                 if place.level == TOMBSTONE_LEVEL and self.head is not None:

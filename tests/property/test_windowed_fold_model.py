@@ -1,4 +1,4 @@
-"""WindowedFold equals a naive model, wherever batches and epochs end, aborted or not."""
+"""ColumnarWindowAggregator equals a naive model, wherever batches and epochs end or abort."""
 
 import json
 from enum import Enum
@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 
 from harness.sampling import examples
 from onceflow.columns import aggregate
-from onceflow.columns.aggregate import AggregateSpec, WindowedFold
+from onceflow.columns.aggregate import AggregateSpec, ColumnarWindowAggregator
 from onceflow.columns.aggregate_rows import decode_window_start_ms
-from onceflow.columns.aggregate_spec import json_object, key_at_start
+from onceflow.columns.aggregate_spec import format_window_keys, format_windows_as_json
 from onceflow.columns.batch import RecordBatch
 
 NUMBERS = {
@@ -123,7 +123,7 @@ class Run:
         self.models = [Model(*shape), Model(*shape)]
 
     def new_fold(self):
-        return WindowedFold(self.spec, cached_rows_max=self.cached_rows_max)
+        return ColumnarWindowAggregator(self.spec, cached_rows_max=self.cached_rows_max)
 
     def epoch(self, end, batches):
         positions = list(self.positions)
@@ -169,7 +169,9 @@ class Run:
             assert types == {name: type(number) for name, number in expected[key].items()}
         assert len(folded) == len(outputs)
         rows = dict(zip(folded.store_keys, folded.rows, strict=True))
-        *results, times_ms = self.fold.build_results(rows, key_at_start, json_object)
+        *results, times_ms = self.fold.build_output_records(
+            rows, format_window_keys, format_windows_as_json
+        )
         size_ms = self.spec.size_ms
         assert times_ms == [int(key.split(b"@")[1]) + size_ms - 1 for key in results[0]]
         assert dict(zip(*results, strict=True)) == dict(

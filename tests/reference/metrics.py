@@ -29,10 +29,10 @@ FIRSTS = {
 VALUES = {
     catalogue.WORKER_STATE: {"state": WorkerState},
     catalogue.TASKS: {"role": [catalogue.ACTIVE_ROLE], "state": TaskState},
-    catalogue.RECORDS_DROPPED: {"reason": catalogue.DropReason},
+    catalogue.RECORDS_DROPPED: {"reason": catalogue.RecordDropReason},
     catalogue.TRANSACTIONS: {"outcome": catalogue.TransactionOutcome},
     catalogue.REBALANCES: {"kind": catalogue.RebalanceKind},
-    catalogue.BRANCHES_RESOLVED: {"outcome": catalogue.BranchResolution},
+    catalogue.BRANCHES_RESOLVED: {"outcome": catalogue.PreparedTransactionResolution},
     catalogue.MEMBER_ROLE: {"role": NodeRole},
 }
 """The labels that have a fixed set of values."""

@@ -10,7 +10,7 @@ from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
-from onceflow.observe.logs import EventLine
+from onceflow.observe.logs import StructuredLogMessage
 from onceflow.operate.upgrade.cutover import CutoverOptions, cut_over, roll_back
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
@@ -51,7 +51,7 @@ def _logged(upgrade, event):
     found = []
 
     def collect(record):
-        if isinstance(record.msg, EventLine) and record.msg.event.value == event:
+        if isinstance(record.msg, StructuredLogMessage) and record.msg.event.value == event:
             found.append(record.msg.keys)
 
     upgrade.simulation.on_log.append(collect)

@@ -221,7 +221,7 @@ class Upgrade:
         async def run():
             runtime = get_runtime(self.makers[2]())
             with closing(await open_version_pair(runtime)) as versions:
-                both = await versions.read_both()
+                both = await versions.read_both_versions()
                 with closing(RebuiltTableChecker(runtime, *both)) as checks:
                     return await checks.refresh(*both, is_paused=False)
 

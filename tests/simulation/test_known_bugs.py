@@ -10,8 +10,12 @@ import pytest
 from onceflow_consensus.testing.simulator.__main__ import main
 from onceflow_consensus.testing.simulator.engines import ENGINES
 from onceflow_consensus.testing.simulator.known_bugs import KNOWN_BUGS
-from onceflow_consensus.testing.simulator.mutations import Mutation, MutationStale, apply_mutation
-from onceflow_consensus.testing.simulator.plan import draw_plan
+from onceflow_consensus.testing.simulator.mutations import (
+    Mutation,
+    StaleMutationError,
+    apply_mutation,
+)
+from onceflow_consensus.testing.simulator.plan import generate_plan
 from onceflow_consensus.testing.simulator.runner import find_seed_that_detects_bug, run_plan
 
 QUICK = (
@@ -64,25 +68,25 @@ def test_a_quick_bug_is_found(name):
     bug = KNOWN_BUGS[name]
     engine = bug.engine if bug.engine in ENGINES else "raft"
     with apply_mutation(bug):
-        assert any(run_plan(draw_plan(engine, seed, 500)).violation for seed in FIRST_SEEDS)
+        assert any(run_plan(generate_plan(engine, seed, 500)).violation for seed in FIRST_SEEDS)
 
 
 @pytest.mark.parametrize("name", SEEDS_THAT_KILL)
 def test_a_bug_that_hides_well_is_found(name):
     bug = KNOWN_BUGS[name]
     with apply_mutation(bug):
-        assert run_plan(draw_plan(bug.engine, SEEDS_THAT_KILL[name], 500)).violation
+        assert run_plan(generate_plan(bug.engine, SEEDS_THAT_KILL[name], 500)).violation
 
 
 def test_a_bug_patch_that_does_not_apply_is_an_error():
     stale = Mutation("stale", "raft", "raft.log:is_up_to_date", "no such text", "")
-    with pytest.raises(MutationStale, match="stands 0 times"), apply_mutation(stale):
+    with pytest.raises(StaleMutationError, match="stands 0 times"), apply_mutation(stale):
         pass
 
 
 def test_a_bug_is_found_in_a_process_of_its_own():
     assert find_seed_that_detects_bug("vote-not-written", "raft", 100, range(3)) is not None
-    assert run_plan(draw_plan("raft", 0, 100)).violation is None
+    assert run_plan(generate_plan("raft", 0, 100)).violation is None
 
 
 def test_a_sweep_with_a_bug_fails_and_reports_the_seed(capsys):

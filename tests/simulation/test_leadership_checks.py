@@ -19,7 +19,7 @@ from onceflow_consensus.raft.options import RaftOptions
 from onceflow_consensus.storage import WriteRequest
 from onceflow_consensus.testing.simulator.disks import create_disk
 from onceflow_consensus.testing.simulator.engines import EngineInvariantChecker
-from onceflow_consensus.testing.simulator.plan import DiskKind, draw_plan
+from onceflow_consensus.testing.simulator.plan import DiskKind, generate_plan
 from onceflow_consensus.testing.simulator.safety_checker import (
     CheckedProperty,
     SafetyPropertyChecker,
@@ -90,7 +90,7 @@ def test_nobody_campaigns_with_a_membership_change_to_apply():
 
 
 def test_acknowledged_entries_must_persist_until_a_later_term():
-    setup = draw_plan("raft", 0, 1).setup
+    setup = generate_plan("raft", 0, 1).setup
     holding, without = disk_with(Entry(1, 2)), disk_with()
     rules = EngineInvariantChecker("raft", SafetyPropertyChecker(1), {2: holding})
     rules.start(2, setup, holding.log, 1)

@@ -19,7 +19,7 @@ from onceflow_consensus.testing.simulator.disks import create_disk
 from onceflow_consensus.testing.simulator.engines import ENGINES
 from onceflow_consensus.testing.simulator.known_bugs import KNOWN_BUGS
 from onceflow_consensus.testing.simulator.mutations import apply_mutation
-from onceflow_consensus.testing.simulator.plan import DiskKind, draw_plan
+from onceflow_consensus.testing.simulator.plan import DiskKind, generate_plan
 from onceflow_consensus.testing.simulator.runner import (
     format_number_ranges,
     parse_number_ranges,
@@ -75,17 +75,17 @@ def test_a_portion_of_the_seeds_violates_nothing_and_no_fault_is_rare(engine):
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("seed", range(4))
 def test_a_seed_repeats_itself(engine, seed):
-    first, second = (run_plan(draw_plan(engine, seed, 200)) for _ in range(2))
+    first, second = (run_plan(generate_plan(engine, seed, 200)) for _ in range(2))
     assert first.counts == second.counts
 
 
 def test_a_shorter_plan_is_the_beginning_of_a_longer_one():
-    assert draw_plan("raft", 3, 100).actions == draw_plan("raft", 3, 500).actions[:100]
+    assert generate_plan("raft", 3, 100).actions == generate_plan("raft", 3, 500).actions[:100]
 
 
 def test_a_failure_shrinks_to_few_actions_that_still_fail(capsys):
     with apply_mutation(KNOWN_BUGS["vote-not-written"]):
-        plan = draw_plan("raft", 0, STEPS)
+        plan = generate_plan("raft", 0, STEPS)
         outcome = run_plan(plan)
         smallest = shrink_plan(plan, outcome)
         again = run_plan(smallest)

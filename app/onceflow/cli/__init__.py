@@ -28,69 +28,82 @@ from onceflow.limits import STARTING_OBJECTS_MAX
 from onceflow.observe.redaction import redact_text
 
 
-class _CommandInfo(NamedTuple):
+class _CommandModuleAndHelp(NamedTuple):
     module: str
     summary: str
 
 
-COMMANDS: dict[str, _CommandInfo] = {
-    "try": _CommandInfo(
+COMMANDS: dict[str, _CommandModuleAndHelp] = {
+    "try": _CommandModuleAndHelp(
         "onceflow.cli.try_command", "Run an application on records from a file, without Kafka."
     ),
-    "simulate": _CommandInfo(
+    "simulate": _CommandModuleAndHelp(
         "onceflow.cli.simulate", "Find mistakes in an application with simulated crashes."
     ),
-    "worker": _CommandInfo("onceflow.cli.worker", "Run workers of an application."),
-    "dev": _CommandInfo(
+    "worker": _CommandModuleAndHelp("onceflow.cli.worker", "Run workers of an application."),
+    "dev": _CommandModuleAndHelp(
         "onceflow.cli.dev", "Start a local Kafka broker and run workers against it."
     ),
-    "demo": _CommandInfo("onceflow.cli.demo", "Kill workers under load, then verify every result."),
-    "kafka": _CommandInfo(
+    "demo": _CommandModuleAndHelp(
+        "onceflow.cli.demo", "Kill workers under load, then verify every result."
+    ),
+    "kafka": _CommandModuleAndHelp(
         "onceflow.cli.kafka", "Start, stop or inspect a local Kafka for development."
     ),
-    "handback": _CommandInfo(
+    "handback": _CommandModuleAndHelp(
         "onceflow.cli.handback", "Prepare a stopped application to roll back to Faust."
     ),
-    "meta": _CommandInfo("onceflow.cli.meta", "Run and manage the coordinator cluster (Raft)."),
-    "check": _CommandInfo("onceflow.cli.check", "Check that workers can start, and suggest fixes."),
-    "lag": _CommandInfo("onceflow.cli.lag", "Show an application's consumer lag."),
-    "topology": _CommandInfo(
+    "meta": _CommandModuleAndHelp(
+        "onceflow.cli.meta", "Run and manage the coordinator cluster (Raft)."
+    ),
+    "check": _CommandModuleAndHelp(
+        "onceflow.cli.check", "Check that workers can start, and suggest fixes."
+    ),
+    "lag": _CommandModuleAndHelp("onceflow.cli.lag", "Show an application's consumer lag."),
+    "topology": _CommandModuleAndHelp(
         "onceflow.cli.topology", "Show the topology, or the required topics and ACLs."
     ),
-    "txn": _CommandInfo(
+    "txn": _CommandModuleAndHelp(
         "onceflow.cli.txn", "List, inspect and resolve in-doubt sink transactions."
     ),
-    "topic": _CommandInfo("onceflow.cli.topic", "Read records from topics, or send records."),
-    "state": _CommandInfo("onceflow.cli.state", "Read or edit entries of state tables."),
-    "dlq": _CommandInfo("onceflow.cli.dlq", "List, inspect and replay dead-letter records."),
-    "agent": _CommandInfo("onceflow.cli.agent", "Pause or resume an agent."),
-    "reset": _CommandInfo(
+    "topic": _CommandModuleAndHelp(
+        "onceflow.cli.topic", "Read records from topics, or send records."
+    ),
+    "state": _CommandModuleAndHelp("onceflow.cli.state", "Read or edit entries of state tables."),
+    "dlq": _CommandModuleAndHelp(
+        "onceflow.cli.dlq", "List, inspect and replay dead-letter records."
+    ),
+    "agent": _CommandModuleAndHelp("onceflow.cli.agent", "Pause or resume an agent."),
+    "reset": _CommandModuleAndHelp(
         "onceflow.cli.reset", "Reset the offsets and state of a stopped application."
     ),
-    "rescale": _CommandInfo(
+    "rescale": _CommandModuleAndHelp(
         "onceflow.cli.rescale", "Increase the partition count and redistribute state."
     ),
-    "upgrade": _CommandInfo(
+    "upgrade": _CommandModuleAndHelp(
         "onceflow.cli.upgrade", "Replace a running application with a new version."
     ),
-    "succession": _CommandInfo(
+    "succession": _CommandModuleAndHelp(
         "onceflow.cli.succession", "Blue/green upgrade: show status, cut over or roll back."
     ),
-    "replay": _CommandInfo(
+    "replay": _CommandModuleAndHelp(
         "onceflow.cli.replay", "Re-run past input locally against the state of that time."
     ),
-    "audit": _CommandInfo(
+    "audit": _CommandModuleAndHelp(
         "onceflow.cli.audit", "Recompute recent state from the input and report differences."
     ),
-    "config": _CommandInfo("onceflow.cli.config", "Show the effective settings and their sources."),
+    "config": _CommandModuleAndHelp(
+        "onceflow.cli.config", "Show the effective settings and their sources."
+    ),
 }
 """All commands, in ``--help`` order. Each module has a ``typer.Typer`` named ``app``."""
 
 
 class _LazyCommandGroup(TyperGroup):
-    """Imports a command's module only when that command is used. Listing needs no import.
+    """A Typer command group that imports a command's module only when it is used.
 
-    The method and parameter names are fixed by Typer, which calls these methods.
+    Listing the commands imports nothing. The method and parameter names are fixed by Typer, which
+    calls these methods.
     """
 
     def __init__(self, **options: Any) -> None:

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from onceflow.cli.option_groups import OutputOption, with_options
+from onceflow.cli.option_groups import OutputOption, with_dataclass_options
 from onceflow.cli.printing import create_console, print_result
-from onceflow.cli.target import MaybeAppPath, TargetOptions, adopt_existing_topic_names
+from onceflow.cli.target import KafkaConnectionOptions, MaybeAppPath, adopt_existing_topic_names
 from onceflow.safe_text import format_one_line
 
 if TYPE_CHECKING:
@@ -28,9 +28,9 @@ _INDENT = 9
     epilog="Exit codes: 0 no check failed (warnings are allowed), 1 a check failed, 2 usage or "
     "configuration error, 3 Kafka is not reachable."
 )
-@with_options(TargetOptions)
+@with_dataclass_options(KafkaConnectionOptions)
 def check(
-    options: TargetOptions,
+    options: KafkaConnectionOptions,
     app_path: MaybeAppPath = None,
     *,
     probe: Annotated[
@@ -65,7 +65,7 @@ def check(
 
     wanted = {OptionalPreflightCheck.TRANSACTION: probe, OptionalPreflightCheck.SINKS: sinks}
     probes = frozenset(each for each, is_wanted in wanted.items() if is_wanted)
-    target = options.resolve_target(app_path)
+    target = options.resolve_app_and_cluster(app_path)
     if target.runtime is not None:
         adopt_existing_topic_names(target.runtime)
     report = asyncio.run(run_preflight_checks(target, probes, options.timeout_s))

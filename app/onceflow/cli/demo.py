@@ -73,11 +73,11 @@ def demo(
     if context.invoked_subcommand is not None:
         return
     from onceflow.demo.fault_injection import InjectedFault
-    from onceflow.demo.run import DemoPlan, run_demo
+    from onceflow.demo.run import DemoRunOptions, run_demo
 
     # The broker runs for only a minute or two, so full JIT optimization would not pay off.
     os.environ.setdefault("JAVA_TOOL_OPTIONS", "-XX:TieredStopAtLevel=1")
-    plan = DemoPlan(
+    plan = DemoRunOptions(
         flights=flights,
         kills=kills,
         workers=workers,

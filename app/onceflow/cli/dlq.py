@@ -23,7 +23,7 @@ from onceflow.cli.option_groups import (
     now_ms,
     parse_argument_with_regex,
     timestamp_option,
-    with_options,
+    with_dataclass_options,
 )
 from onceflow.cli.printing import print_message, print_result
 from onceflow.cli.target import AppPath, BrokerOption, load_connected_app
@@ -34,7 +34,10 @@ if TYPE_CHECKING:
     from onceflow.operate.dlq.redrive import PlannedRedrive
 
 _UNIX_SECONDS_RANGE = range(10**9, 10**10)
-"""Plausible Unix timestamps in seconds. Read as milliseconds, they would all fall in 1970."""
+"""The numbers that look like a Unix timestamp in seconds.
+
+If such a number were read as milliseconds, it would be a time in 1970.
+"""
 
 _FUTURE_MS_MAX = 366 * 86_400_000
 """The limit on how far in the future ``--time`` may be.
@@ -126,7 +129,7 @@ class RedriveOptions(DeadLetterFilter):
 
 
 @app.command("list")
-@with_options(DeadLetterFilter)
+@with_dataclass_options(DeadLetterFilter)
 def list_records(
     chosen: DeadLetterFilter,
     app_path: AppPath,
@@ -213,7 +216,7 @@ def show(
 
 
 @app.command()
-@with_options(RedriveOptions)
+@with_dataclass_options(RedriveOptions)
 def replay(
     chosen: RedriveOptions,
     app_path: AppPath,
@@ -292,7 +295,7 @@ def replay(
         sent = redrive_dead_letters(dlq, ready, receipt, report_progress, chosen.time_ms, oldest_ms)
     document = build_redrive_document(dlq, plan, late, execute, sent, is_truncated)
     print_result(document, output, partial(print_redrive_result, is_each=is_each))
-    _report_unreplayed_records(document, selected_ids)
+    _report_unreplayed_dead_letters(document, selected_ids)
 
 
 def _check_replay_time_plausible(time_ms: int | None) -> None:
@@ -372,10 +375,13 @@ def _plan_redrive(
     return plan, is_truncated
 
 
-def _report_unreplayed_records(
+def _report_unreplayed_dead_letters(
     document: dict[str, Any], selected_ids: Collection[DeadLetterId]
 ) -> None:
-    """Print the remaining steps. Exit with 1 if a dead letter is missing or cannot be replayed."""
+    """Print which dead letters were not replayed, and what the user should do next.
+
+    Exit with code 1 if a selected dead letter does not exist or cannot be replayed.
+    """
     from onceflow.operate.progress import pluralize
 
     if document["is_cut"]:

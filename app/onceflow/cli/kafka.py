@@ -18,7 +18,10 @@ from onceflow.localkafka import cluster
 from onceflow.localkafka.cluster import ClusterStatus, LocalKafka, resolve_cluster_directory
 
 EXIT_NOT_RUNNING = 3
-"""Exit code of ``status`` if Kafka is not running; the same as for any unreachable server."""
+"""The exit code of ``onceflow kafka status`` if Kafka is not running.
+
+Other commands use this code when a server is unreachable.
+"""
 
 _CHECK_INTERVAL_S = 0.5
 """Interval at which ``start --foreground`` checks its brokers and its parent process."""

@@ -14,10 +14,10 @@ from onceflow.cli.option_groups import (
     LISTED_PARTITIONS_MAX,
     AllPartitionsOption,
     OutputOption,
-    with_options,
+    with_dataclass_options,
 )
 from onceflow.cli.printing import print_message, print_result, print_table, print_text
-from onceflow.cli.target import MaybeAppPath, TargetOptions
+from onceflow.cli.target import KafkaConnectionOptions, MaybeAppPath
 from onceflow.errors import ConfigError
 from onceflow.ids import LEADER_SUFFIX
 from onceflow.safe_text import format_duration, format_timestamp
@@ -32,9 +32,9 @@ app = typer.Typer()
     epilog="Exit codes: 0 ok, 1 failure, 2 usage or configuration error, 3 Kafka is not reachable, "
     "4 data at risk: workers cannot resume from a committed offset (the message gives the reason)."
 )
-@with_options(TargetOptions)
+@with_dataclass_options(KafkaConnectionOptions)
 def lag(
-    options: TargetOptions,
+    options: KafkaConnectionOptions,
     app_path: MaybeAppPath = None,
     *,
     group: Annotated[
@@ -69,7 +69,7 @@ def lag(
         raise ConfigError(
             "Specify the application either as MODULE:APP or by its id with --app, but not both."
         )
-    target = options.connect_to_target(app_path)
+    target = options.connect_to_app_and_cluster(app_path)
     while True:
         report = asyncio.run(read_lag(target, group, options.timeout_s))
         print_result(report, output, partial(print_lag_report, is_each=is_each))
@@ -146,7 +146,10 @@ def _build_partition_rows(partitions: Sequence[PartitionLag]) -> list[dict[str, 
 
 
 def _describe_slowest_partition(report: LagReport) -> str:
-    """Return a message that names the partition whose watermark is far behind the others, or ""."""
+    """Return a message that names the partition with the lowest watermark.
+
+    Return an empty string if no partition is far behind the other partitions.
+    """
     watermarks_ms = {
         f"{row.topic}[{row.partition}]": row.last_commit.clock_ms
         for row in report.partitions
@@ -167,7 +170,7 @@ def _format_watermark(last: LastCommitInfo | None) -> str:
 
 
 def _format_owner(row: PartitionLag) -> str:
-    """Return the owner of a partition. If it has none, return its last owner."""
+    """Format the worker that owns a partition, or the last owner if it is unassigned."""
     last = row.last_commit
     if row.owner is not None:
         # Workers without a worker id share a client id, so show the incarnation, as the logs do.

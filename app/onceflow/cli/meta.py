@@ -12,12 +12,16 @@ import orjson
 import typer
 
 from onceflow.cli import meta_kv
-from onceflow.cli.meta_options import ConnectionOptions, NodeOptions, parse_member
-from onceflow.cli.option_groups import OutputOption, with_options
+from onceflow.cli.meta_options import (
+    CoordinatorConnectionOptions,
+    CoordinatorNodeOptions,
+    parse_member,
+)
+from onceflow.cli.option_groups import OutputOption, with_dataclass_options
 from onceflow.cli.printing import print_result, print_table, print_text
 
 if TYPE_CHECKING:
-    from onceflow_consensus.transport.codec import ChangeMember
+    from onceflow_consensus.transport.codec import ChangeMemberRequest
 
 app = typer.Typer(
     help="Run and manage the coordinator cluster (Raft or Multi-Paxos). The coordinator stores a "
@@ -31,8 +35,8 @@ app.add_typer(meta_kv.app, name="kv")
 
 
 @app.command()
-@with_options(NodeOptions)
-def serve(serving: NodeOptions) -> None:
+@with_dataclass_options(CoordinatorNodeOptions)
+def serve(serving: CoordinatorNodeOptions) -> None:
     """Run a coordinator node until SIGTERM or Ctrl-C.
 
     Without --member, the node forms a single-node cluster, for development. A
@@ -50,8 +54,8 @@ def serve(serving: NodeOptions) -> None:
 
 
 @app.command()
-@with_options(ConnectionOptions)
-def status(connection: ConnectionOptions, output: OutputOption = "table") -> None:
+@with_dataclass_options(CoordinatorConnectionOptions)
+def status(connection: CoordinatorConnectionOptions, output: OutputOption = "table") -> None:
     """Show the status of the first node that responds, and its view of the cluster.
 
     The exit code is 3 if no node responds.
@@ -70,9 +74,9 @@ def status(connection: ConnectionOptions, output: OutputOption = "table") -> Non
 
 
 @app.command()
-@with_options(ConnectionOptions)
+@with_dataclass_options(CoordinatorConnectionOptions)
 def transfer(
-    connection: ConnectionOptions,
+    connection: CoordinatorConnectionOptions,
     peer_id: Annotated[int, typer.Argument(metavar="ID", min=1, help="Node id of the new leader.")],
     output: OutputOption = "table",
 ) -> None:
@@ -91,9 +95,9 @@ def transfer(
 
 
 @app.command()
-@with_options(ConnectionOptions)
+@with_dataclass_options(CoordinatorConnectionOptions)
 def backup(
-    connection: ConnectionOptions,
+    connection: CoordinatorConnectionOptions,
     file: Annotated[Path, typer.Argument(help="File to write. It must not exist.")],
     *,
     stale: Annotated[
@@ -110,17 +114,17 @@ def backup(
 
     Example: onceflow meta backup meta-2026-11-24.bin
     """
-    from onceflow.cli.meta_backup import take_backup
+    from onceflow.cli.meta_backup import back_up_coordinator_state
 
-    result = take_backup(connection, file, is_stale_enough=stale)
+    result = back_up_coordinator_state(connection, file, is_stale_enough=stale)
     summary = f"{file}: {result['bytes']} bytes, state at log index {result['index']}"
     print_result(result, output, summary)
 
 
 @app.command()
-@with_options(NodeOptions)
+@with_dataclass_options(CoordinatorNodeOptions)
 def restore(
-    serving: NodeOptions,
+    serving: CoordinatorNodeOptions,
     file: Annotated[Path, typer.Argument(help="A file written by 'meta backup'.")],
 ) -> None:
     """Restore a backup into the empty data directory of one node of a new cluster.
@@ -154,9 +158,9 @@ MemberId = Annotated[int, typer.Argument(metavar="ID", min=1, help="The node id.
 
 
 @members.callback()
-@with_options(ConnectionOptions)
+@with_dataclass_options(CoordinatorConnectionOptions)
 def show_members(
-    connection: ConnectionOptions, ctx: typer.Context, output: OutputOption = "table"
+    connection: CoordinatorConnectionOptions, ctx: typer.Context, output: OutputOption = "table"
 ) -> None:
     """List the nodes, as seen by the first node that responds."""
     if ctx.invoked_subcommand is None:
@@ -164,9 +168,9 @@ def show_members(
 
 
 @members.command()
-@with_options(ConnectionOptions)
+@with_dataclass_options(CoordinatorConnectionOptions)
 def add(
-    connection: ConnectionOptions,
+    connection: CoordinatorConnectionOptions,
     member: Annotated[
         str,
         typer.Argument(
@@ -183,48 +187,54 @@ def add(
     Example: onceflow meta members add 4=10.0.0.4:7400,10.0.0.4:7401
     """
     peer_id, addresses = parse_member(member)
-    _change_membership(connection, "ADD_LEARNER", peer_id, addresses.peer, addresses.client)
+    _change_cluster_membership(connection, "ADD_LEARNER", peer_id, addresses.peer, addresses.client)
     print_text(f"Added node {peer_id} as a learner. Promote it when it has caught up.")
 
 
 @members.command()
-@with_options(ConnectionOptions)
-def promote(connection: ConnectionOptions, peer_id: MemberId) -> None:
+@with_dataclass_options(CoordinatorConnectionOptions)
+def promote(connection: CoordinatorConnectionOptions, peer_id: MemberId) -> None:
     """Promote a learner to a voting node.
 
     Example: onceflow meta members promote 4
     """
-    _change_membership(connection, "ADD_VOTER", peer_id)
+    _change_cluster_membership(connection, "ADD_VOTER", peer_id)
     print_text(f"node {peer_id} is now a voter")
 
 
 @members.command()
-@with_options(ConnectionOptions)
-def remove(connection: ConnectionOptions, peer_id: MemberId) -> None:
+@with_dataclass_options(CoordinatorConnectionOptions)
+def remove(connection: CoordinatorConnectionOptions, peer_id: MemberId) -> None:
     """Remove a node permanently. Its id must never be reused.
 
     If the node is still running, stop it only after this command has succeeded.
 
     Example: onceflow meta members remove 2
     """
-    _change_membership(connection, "REMOVE", peer_id)
+    _change_cluster_membership(connection, "REMOVE", peer_id)
     print_text(f"Removed node {peer_id}. Stop it and delete its data directory.")
 
 
-def _change_membership(
-    connection: ConnectionOptions, op: str, peer_id: int, peer: object = "", client: object = ""
+def _change_cluster_membership(
+    connection: CoordinatorConnectionOptions,
+    op: str,
+    peer_id: int,
+    peer: object = "",
+    client: object = "",
 ) -> None:
     from onceflow.cli.meta_requests import run_with_coordinator_client
-    from onceflow_consensus.raft.confchange import ChangeOp
-    from onceflow_consensus.transport.codec import ChangeMember
+    from onceflow_consensus.raft.confchange import MembershipChangeOp
+    from onceflow_consensus.transport.codec import ChangeMemberRequest
 
-    def build_request(number: int) -> ChangeMember:
-        return ChangeMember(number, ChangeOp[op].value, peer_id, str(peer), str(client))
+    def build_request(number: int) -> ChangeMemberRequest:
+        return ChangeMemberRequest(
+            number, MembershipChangeOp[op].value, peer_id, str(peer), str(client)
+        )
 
     run_with_coordinator_client(connection, lambda group: group.ask(build_request))
 
 
-def fetch_node_status(connection: ConnectionOptions) -> dict[str, Any]:
+def fetch_node_status(connection: CoordinatorConnectionOptions) -> dict[str, Any]:
     """Return the status of the first node that responds."""
     from onceflow.cli.meta_requests import run_with_coordinator_client
     from onceflow.coordinator.client import ROLES

@@ -14,7 +14,7 @@ from contextlib import aclosing
 from itertools import cycle
 from pathlib import Path
 
-from onceflow.cli.meta_options import ConnectionOptions, translate_cluster_errors
+from onceflow.cli.meta_options import CoordinatorConnectionOptions, translate_cluster_errors
 from onceflow.cli.meta_requests import run_with_coordinator_client, stream_node_responses
 from onceflow.coordinator.cluster_state_machine import ClusterStateMachine
 from onceflow.errors import ConfigError, DataAtRisk, Unreachable
@@ -23,12 +23,12 @@ from onceflow_consensus.errors import ConsensusError, GroupUnreachable
 from onceflow_consensus.kv import Get, encode_query
 from onceflow_consensus.server.options import ServerOptions
 from onceflow_consensus.server.state_files import (
-    MemberData,
+    NodeStorage,
     StateFileStore,
     bootstrap_cluster,
     open_state_file,
 )
-from onceflow_consensus.sessions import ReplicatedState
+from onceflow_consensus.sessions import StateMachineWithSessions
 from onceflow_consensus.storage import DurableLog, OsDisk
 from onceflow_consensus.transport.codec import AdminResponse, BackupRequest, NodeResponse
 
@@ -42,8 +42,8 @@ The read is linearizable, and its result is ignored.
 """
 
 
-def take_backup(
-    connection: ConnectionOptions, file: Path, *, is_stale_enough: bool
+def back_up_coordinator_state(
+    connection: CoordinatorConnectionOptions, file: Path, *, is_stale_enough: bool
 ) -> dict[str, object]:
     """Write the cluster's state to ``file``, and return the command's JSON result.
 
@@ -92,7 +92,10 @@ def take_backup(
 
 
 async def _download_node_state(responses: AsyncGenerator[NodeResponse], partial: Path) -> int:
-    """Write the state that a node sends to ``partial``, verify it, and return its log index."""
+    """Download a coordinator node's state into the temporary file ``partial``.
+
+    Verify the file's checksums, and return the Raft log index of the state.
+    """
     with partial.open("wb") as out:
         async with aclosing(responses):
             async for response in responses:
@@ -124,7 +127,7 @@ def restore_backup(options: ServerOptions, file: Path) -> int:
             f"{options.directory} is not empty. Nothing was restored. Move the directory away: a "
             "restored node must start from scratch, without the votes and log of an earlier node."
         )
-    state = ReplicatedState(ClusterStateMachine())
+    state = StateMachineWithSessions(ClusterStateMachine())
     try:
         header, pieces = open_state_file(file)
         state.restore(pieces)
@@ -137,7 +140,7 @@ def restore_backup(options: ServerOptions, file: Path) -> int:
         disk = OsDisk(options.directory / "log")
         try:
             files = StateFileStore(options.directory / "state")
-            data = MemberData(disk, DurableLog(disk), files, state)
+            data = NodeStorage(disk, DurableLog(disk), files, state)
             bootstrap_cluster(data, options, header.index)
         finally:
             disk.close()

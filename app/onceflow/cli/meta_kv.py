@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
 
 import typer
 
-from onceflow.cli.meta_options import ConnectionOptions
-from onceflow.cli.option_groups import OutputOption, with_options
+from onceflow.cli.meta_options import CoordinatorConnectionOptions
+from onceflow.cli.option_groups import OutputOption, with_dataclass_options
 from onceflow.cli.printing import print_json, print_message, print_text
 from onceflow.safe_text import escape_controls, format_one_line
 
@@ -43,9 +43,9 @@ _Consistency = Annotated[
 
 
 @app.command()
-@with_options(ConnectionOptions)
+@with_dataclass_options(CoordinatorConnectionOptions)
 def put(
-    connection: ConnectionOptions,
+    connection: CoordinatorConnectionOptions,
     key: Key,
     value: Annotated[str, typer.Argument(help="The value.")],
     output: OutputOption = "table",
@@ -60,9 +60,9 @@ def put(
 
 
 @app.command()
-@with_options(ConnectionOptions)
+@with_dataclass_options(CoordinatorConnectionOptions)
 def cas(
-    connection: ConnectionOptions,
+    connection: CoordinatorConnectionOptions,
     key: Key,
     expected: Annotated[
         str,
@@ -86,33 +86,35 @@ def cas(
 
     Example: onceflow meta kv cas greeting hello goodbye
     """
-    from onceflow_consensus.kv import CompareValue, CompareVersion
+    from onceflow_consensus.kv import PutIfValueMatches, PutIfVersionMatches
 
     if by == "value":
-        command: Command = CompareValue(key.encode(), expected.encode(), value.encode())
+        command: Command = PutIfValueMatches(key.encode(), expected.encode(), value.encode())
     elif expected.isascii() and expected.isdigit():
-        command = CompareVersion(key.encode(), int(expected), value.encode())
+        command = PutIfVersionMatches(key.encode(), int(expected), value.encode())
     else:
         raise typer.BadParameter(f"{expected!r} is not a valid version (a non-negative integer)")
     _submit_write(connection, command, output)
 
 
 @app.command()
-@with_options(ConnectionOptions)
-def delete(connection: ConnectionOptions, key: Key, output: OutputOption = "table") -> None:
+@with_dataclass_options(CoordinatorConnectionOptions)
+def delete(
+    connection: CoordinatorConnectionOptions, key: Key, output: OutputOption = "table"
+) -> None:
     """Delete a key. The exit code is 1 if the key does not exist.
 
     Example: onceflow meta kv delete greeting
     """
-    from onceflow_consensus.kv import Delete
+    from onceflow_consensus.kv import DeleteKeyCommand
 
-    _submit_write(connection, Delete(key.encode()), output)
+    _submit_write(connection, DeleteKeyCommand(key.encode()), output)
 
 
 @app.command()
-@with_options(ConnectionOptions)
+@with_dataclass_options(CoordinatorConnectionOptions)
 def get(
-    connection: ConnectionOptions,
+    connection: CoordinatorConnectionOptions,
     key: Key,
     consistency: _Consistency = "linearizable",
     min_index: Annotated[
@@ -137,10 +139,12 @@ def get(
 
     Example: onceflow meta kv get greeting --consistency stale
     """
-    from onceflow_consensus.kv import Found, Get
+    from onceflow_consensus.kv import Get, GetValueResponse
 
     query = Get(key.encode())
-    index, response = _run_kv_query(connection, query, Found, consistency, min_index, max_age_ms)
+    index, response = _run_kv_query(
+        connection, query, GetValueResponse, consistency, min_index, max_age_ms
+    )
     value = _decode_text(response.value) if response.version else None
     if output == "json":
         print_json({"key": key, "value": value, "version": response.version, "index": index})
@@ -153,9 +157,9 @@ def get(
 
 
 @app.command()
-@with_options(ConnectionOptions)
+@with_dataclass_options(CoordinatorConnectionOptions)
 def scan(
-    connection: ConnectionOptions,
+    connection: CoordinatorConnectionOptions,
     prefix: Annotated[
         str, typer.Argument(help="List only keys with this prefix. Default: all keys.")
     ] = "",
@@ -170,10 +174,10 @@ def scan(
 
     Example: onceflow meta kv scan app/ --limit 20
     """
-    from onceflow_consensus.kv import Page, Scan
+    from onceflow_consensus.kv import PrefixScanQuery, ScanPageResponse
 
-    query = Scan(prefix.encode(), after.encode(), limit)
-    index, page = _run_kv_query(connection, query, Page, consistency)
+    query = PrefixScanQuery(prefix.encode(), after.encode(), limit)
+    index, page = _run_kv_query(connection, query, ScanPageResponse, consistency)
     rows = [(_decode_text(key), _decode_text(value), version) for key, value, version in page.rows]
     if output == "json":
         found = [{"key": key, "value": value, "version": version} for key, value, version in rows]
@@ -185,7 +189,9 @@ def scan(
         print_message(f"there are more keys; continue with --after {rows[-1][0]!r}")
 
 
-def _submit_write(connection: ConnectionOptions, command: Command, output: OutputOption) -> None:
+def _submit_write(
+    connection: CoordinatorConnectionOptions, command: Command, output: OutputOption
+) -> None:
     from onceflow.cli.meta_requests import run_with_coordinator_client
     from onceflow_consensus import kv
 
@@ -195,11 +201,13 @@ def _submit_write(connection: ConnectionOptions, command: Command, output: Outpu
 
     index, response = run_with_coordinator_client(connection, submit)
     result = kv.decode_response(response)
-    if isinstance(result, kv.Refused):
+    if isinstance(result, kv.InvalidRequestResponse):
         raise typer.BadParameter(result.reason)
-    if not isinstance(result, kv.Written | kv.Mismatch | kv.Deleted):
+    if not isinstance(
+        result, kv.KeyWrittenResponse | kv.CompareFailedResponse | kv.KeyDeletedResponse
+    ):
         raise typer.BadParameter(f"unexpected response from the coordinator cluster: {result}")
-    is_done = not isinstance(result, kv.Mismatch) and result.version > 0
+    is_done = not isinstance(result, kv.CompareFailedResponse) and result.version > 0
     if output == "json":
         document = {"key": _decode_text(command.key), "done": is_done, "version": result.version}
         print_json(document | {"index": index})
@@ -212,7 +220,7 @@ def _submit_write(connection: ConnectionOptions, command: Command, output: Outpu
 
 
 def _run_kv_query(
-    connection: ConnectionOptions,
+    connection: CoordinatorConnectionOptions,
     query: Query,
     response_type: type[Answer],
     consistency: _Consistency,
@@ -225,11 +233,11 @@ def _run_kv_query(
     """
     from onceflow.cli.meta_requests import run_with_coordinator_client
     from onceflow_consensus.kv import decode_response, encode_query
-    from onceflow_consensus.transport.codec import Consistency
+    from onceflow_consensus.transport.codec import QueryConsistencyLevel
 
     async def send_query(client: GroupClient) -> tuple[int, bytes]:
         client.seen_index = min_index
-        chosen = Consistency[consistency.upper()]
+        chosen = QueryConsistencyLevel[consistency.upper()]
         result = await client.query(encode_query(query), chosen, max_age_ms)
         return client.seen_index, result
 

@@ -34,7 +34,10 @@ DEFAULT_ENDPOINT = "127.0.0.1:7401"
 HTTP_OFF = "off"
 
 CLIENT_SESSION_TIMEOUT_S = 60.0
-"""Time for which the cluster caches a command's response, to deduplicate retries."""
+"""How long the coordinator cluster remembers its response to a command.
+
+A command that is retried within this time is not applied twice.
+"""
 
 
 _Cluster = Annotated[
@@ -60,7 +63,7 @@ TokenFile = Annotated[
 
 
 @dataclass(frozen=True, slots=True)
-class ConnectionOptions:
+class CoordinatorConnectionOptions:
     """Command-line options for connecting to the coordinator cluster."""
 
     endpoints: Annotated[
@@ -81,7 +84,7 @@ class ConnectionOptions:
     ] = 10.0
 
     def to_client_options(self) -> ClientOptions:
-        """Convert these options to those of the coordinator client."""
+        """Convert the command-line options to the coordinator client's `ClientOptions`."""
         options = build_client_options(
             self.endpoints, self.cluster, self.token_file, self.tls, self.timeout_s
         )
@@ -89,7 +92,7 @@ class ConnectionOptions:
 
 
 @dataclass(frozen=True, slots=True)
-class NodeOptions:
+class CoordinatorNodeOptions:
     """Command-line options for running a coordinator node."""
 
     directory: Annotated[

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from typing import TypeVar
 
-from onceflow.cli.meta_options import ConnectionOptions, translate_cluster_errors
+from onceflow.cli.meta_options import CoordinatorConnectionOptions, translate_cluster_errors
 from onceflow.errors import ConfigError, OnceflowError, Unreachable
 from onceflow_consensus.client import ClientOptions, GroupClient
 from onceflow_consensus.errors import FrameRefused, GroupUnreachable, RequestRefused
@@ -21,16 +21,20 @@ _RESPONSE_TIMEOUT_S = 3.0
 """Timeout for the next response from one node. It is longer than an election takes."""
 
 _ADVICE = {
-    codec.Refusal.NOT_AUTHENTICATED.name: "Pass the cluster's token with --token-file.",
-    codec.Refusal.WRONG_CLUSTER.name: "Check --endpoints and --cluster.",
-    codec.Refusal.WRONG_VERSION.name: "Use the same onceflow version as the nodes.",
+    codec.RefusalReason.NOT_AUTHENTICATED.name: "Pass the cluster's token with --token-file.",
+    codec.RefusalReason.WRONG_CLUSTER.name: "Check --endpoints and --cluster.",
+    codec.RefusalReason.WRONG_VERSION.name: "Use the same onceflow version as the nodes.",
 }
 
 
 def run_with_coordinator_client(
-    connection: ConnectionOptions, operation: Callable[[GroupClient], Coroutine[None, None, Result]]
+    connection: CoordinatorConnectionOptions,
+    operation: Callable[[GroupClient], Coroutine[None, None, Result]],
 ) -> Result:
-    """Run ``operation`` with a coordinator client in a new event loop, and translate its errors."""
+    """Call ``operation`` with a coordinator client, in a new event loop.
+
+    The client's errors are converted to onceflow errors with a message for the user.
+    """
 
     async def connect_and_run() -> Result:
         async with GroupClient(connection.to_client_options()) as client:
@@ -49,7 +53,7 @@ def run_with_coordinator_client(
         try:
             return asyncio.run(connect_and_run())
         except RequestRefused as refused:
-            if refused.reason == codec.Refusal.NOT_TAKEN_OVER.name:
+            if refused.reason == codec.RefusalReason.NOT_TAKEN_OVER.name:
                 raise OnceflowError(
                     f"The leadership transfer failed: {refused}. The cluster is still working, "
                     "and no data was lost. Use `onceflow meta members` to check that the target "
@@ -75,7 +79,7 @@ async def stream_node_responses(
     def on_close(_link: FramedConnection, _error: Exception | None) -> None:
         responses.put_nowait(None)
 
-    hello = codec.Hello(
+    hello = codec.HandshakeRequest(
         codec.PROTOCOL_VERSION,
         codec.ConnectionPurpose.CLIENT,
         options.cluster_id,

@@ -22,7 +22,7 @@ from onceflow.cli.printing import print_message
 from onceflow.coordinator.client import LEARNER, build_in_doubt_row
 from onceflow.coordinator.cluster_state_machine import ClusterStateMachine
 from onceflow.coordinator.messages import (
-    ListTransactions,
+    ListTransactionsQuery,
     TransactionsPage,
     TxnCategory,
     decode_query_response,
@@ -30,24 +30,28 @@ from onceflow.coordinator.messages import (
 )
 from onceflow.errors import ConfigError
 from onceflow.http.access_control import HttpSecurity
-from onceflow.http.server import AddressOrigin, HttpAddress, HttpDataSources, HttpServer
+from onceflow.http.server import HttpAddress, HttpDataSources, HttpServer, ListenAddressOrigin
 from onceflow.limits import PAGE_ROWS_MAX
 from onceflow.observe.node_monitoring import (
     NodeIdentity,
     NodeMonitor,
-    NodeReport,
     NodeRole,
     NodeStatusDetails,
+    NodeStatusReport,
     WriteLatencyHistogram,
 )
-from onceflow.observe.status_snapshot import CoordinatorNodeRow, InDoubtRow, TruncatedRows
+from onceflow.observe.status_snapshot import (
+    CoordinatorNodeRow,
+    InDoubtTransactionRow,
+    TruncatedRows,
+)
 from onceflow.state.directory import require_writable_directory
 from onceflow_consensus.limits import KEPT_LOG_ENTRIES
 from onceflow_consensus.replica import Replica, start_replica
 from onceflow_consensus.server import ServerOptions, run_process, start_member
-from onceflow_consensus.server.member import Member
+from onceflow_consensus.server.member import ClusterNode
 
-PublishStatus = Callable[[Member], None]
+PublishStatus = Callable[[ClusterNode], None]
 
 NODE_GC_THRESHOLD = 700
 """The garbage collection threshold of a coordinator node, which is Python's default.
@@ -103,7 +107,9 @@ def _serve_http_if_enabled(
 ) -> AbstractContextManager[PublishStatus]:
     if http == HTTP_OFF:
         return nullcontext(lambda _member: None)
-    address = HttpAddress() if http is None else HttpAddress.parse(http, AddressOrigin.EXPLICIT)
+    address = (
+        HttpAddress() if http is None else HttpAddress.parse(http, ListenAddressOrigin.EXPLICIT)
+    )
     return serve_http(address, security, machine, options)
 
 
@@ -140,7 +146,7 @@ async def _run_node_until_stopped(
         member.failed.result()
 
 
-async def _publish_status_loop(member: Member, publish_status: PublishStatus) -> None:
+async def _publish_status_loop(member: ClusterNode, publish_status: PublishStatus) -> None:
     last_reported: tuple[int, int | None] | None = None
     while True:
         status = member.replica.status
@@ -159,14 +165,14 @@ def serve_http(
     security: HttpSecurity,
     machine: ClusterStateMachine,
     options: ServerOptions,
-) -> Generator[Callable[[Member], None]]:
+) -> Generator[Callable[[ClusterNode], None]]:
     """Serve HTTP on a separate thread, and yield a function that publishes the node's status."""
     identity = NodeIdentity(
         options.cluster_id, str(options.peer_id), options.engine.value, version("onceflow")
     )
     view = NodeMonitor(identity, max_lag_entries=KEPT_LOG_ENTRIES)
 
-    def publish_status(member: Member) -> None:
+    def publish_status(member: ClusterNode) -> None:
         at_s = time.time()
         view.publish(collect_node_report(member, machine, at_s), at_s)
 
@@ -175,12 +181,12 @@ def serve_http(
 
 
 def collect_node_report(
-    member: Member, machine: ClusterStateMachine, now_unix_s: float
-) -> NodeReport:
+    member: ClusterNode, machine: ClusterStateMachine, now_unix_s: float
+) -> NodeStatusReport:
     """Collect a node's current metrics and the data for its status page."""
     status, appends = member.replica.status, member.writes.durations
     metrics = member.metrics() | machine.collect_metrics()
-    return NodeReport(
+    return NodeStatusReport(
         numbers=metrics,
         raft_leader=status.raft_leader or None,
         lag_entries=status.commit_index - member.data.applied_index,
@@ -191,7 +197,7 @@ def collect_node_report(
 
 
 def _build_status_page_data(
-    member: Member, machine: ClusterStateMachine, metrics: dict[str, float], now_unix_s: float
+    member: ClusterNode, machine: ClusterStateMachine, metrics: dict[str, float], now_unix_s: float
 ) -> NodeStatusDetails:
     status = member.administration.build_status()
     role = member.role.name.lower().replace("_", " ")
@@ -244,9 +250,9 @@ def _get_node_role(member: dict[str, Any], own_id: int, own_role: str) -> str:
 
 
 def _list_in_doubt_rows(
-    member: Member, machine: ClusterStateMachine, now_unix_s: float
-) -> tuple[InDoubtRow, ...]:
-    query = ListTransactions("", TxnCategory.OPEN, ("", 0), PAGE_ROWS_MAX)
+    member: ClusterNode, machine: ClusterStateMachine, now_unix_s: float
+) -> tuple[InDoubtTransactionRow, ...]:
+    query = ListTransactionsQuery("", TxnCategory.OPEN, ("", 0), PAGE_ROWS_MAX)
     response = decode_query_response(machine.query(encode_query(query)))
     if not isinstance(response, TransactionsPage):
         return ()

@@ -1,7 +1,7 @@
 """Options that several commands share, and parsers for their values.
 
-``@with_options(Group)`` adds the fields of a dataclass to the options of a command. The command
-receives them as one object, its first argument.
+``@with_dataclass_options(Group)`` adds the fields of a dataclass to the options of a command. The
+command receives them as one object, its first argument.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Group = TypeVar("Group")
 Result = TypeVar("Result")
 
 
-def with_options(
+def with_dataclass_options(
     group: type[Group],
 ) -> Callable[[Callable[..., Result]], Callable[..., Result]]:
     """Return a decorator that adds the fields of the dataclass ``group`` to a command's options."""

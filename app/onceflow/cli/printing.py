@@ -39,8 +39,11 @@ def print_json(document: object) -> None:
     typer.echo(format_json(document))
 
 
-def print_exact_json(document: object) -> None:
-    """Print JSON with record data, preserving huge integers and deep nesting."""
+def print_lossless_json(document: object) -> None:
+    """Print a JSON document that contains the keys or values of records.
+
+    Very large integers and deeply nested values are printed unchanged.
+    """
     print_text(encode_plain_json(document).decode())
 
 

@@ -15,7 +15,7 @@ from onceflow.cli.option_groups import OutputOption
 from onceflow.cli.printing import (
     create_console,
     format_utc_time,
-    print_exact_json,
+    print_lossless_json,
     print_message,
     print_table,
     print_text,
@@ -33,8 +33,12 @@ from onceflow.operate.dlq.dead_letters import (
 from onceflow.operate.dlq.redrive import PlannedRedrive, RedriveStatus
 from onceflow.operate.progress import pluralize
 from onceflow.operate.records.json_records import build_record_document, encode_bytes_for_json
-from onceflow.operate.records.trial_run import FailedRecord, InMemoryAppRun, SentRecord
-from onceflow.operate.replay.runner import ProcessedRecord
+from onceflow.operate.records.trial_run import (
+    DecodedDeadLetter,
+    DecodedOutputRecord,
+    InMemoryAppRun,
+)
+from onceflow.operate.replay.runner import ReplayedInputRecord
 from onceflow.operate.replay.state_comparison import ChangedEntry
 from onceflow.operate.schema_decoding import decode_with_schema
 from onceflow.operate.state.table_reader import StateQueryResult
@@ -43,9 +47,10 @@ from onceflow.schemas.schema_cache import SchemaCache
 
 
 def build_state_document(result: StateQueryResult) -> dict[str, Any]:
-    """Return the JSON document for the result of a state query. Its fields are a public interface.
+    """Return the JSON document for the result of a state query.
 
-    ``as_of`` has the offset up to which each partition of the changelog was read.
+    The fields are a public interface. The field ``as_of`` lists how far each changelog partition
+    was read.
     """
     return {
         "table": result.source.table,
@@ -224,10 +229,10 @@ def _print_error_counts(dead_letters: Iterable[Mapping[str, Any]]) -> None:
 def print_polled_records(
     run: RecordRun, indices: Iterable[int], output: OutputOption, schemas: SchemaCache | None
 ) -> None:
-    """Print the polled records at ``indices``, as columns or in the public JSON format."""
+    """Print the records of ``run`` at ``indices``, as text columns or as JSON."""
     for index in indices:
         if output == "json":
-            print_exact_json(build_record_document(run, index, schemas))
+            print_lossless_json(build_record_document(run, index, schemas))
             continue
         key, value = (
             _decode_for_display(run.keys[index], schemas),
@@ -250,7 +255,7 @@ _COLUMN_WIDTH_MAX = 24
 """Maximum width of a column, so that one long key does not widen all later lines."""
 
 
-class ResultPrinter:
+class LocalRunPrinter:
     """Prints the output records, failures and table entries of a locally run application."""
 
     def __init__(self, output: OutputOption) -> None:
@@ -258,18 +263,20 @@ class ResultPrinter:
         self._is_json = output == "json"
         self._widths = [0, 0]
 
-    def print_results(self, results: Iterable[SentRecord | FailedRecord | ProcessedRecord]) -> None:
+    def print_results(
+        self, results: Iterable[DecodedOutputRecord | DecodedDeadLetter | ReplayedInputRecord]
+    ) -> None:
         """Print sent, failed and processed records. Failures go to standard error."""
         for each in results:
-            if isinstance(each, FailedRecord):
+            if isinstance(each, DecodedDeadLetter):
                 self.has_failures = True
                 print_message(
                     f"{each.topic}: {format_json_value(each.value)} "
                     f"failed:\n{indent(each.error, '  ')}"
                 )
             elif self._is_json:
-                print_exact_json(each._asdict())
-            elif isinstance(each, ProcessedRecord):
+                print_lossless_json(each._asdict())
+            elif isinstance(each, ReplayedInputRecord):
                 location = f"{each.topic}[{each.partition}] {each.offset}"
                 timestamp, key = format_utc_time(each.timestamp_ms), format_json_value(each.key)
                 print_text(f"{location}  {timestamp}  {key}  {format_json_value(each.value)}")
@@ -289,7 +296,7 @@ class ResultPrinter:
     def print_changed_entry(self, row: ChangedEntry) -> None:
         """Print a table entry that a replay has changed."""
         if self._is_json:
-            print_exact_json(row._asdict())
+            print_lossless_json(row._asdict())
         else:
             since = f" from {format_utc_time(row.window.start_ms)}" if row.window else ""
             self._print_columns(f"table {row.table}", format_json_value(row.key) + since, row.value)
@@ -302,7 +309,7 @@ class ResultPrinter:
                 if self._is_json:
                     window = None if row.window is None else row.window._asdict()
                     document = {"table": name, "key": row.key, "window": window, "value": row.value}
-                    print_exact_json(document)
+                    print_lossless_json(document)
                 else:
                     since = row.window and f" from {format_utc_time(row.window.start_ms)}"
                     self._print_columns(

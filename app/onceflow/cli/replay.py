@@ -20,15 +20,15 @@ from onceflow.cli.option_groups import (
     duration_option,
     now_ms,
     timestamp_option,
-    with_options,
+    with_dataclass_options,
 )
-from onceflow.cli.printing import format_utc_time, print_exact_json, print_message, print_text
+from onceflow.cli.printing import format_utc_time, print_lossless_json, print_message, print_text
 from onceflow.cli.target import AppPath, BrokerOption, load_connected_app
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
     from onceflow.operate.replay.runner import ReplayRequest, ReplayResult, ReplayRunner
-    from onceflow.operate.replay.saved_results import ResultChange, SavedReplayHeader
+    from onceflow.operate.replay.saved_results import ReplayResultDifference, SavedReplayHeader
     from onceflow.operate.replay.state_history import StateHistory
 
 app = typer.Typer()
@@ -119,7 +119,7 @@ class ReplayCliOptions:
 
 
 @app.command()
-@with_options(ReplayCliOptions)
+@with_dataclass_options(ReplayCliOptions)
 def replay(
     wished: ReplayCliOptions,
     app_path: AppPath,
@@ -192,8 +192,12 @@ def replay(
 
 
 def clamp_start_to_state_history(history: StateHistory, from_ms: int, until_ms: int) -> int:
-    """Return ``from_ms``, or the start of the state history if that lies within the period."""
-    beginning = history.beginning
+    """Return the time at which a replay can start.
+
+    That time is normally ``from_ms``. If the state history begins between ``from_ms`` and
+    ``until_ms``, the replay starts at the beginning of the history instead.
+    """
+    beginning = history.earliest_replay_start
     if not from_ms < beginning.from_ms <= until_ms:
         return from_ms
     print_message(
@@ -207,11 +211,11 @@ def _replay_and_print(
     application: Any, history: StateHistory, request: ReplayRequest, output: OutputOption
 ) -> int:
     """Run a replay, print its results, and return the exit code."""
-    from onceflow.cli.record_output import ResultPrinter
+    from onceflow.cli.record_output import LocalRunPrinter
     from onceflow.operate.replay.runner import ReplayRunner
     from onceflow.operate.replay.state_comparison import decode_changed_entries
 
-    printer = ResultPrinter(output)
+    printer = LocalRunPrinter(output)
 
     async def run(folder: str) -> None:
         async with ReplayRunner(application, Path(folder), history, request) as replay:
@@ -328,7 +332,7 @@ def _compare_saved_results(
     for each in diff_saved_results(before, after, {*saved_header.unsteady, *expected}):
         counts[each.name] += 1
         if output == "json":
-            print_exact_json(each._asdict())
+            print_lossless_json(each._asdict())
         elif counts[each.name] <= _PRINTED_DIFFERENCES_MAX:
             print_text(_format_result_change(each))
     if output == "table":
@@ -337,7 +341,7 @@ def _compare_saved_results(
     return int(bool(counts))
 
 
-def _format_result_change(change: ResultChange) -> str:
+def _format_result_change(change: ReplayResultDifference) -> str:
     from onceflow.cli.record_output import format_json_value
 
     result, sign = change.result, "+" if change.is_new else "-"

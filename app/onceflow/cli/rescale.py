@@ -17,7 +17,7 @@ from onceflow.cli.option_groups import (
     ExecuteOption,
     OutputOption,
     parse_argument_with_regex,
-    with_options,
+    with_dataclass_options,
 )
 from onceflow.cli.printing import print_message, print_result, print_table
 from onceflow.cli.reset import load_app_and_in_doubt_txns
@@ -77,7 +77,7 @@ class RescaleCliOptions:
     def to_request(self, topic: str) -> RescaleRequest:
         """Convert these options and the ``TOPIC=COUNT`` argument to a request for the planner."""
         from onceflow.operate.rescale.planning import (
-            ProducerState,
+            InputProducerRunState,
             RescaleDirection,
             RescaleRequest,
         )
@@ -92,14 +92,16 @@ class RescaleCliOptions:
             name,
             int(count),
             self.settle_s,
-            ProducerState.STOPPED if self.producers_stopped else ProducerState.RUNNING,
+            InputProducerRunState.STOPPED
+            if self.producers_stopped
+            else InputProducerRunState.RUNNING,
             keys,
             RescaleDirection.BACK if self.undo else RescaleDirection.FORWARD,
         )
 
 
 @app.command()
-@with_options(RescaleCliOptions)
+@with_dataclass_options(RescaleCliOptions)
 def rescale(
     growing: RescaleCliOptions,
     app_path: AppPath,

@@ -21,7 +21,7 @@ from onceflow.cli.option_groups import (
     OutputOption,
     parse_argument_with_regex,
     parse_time_argument,
-    with_options,
+    with_dataclass_options,
 )
 from onceflow.cli.printing import print_message, print_result, print_table, print_text
 from onceflow.cli.target import AppPath, BrokerOption, load_connected_app
@@ -95,24 +95,30 @@ class ResetCliOptions:
 
     def to_request(self) -> ResetRequest:
         """Validate these options and convert them to a request for the planner."""
-        from onceflow.operate.reset.planning import ResetRequest, StartAt, TableResetMode
+        from onceflow.operate.reset.planning import ResetRequest, ResetStartPosition, TableResetMode
 
         offsets = dict(parse_partition_offset(each) for each in self.offsets or [])
         at_end = frozenset(self.at_end or [])
         tables = TableResetMode.KEPT if self.keep_tables else TableResetMode.EMPTIED
-        if self.keep_tables and self.to == StartAt.EARLIEST:
+        if self.keep_tables and self.to == ResetStartPosition.EARLIEST:
             raise ConfigError(
                 "--keep-tables cannot be combined with --to earliest (the default), because all "
                 "input would be applied to the existing state a second time. Nothing was changed. "
                 "Specify where to resume with --to kept, --to latest or a time."
             )
-        if self.to in (StartAt.EARLIEST, StartAt.LATEST, StartAt.KEPT):
-            return ResetRequest(StartAt(self.to), None, offsets, at_end, tables)
-        return ResetRequest(StartAt.TIME, parse_time_argument(self.to), offsets, at_end, tables)
+        if self.to in (
+            ResetStartPosition.EARLIEST,
+            ResetStartPosition.LATEST,
+            ResetStartPosition.KEPT,
+        ):
+            return ResetRequest(ResetStartPosition(self.to), None, offsets, at_end, tables)
+        return ResetRequest(
+            ResetStartPosition.TIME, parse_time_argument(self.to), offsets, at_end, tables
+        )
 
 
 @app.command()
-@with_options(ResetCliOptions)
+@with_dataclass_options(ResetCliOptions)
 def reset(
     begin: ResetCliOptions,
     app_path: AppPath,
@@ -139,11 +145,11 @@ def reset(
     from onceflow.operate.progress import pluralize
     from onceflow.operate.reset.execute import collect_app_state, execute_reset, fence_earlier_reset
     from onceflow.operate.reset.planning import (
-        block_if_redrives_duplicate,
+        block_reset_if_redrives_duplicate,
         check_reset_allowed,
         plan_reset,
     )
-    from onceflow.operate.upgrade.dead_letters import add_version_effects_to_plan
+    from onceflow.operate.upgrade.dead_letters import add_version_effects_to_reset_plan
 
     request = begin.to_request()
     coordinator = CoordinatorCliOptions(endpoints=begin.endpoints, timeout_s=begin.timeout_s)
@@ -152,12 +158,14 @@ def reset(
         fence_earlier_reset(application)
     state = asyncio.run(collect_app_state(application, request, in_doubt))
     plan = plan_reset(application.conf.id, request, state)
-    plan, replayed = asyncio.run(add_version_effects_to_plan(get_runtime(application), plan, state))
+    plan, replayed = asyncio.run(
+        add_version_effects_to_reset_plan(get_runtime(application), plan, state)
+    )
     if not begin.sent_back_skipped:
-        plan = block_if_redrives_duplicate(plan, replayed)
+        plan = block_reset_if_redrives_duplicate(plan, replayed)
     if execute:
         check_reset_allowed(plan)
-    for line in format_duplicate_warnings(plan.again):
+    for line in format_duplicate_output_warnings(plan.again):
         print_message(line)
     if plan.obsolete_letters:
         print_message(
@@ -198,7 +206,7 @@ def load_app_and_in_doubt_txns(
         application,
         lambda options: fetch_transaction_list(options, application, [TxnCategory.OPEN]),
     )
-    get_runtime(application).clients.renew_admin()
+    get_runtime(application).clients.discard_closed_admin_client()
     return application, [each["id"] for each in document["transactions"]]
 
 
@@ -239,8 +247,11 @@ def build_reset_document(plan: ResetPlan, emptied: Mapping[str, int] | None) -> 
     }
 
 
-def format_duplicate_warnings(duplicated: DuplicatedOutputs) -> Iterator[str]:
-    """Yield warnings about the topics and sinks that would get results twice, with the remedy."""
+def format_duplicate_output_warnings(duplicated: DuplicatedOutputs) -> Iterator[str]:
+    """Yield warnings about topics and sinks that would receive duplicates after a reset.
+
+    If a command-line option can prevent the duplicates, the warning names the option.
+    """
     if duplicated.topics:
         yield (
             f"Results will be sent again to {', '.join(duplicated.topics)}, in addition to the "

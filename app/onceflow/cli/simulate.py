@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from onceflow.cli.option_groups import OutputOption, with_options
+from onceflow.cli.option_groups import OutputOption, with_dataclass_options
 from onceflow.cli.printing import print_message, print_result
 from onceflow.cli.target import AppPath
 from onceflow.cli.try_command import (
@@ -34,7 +34,7 @@ _PROGRESS_LINES = 10
 
 
 @dataclass(frozen=True, slots=True)
-class InputLineOptions:
+class InputLineFormatOptions:
     """Options that locate the record's key and timestamp in each input line."""
 
     key: Annotated[
@@ -75,7 +75,7 @@ class InputLineOptions:
 
 
 @dataclass(frozen=True, slots=True)
-class SimulationCliOptions(InputLineOptions):
+class SimulationCliOptions(InputLineFormatOptions):
     """The input options, and the options that control the simulated runs."""
 
     seeds: Annotated[
@@ -117,7 +117,7 @@ class SimulationCliOptions(InputLineOptions):
 
 
 @app.command(name="simulate")
-@with_options(SimulationCliOptions)
+@with_dataclass_options(SimulationCliOptions)
 def simulate(
     runs: SimulationCliOptions,
     app_path: AppPath,

@@ -13,9 +13,9 @@ from onceflow.cli.option_groups import (
     OutputOption,
     PartitionOption,
     timestamp_option,
-    with_options,
+    with_dataclass_options,
 )
-from onceflow.cli.printing import print_exact_json, print_message, print_result, print_table
+from onceflow.cli.printing import print_lossless_json, print_message, print_result, print_table
 from onceflow.cli.target import AppPath, BrokerOption, load_connected_app
 from onceflow.cli.txn_connection import CoordinatorCliOptions, Endpoints, TimeoutOption
 
@@ -65,7 +65,7 @@ TableName = Annotated[str, typer.Argument(metavar="TABLE", help="The table's nam
 
 
 @app.command()
-@with_options(StateQueryOptions)
+@with_dataclass_options(StateQueryOptions)
 def get(
     part: StateQueryOptions,
     app_path: AppPath,
@@ -102,7 +102,7 @@ def get(
 
 
 @app.command()
-@with_options(StateQueryOptions)
+@with_dataclass_options(StateQueryOptions)
 def scan(
     part: StateQueryOptions,
     app_path: AppPath,
@@ -142,19 +142,21 @@ def _query_and_print_entries(
     from onceflow.operate.progress import create_progress_reporter
     from onceflow.operate.state.table_reader import (
         find_table_changelog,
-        query_workers,
+        query_workers_for_table_entries,
         read_state_from_changelog,
     )
 
     source = asyncio.run(find_table_changelog(application, query.table, options.partition))
     result = changelog_ends = None
     if options.at_ms is not None:
-        from onceflow.operate.replay.state_history import find_changelog_ends_at
+        from onceflow.operate.replay.state_history import find_changelog_end_offsets_at_time
 
-        changelog_ends = find_changelog_ends_at(application, source, selection, options.at_ms)
+        changelog_ends = find_changelog_end_offsets_at_time(
+            application, source, selection, options.at_ms
+        )
     elif not options.changelog:
         query = query._replace(partitions=source.numbers, limit=options.limit)
-        result = asyncio.run(query_workers(application, source, query))
+        result = asyncio.run(query_workers_for_table_entries(application, source, query))
     if result is None:
         report_progress = create_progress_reporter(f"reading {source.topic}", print_message)
         result = read_state_from_changelog(
@@ -168,7 +170,7 @@ def _query_and_print_entries(
     if output == "table":
         print_state_entries(result)
     else:
-        print_exact_json(build_state_document(result))
+        print_lossless_json(build_state_document(result))
     return result
 
 
@@ -186,7 +188,7 @@ class StateEditOptions:
 
 
 @app.command("set")
-@with_options(StateEditOptions)
+@with_dataclass_options(StateEditOptions)
 def set_row(
     by_hand: StateEditOptions,
     app_path: AppPath,
@@ -204,11 +206,11 @@ def set_row(
 
     Example: onceflow state set shop:app totals alice 300 --execute
     """
-    _edit_entry(by_hand, app_path, (table, key, value), output, is_executed=execute)
+    _set_or_delete_table_entry(by_hand, app_path, (table, key, value), output, is_executed=execute)
 
 
 @app.command()
-@with_options(StateEditOptions)
+@with_dataclass_options(StateEditOptions)
 def delete(
     by_hand: StateEditOptions,
     app_path: AppPath,
@@ -225,10 +227,10 @@ def delete(
 
     Example: onceflow state delete shop:app totals alice --execute
     """
-    _edit_entry(by_hand, app_path, (table, key, None), output, is_executed=execute)
+    _set_or_delete_table_entry(by_hand, app_path, (table, key, None), output, is_executed=execute)
 
 
-def _edit_entry(
+def _set_or_delete_table_entry(
     options: StateEditOptions,
     app_path: str,
     edit: tuple[str, str, str | None],

@@ -1,4 +1,7 @@
-"""``onceflow succession``: the earlier form of ``onceflow upgrade``, without a dry run."""
+"""``onceflow succession``: an older command for blue/green upgrades.
+
+``onceflow upgrade`` is the newer command. Unlike ``upgrade``, ``succession`` has no dry run.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from onceflow.cli.option_groups import OutputOption, with_options
+from onceflow.cli.option_groups import OutputOption, with_dataclass_options
 from onceflow.cli.printing import print_message, print_result, print_table, print_text
 from onceflow.cli.target import AppPath, BrokerOption, load_connected_app
 from onceflow.cli.upgrade import (
@@ -21,7 +24,7 @@ from onceflow.cli.upgrade import (
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
-    from onceflow.engine.runtime.runtime import Runtime
+    from onceflow.engine.runtime.runtime import EngineRuntime
     from onceflow.operate.upgrade.status import Progress
 
 app = typer.Typer()
@@ -59,7 +62,7 @@ class SuccessionFlags(CutoverFlags):
 
 
 @app.command()
-@with_options(SuccessionFlags)
+@with_dataclass_options(SuccessionFlags)
 def succession(
     wish: SuccessionFlags,
     app_path: AppPath,
@@ -92,9 +95,9 @@ def succession(
     print_result(document, output, print_upgrade_progress)
 
 
-async def _run_succession(runtime: Runtime, flags: SuccessionFlags) -> dict[str, Any]:
+async def _run_succession(runtime: EngineRuntime, flags: SuccessionFlags) -> dict[str, Any]:
     from onceflow.decisions.upgrade.cutover import UpgradeStage
-    from onceflow.operate.upgrade.cutover import Cutover
+    from onceflow.operate.upgrade.cutover import CutoverExecutor
     from onceflow.operate.upgrade.status import compute_upgrade_progress
     from onceflow.operate.upgrade.versions import open_version_pair
 
@@ -108,10 +111,10 @@ async def _run_succession(runtime: Runtime, flags: SuccessionFlags) -> dict[str,
         if flags.switch and (await versions.read_version(own)).role.stage is UpgradeStage.ACTIVE:
             print_message(f"{own} is already active.")
         elif flags.switch or flags.back:
-            with closing(Cutover(versions, options, print_message)) as cutover:
+            with closing(CutoverExecutor(versions, options, print_message)) as cutover:
                 gap_s = await cutover.run()
         return build_succession_document(
-            compute_upgrade_progress(runtime, *await versions.read_both()), gap_s
+            compute_upgrade_progress(runtime, *await versions.read_both_versions()), gap_s
         )
 
 

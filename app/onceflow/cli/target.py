@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 if TYPE_CHECKING:
-    from onceflow.engine.runtime.runtime import Runtime
+    from onceflow.engine.runtime.runtime import EngineRuntime
     from onceflow.operate.target import CommandTarget
     from onceflow.settings import Settings
 
@@ -40,7 +40,7 @@ BrokerOption = Annotated[
 
 
 @dataclass(frozen=True, slots=True)
-class TargetOptions:
+class KafkaConnectionOptions:
     """Options for the Kafka bootstrap servers and the request timeout."""
 
     broker: BrokerOption = None
@@ -51,7 +51,7 @@ class TargetOptions:
         ),
     ] = 10.0
 
-    def resolve_target(self, app_path: str | None) -> CommandTarget:
+    def resolve_app_and_cluster(self, app_path: str | None) -> CommandTarget:
         """Return the application, if any, and the Kafka cluster that the options select."""
         from onceflow.engine.adapter.worker import import_app
         from onceflow.operate.target import build_app_target, build_broker_target
@@ -61,15 +61,16 @@ class TargetOptions:
         broker = self.broker or os.environ.get("ONCEFLOW_BROKER")
         return build_broker_target(broker, load_effective_settings())
 
-    def connect_to_target(self, app_path: str | None) -> CommandTarget:
-        """Return the application and Kafka cluster to use, and check that Kafka is reachable.
+    def connect_to_app_and_cluster(self, app_path: str | None) -> CommandTarget:
+        """Return the selected application and Kafka cluster, and check that Kafka is up.
 
-        The application is set to use the names that its repartition topics already have in Kafka.
+        If the application's repartition topics already exist in Kafka, the application is
+        configured to use their existing names.
         """
         from onceflow.engine.runtime.repartition_names import adopt_repartition_names
         from onceflow.kafka.errors import check_local_broker_listens
 
-        target = self.resolve_target(app_path)
+        target = self.resolve_app_and_cluster(app_path)
         check_local_broker_listens(target.config.bootstrap_servers)
         if target.runtime is not None:
             adopt_repartition_names(target.runtime)
@@ -78,14 +79,14 @@ class TargetOptions:
 
 def load_connected_app(app_path: str, broker: str | None) -> Any:
     """Import an application, including its agents and tables, and configure its Kafka clients."""
-    return TargetOptions(broker).connect_to_target(app_path).app
+    return KafkaConnectionOptions(broker).connect_to_app_and_cluster(app_path).app
 
 
-def adopt_existing_topic_names(runtime: Runtime) -> Runtime:
-    """Use the names that the repartition topics already have in Kafka; return ``runtime``.
+def adopt_existing_topic_names(runtime: EngineRuntime) -> EngineRuntime:
+    """Make ``runtime`` use the existing names of its repartition topics, and return it.
 
-    Kafka is queried only if those names may differ from the configured names. This function is for
-    commands that also work without Kafka.
+    Kafka is queried only if the existing names may differ from the configured names. Commands that
+    also work without Kafka can therefore call this function.
     """
     from onceflow.engine.runtime.repartition_names import (
         adopt_repartition_names,
@@ -97,7 +98,7 @@ def adopt_existing_topic_names(runtime: Runtime) -> Runtime:
     return runtime
 
 
-def load_runtime(app_path: str) -> Runtime:
+def load_runtime(app_path: str) -> EngineRuntime:
     """Import an application, including its agents and tables, and return its runtime."""
     from onceflow.engine.adapter.worker import import_app
     from onceflow.operate.target import prepare_runtime

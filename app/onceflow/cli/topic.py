@@ -15,10 +15,10 @@ from onceflow.cli.option_groups import (
     OutputOption,
     PartitionOption,
     parse_time_argument,
-    with_options,
+    with_dataclass_options,
 )
 from onceflow.cli.printing import print_message
-from onceflow.cli.target import TargetOptions
+from onceflow.cli.target import KafkaConnectionOptions
 from onceflow.cli.try_command import (
     HasHeaders,
     KeyField,
@@ -55,7 +55,7 @@ AppAndTopicArgument = Annotated[
 
 
 @dataclass(frozen=True, slots=True)
-class TopicReadOptions(TargetOptions):
+class TopicReadOptions(KafkaConnectionOptions):
     """Options that select the records to read."""
 
     start: Annotated[
@@ -97,7 +97,7 @@ class TopicReadOptions(TargetOptions):
 
 
 @app.command()
-@with_options(TopicReadOptions)
+@with_dataclass_options(TopicReadOptions)
 def read(
     part: TopicReadOptions, names: AppAndTopicArgument, output: OutputOption = "table"
 ) -> None:
@@ -111,7 +111,7 @@ def read(
     from onceflow.operate.records import topic_io
     from onceflow.operate.schema_decoding import open_topic_schemas
 
-    target, name = _resolve_target_and_topic(part, names)
+    target, name = _resolve_cluster_and_topic(part, names)
     start = asyncio.run(
         topic_io.resolve_start_offsets(target, name, part.partition, *part.resolve_start())
     )
@@ -130,9 +130,9 @@ def read(
 
 
 @app.command()
-@with_options(TargetOptions)
+@with_dataclass_options(KafkaConnectionOptions)
 def send(
-    options: TargetOptions,
+    options: KafkaConnectionOptions,
     names: AppAndTopicArgument,
     *,
     file: Annotated[
@@ -157,7 +157,7 @@ def send(
 
     Example: onceflow topic send shop:app orders --key customer --file orders.jsonl
     """
-    target, name = _resolve_target_and_topic(options, names)
+    target, name = _resolve_cluster_and_topic(options, names)
     line_format = build_line_format(key, time, key_separator)._replace(
         null=null, has_headers=has_headers
     )
@@ -179,12 +179,12 @@ async def _send_input_lines(
         print_message(f"records sent to {name}: {counts[-1]}")
 
 
-def _resolve_target_and_topic(
-    options: TargetOptions, names: list[str]
+def _resolve_cluster_and_topic(
+    options: KafkaConnectionOptions, names: list[str]
 ) -> tuple[CommandTarget, str]:
     *apps, name = names
     if len(apps) > 1 or ":" in name:
         raise ConfigError(
             f"Expected [MODULE:APP] TOPIC, such as shop:app orders; got {' '.join(names)}."
         )
-    return options.connect_to_target(apps[0] if apps else None), name
+    return options.connect_to_app_and_cluster(apps[0] if apps else None), name

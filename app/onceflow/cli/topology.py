@@ -9,7 +9,12 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from onceflow.cli.printing import print_json, print_message, print_table, print_text
-from onceflow.cli.target import AppPath, TargetOptions, adopt_existing_topic_names, load_runtime
+from onceflow.cli.target import (
+    AppPath,
+    KafkaConnectionOptions,
+    adopt_existing_topic_names,
+    load_runtime,
+)
 from onceflow.errors import OnceflowError
 
 if TYPE_CHECKING:
@@ -103,7 +108,7 @@ def _estimate_history_cost(
     from onceflow.operate.state_history_cost import estimate_history_cost
 
     try:
-        config = TargetOptions().connect_to_target(app_path).config
+        config = KafkaConnectionOptions().connect_to_app_and_cluster(app_path).config
         return estimate_history_cost(config, [each.changelog for each in described.tables], keep_ms)
     except OnceflowError as error:
         print_message(f"Cannot estimate the cost of keep_past: {error}")

@@ -20,7 +20,7 @@ from onceflow.cli.target import AppPath, load_runtime
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
-    from onceflow.cli.record_output import ResultPrinter
+    from onceflow.cli.record_output import LocalRunPrinter
     from onceflow.operate.records.line_encoder import LineFormat
     from onceflow.operate.records.line_parser import InputLine
     from onceflow.operate.records.trial_run import InMemoryAppRun
@@ -116,13 +116,13 @@ def try_out(
 
     Example: onceflow try shop:app orders=orders.jsonl payments=payments.jsonl
     """
-    from onceflow.cli.record_output import ResultPrinter
+    from onceflow.cli.record_output import LocalRunPrinter
     from onceflow.observe.logs import configure_logging
     from onceflow.operate.records.trial_run import InMemoryAppRun
 
     application = load_runtime(app_path).app
     configure_logging(level="CRITICAL", stream=sys.stderr)
-    printer = ResultPrinter(output)
+    printer = LocalRunPrinter(output)
     with tempfile.TemporaryDirectory(prefix="onceflow-try-") as directory:
         line_format = build_line_format(key, time, key_separator)._replace(
             null=null, has_headers=has_headers
@@ -164,7 +164,7 @@ def parse_topic_file_argument(text: str, topics: list[str]) -> tuple[str, str]:
 
 
 async def _run_app_on_input_files(
-    trial: InMemoryAppRun, inputs: list[tuple[str, str]], printer: ResultPrinter
+    trial: InMemoryAppRun, inputs: list[tuple[str, str]], printer: LocalRunPrinter
 ) -> None:
     async with trial:
         for topic, file in inputs:
@@ -175,7 +175,7 @@ async def _run_app_on_input_files(
 
 
 async def _process_input_file(
-    trial: InMemoryAppRun, topic: str, file: str, printer: ResultPrinter
+    trial: InMemoryAppRun, topic: str, file: str, printer: LocalRunPrinter
 ) -> None:
     async with open_input_lines(None if file == _STDIN else file, topic) as line_batches:
         async for lines in line_batches:

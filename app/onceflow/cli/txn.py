@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from onceflow.cli.option_groups import ByOption, OutputOption, with_options
+from onceflow.cli.option_groups import ByOption, OutputOption, with_dataclass_options
 from onceflow.cli.printing import print_message, print_result
 from onceflow.cli.target import AppPath, load_runtime
 from onceflow.cli.txn_connection import CoordinatorCliOptions
@@ -47,7 +47,7 @@ Transaction = Annotated[
 
 
 @app.command("list")
-@with_options(CoordinatorCliOptions)
+@with_dataclass_options(CoordinatorCliOptions)
 def list_transactions(
     reach: CoordinatorCliOptions,
     app_path: AppOption = None,
@@ -82,7 +82,7 @@ def list_transactions(
 
 
 @app.command()
-@with_options(CoordinatorCliOptions)
+@with_dataclass_options(CoordinatorCliOptions)
 def show(
     reach: CoordinatorCliOptions,
     transaction: Transaction,
@@ -119,7 +119,7 @@ def show(
 
 
 @app.command()
-@with_options(CoordinatorCliOptions)
+@with_dataclass_options(CoordinatorCliOptions)
 def resolve(
     reach: CoordinatorCliOptions,
     app_path: AppPath,
@@ -149,12 +149,14 @@ def resolve(
 
     Example: onceflow txn resolve shop:app 7@cGF5bWVudHM commit
     """
-    from onceflow.cli.txn_actions import ManualResolution, parse_transaction_id, print_document
-    from onceflow.operate.resolve_transaction import TxnVerdict
+    from onceflow.cli.txn_actions import ManualTxnResolution, parse_transaction_id, print_document
+    from onceflow.operate.resolve_transaction import TxnOutcomeVerdict
 
     application = load_runtime(app_path).app
     by = f"{by}@{socket.gethostname()}"
-    resolution = ManualResolution(parse_transaction_id(transaction), TxnVerdict(wish), force, by)
+    resolution = ManualTxnResolution(
+        parse_transaction_id(transaction), TxnOutcomeVerdict(wish), force, by
+    )
     document = reach.run_request(application, lambda options: resolution.run(options, application))
     print_result(document, output, print_document)
 
@@ -191,7 +193,7 @@ async def _repair_hanging_transactions(
     """Repair hanging transactions; return the repaired partitions, remarks and errors."""
     from onceflow.kafka.hanging_transactions import (
         TRANSACTION_LOG,
-        RepairBudget,
+        HangingTxnRepairLimits,
         has_transaction_log,
     )
 
@@ -202,7 +204,7 @@ async def _repair_hanging_transactions(
         )
         return {}, [absent], []
     survey, repair = await clients.hanging_txns.repair_all_transactions(
-        RepairBudget(_REPAIR_TIMEOUT_S, _REPAIR_LOG_BYTES)
+        HangingTxnRepairLimits(_REPAIR_TIMEOUT_S, _REPAIR_LOG_BYTES)
     )
     remarks = [f"{name} was not examined: that needs the Read ACL on it." for name in survey.denied]
     remarks += [

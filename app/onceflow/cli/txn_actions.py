@@ -23,23 +23,23 @@ from onceflow.cli.printing import print_message, print_table, print_text
 from onceflow.coordinator import messages as register
 from onceflow.coordinator.client import CoordinatorClient
 from onceflow.coordinator.messages import (
-    ChangeResult,
     TransactionRow,
     TxnCategory,
     TxnDecision,
     TxnEntry,
     TxnLogChange,
+    TxnLogChangeResult,
     TxnState,
 )
-from onceflow.decisions.commit.marker import ReleaseState
-from onceflow.engine.runtime.runtime import Runtime, get_runtime
+from onceflow.decisions.commit.marker import PartitionReleaseState
+from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.limits import COORDINATOR_LEASE_MS
 from onceflow.operate.resolve_transaction import (
     EvidenceFencingMode,
-    TxnEvidence,
-    TxnVerdict,
+    TxnCommitEvidence,
+    TxnOutcomeVerdict,
     check_outcome_matches_evidence,
     fetch_committed_epochs,
     gather_commit_evidence,
@@ -51,10 +51,11 @@ from onceflow_consensus.client import ClientOptions
 
 
 @asynccontextmanager
-async def open_two_phase_sinks(app: Any) -> AsyncGenerator[tuple[Runtime, str]]:
-    """Open an application's two-phase sinks and Kafka clients, without consuming records.
+async def open_two_phase_sinks(app: Any) -> AsyncGenerator[tuple[EngineRuntime, str]]:
+    """Open an application's two-phase-commit sinks and Kafka clients.
 
-    Yields its runtime and its scope, which combines the application id and the Kafka cluster id.
+    No records are consumed. Yield the application's runtime and its scope. The scope is a string
+    made from the application id and the Kafka cluster id.
     """
     runtime = get_runtime(app)
     # The caller updates the transaction log.
@@ -85,14 +86,19 @@ def format_transaction_id(branch: BranchId) -> str:
 def summarize_transaction(
     row: TransactionRow, now_unix_ms: int, prepared: list[str] | None, *, is_proven: bool | None
 ) -> dict[str, Any]:
-    """Return the JSON summary of a transaction, as used in lists.
+    """Return the JSON summary of a transaction, for ``txn list``.
 
-    ``prepared`` names the sinks that still have a prepared branch; None if they were not queried.
-    ``is_proven`` says whether a commit marker proves the commit; None if Kafka was not queried.
+    Args:
+        row: the transaction's entry in the transaction log.
+        now_unix_ms: the current time, from which the transaction's age is computed.
+        prepared: the sinks in which the transaction is still prepared, or None if the sinks were
+            not queried.
+        is_proven: whether Kafka's committed offsets show that the transaction committed, or None if
+            Kafka was not queried.
     """
     recorded, begun_ms = row.transaction, row.transaction.begun_unix_ms
     return {
-        "id": format_transaction_id(_get_branch_id(row)),
+        "id": format_transaction_id(_get_transaction_id(row)),
         "app": row.app,
         "scope": row.scope,
         "incarnation": recorded.incarnation,
@@ -120,7 +126,7 @@ def summarize_unlogged_transaction(
     return summarize_transaction(row, 0, prepared, is_proven=is_proven) | {"state": NOT_RECORDED}
 
 
-def _get_branch_id(row: TransactionRow) -> BranchId:
+def _get_transaction_id(row: TransactionRow) -> BranchId:
     recorded = row.transaction
     return BranchId(Incarnation(recorded.incarnation), CommitEpoch(recorded.commit_epoch))
 
@@ -141,7 +147,7 @@ def describe_transaction(row: TransactionRow, now_unix_ms: int) -> dict[str, Any
     }
 
 
-def describe_evidence(evidence: TxnEvidence) -> dict[str, Any]:
+def describe_evidence(evidence: TxnCommitEvidence) -> dict[str, Any]:
     """Return a JSON document with the evidence of whether a transaction committed."""
     return {
         "markers": [
@@ -150,7 +156,7 @@ def describe_evidence(evidence: TxnEvidence) -> dict[str, Any]:
                 "partition": partition.number,
                 "commit_epoch": marker.commit_epoch,
                 "with_participants": marker.with_participants,
-                "released": marker.released is not ReleaseState.HELD,
+                "released": marker.released is not PartitionReleaseState.HELD,
             }
             for partition, marker in sorted(evidence.markers.items(), key=lambda item: item[0])
         ],
@@ -260,10 +266,10 @@ async def _fetch_app_transactions(
     async with open_two_phase_sinks(app) as (runtime, scope):
         rows = await _fetch_logged_transactions(client, scope, categories)
         prepared: dict[BranchId, list[str]] = {}
-        for name, branch in sorted(await runtime.participants.list_branches(None)):
+        for name, branch in sorted(await runtime.participants.list_prepared_transactions(None)):
             prepared.setdefault(branch, []).append(name)
         proven = await fetch_committed_epochs(runtime)
-    recorded = {_get_branch_id(row): row for row in rows}
+    recorded = {_get_transaction_id(row): row for row in rows}
     found: list[dict[str, Any]] = []
     for branch in dict.fromkeys([*recorded, *prepared]):
         is_proven = branch.commit_epoch in proven.get(branch.incarnation, ())
@@ -294,7 +300,7 @@ async def fetch_transaction_details(
             evidence = await gather_commit_evidence(runtime, branch, EvidenceFencingMode.READ_ONLY)
     async with CoordinatorClient(options) as client:
         found = await client.fetch_transaction(scope, branch.incarnation, branch.commit_epoch)
-    has_evidence = evidence is not None and evidence.verdict is not TxnVerdict.NOTHING_LEFT
+    has_evidence = evidence is not None and evidence.verdict is not TxnOutcomeVerdict.NOTHING_LEFT
     return {
         "id": format_transaction_id(branch),
         "is_known": bool(found.rows) or found.is_forgotten or has_evidence,
@@ -305,19 +311,22 @@ async def fetch_transaction_details(
 
 
 _COORDINATOR_TIMEOUT_DIVISOR = 6
-"""The command's timeout divided by this is the timeout of one coordinator request.
+"""The ratio of the command's timeout to the timeout of one coordinator request.
 
-That timeout is short, because the command can succeed without the coordinator.
+A coordinator request has a short timeout, because the command can succeed without the coordinator.
 """
 
-_RECORDED_RESULTS = frozenset({ChangeResult.APPLIED, ChangeResult.ALREADY})
-"""The coordinator's responses that confirm that a change is in its transaction log."""
+_RECORDED_RESULTS = frozenset({TxnLogChangeResult.APPLIED, TxnLogChangeResult.ALREADY})
+"""The responses which mean that the coordinator has logged a change."""
 
-_VERDICT_BY_DECISION = {TxnDecision.COMMIT: TxnVerdict.COMMIT, TxnDecision.ABORT: TxnVerdict.ABORT}
+_VERDICT_BY_DECISION = {
+    TxnDecision.COMMIT: TxnOutcomeVerdict.COMMIT,
+    TxnDecision.ABORT: TxnOutcomeVerdict.ABORT,
+}
 
 
 @dataclass(frozen=True, slots=True)
-class ManualResolution:
+class ManualTxnResolution:
     """An operator's request to commit or abort an in-doubt transaction.
 
     Fields:
@@ -326,7 +335,7 @@ class ManualResolution:
     """
 
     branch: BranchId
-    wish: TxnVerdict
+    wish: TxnOutcomeVerdict
     is_forced: bool
     by: str
 
@@ -345,7 +354,7 @@ class ManualResolution:
             txn_log = _AppTransactionLog(client, scope, app.conf.id)
             await txn_log.check_worker_is_dead(self.branch.incarnation)
             evidence = await gather_commit_evidence(runtime, self.branch, EvidenceFencingMode.FENCE)
-            is_forced = await self._check_against_evidence(txn_log, evidence)
+            is_forced = await self._check_outcome_against_evidence(txn_log, evidence)
             done = await resolve_prepared_transaction(runtime, evidence, self.wish)
             is_recorded = await self._record_outcome(txn_log, evidence, done)
         return {
@@ -357,15 +366,17 @@ class ManualResolution:
             "evidence": describe_evidence(evidence),
         }
 
-    async def _check_against_evidence(
-        self, txn_log: _AppTransactionLog, evidence: TxnEvidence
+    async def _check_outcome_against_evidence(
+        self, txn_log: _AppTransactionLog, evidence: TxnCommitEvidence
     ) -> bool:
-        """Check the requested outcome against the evidence, and return whether it had to be forced.
-        A contradicting outcome is rejected, or logged as heuristic if ``is_forced`` is set.
+        """Check that the requested outcome agrees with the evidence in Kafka and the sinks.
+
+        If the outcome contradicts the evidence, raise an error. With ``is_forced``, log the outcome
+        as heuristic instead. Return True if the outcome was forced.
         """
         recorded = await txn_log.fetch_decision(self.branch)
         against = f"the register says {recorded.name.lower()}" if recorded is not None else ""
-        if evidence.verdict is TxnVerdict.NOTHING_LEFT:
+        if evidence.verdict is TxnOutcomeVerdict.NOTHING_LEFT:
             return False
         contradicts = self.wish is not evidence.verdict or (
             recorded is not None and _VERDICT_BY_DECISION.get(recorded, self.wish) is not self.wish
@@ -379,7 +390,7 @@ class ManualResolution:
                 "coordinator's transaction log. Nothing was done. --force applies it anyway, and "
                 "records it permanently as a heuristic outcome. See app/docs/in-doubt.md."
             )
-        finding = {TxnVerdict.COMMIT: register.Finding.FORCED_COMMIT}.get(
+        finding = {TxnOutcomeVerdict.COMMIT: register.Finding.FORCED_COMMIT}.get(
             self.wish, register.Finding.FORCED_ABORT
         )
         detail = f"evidence: {evidence.verdict.value} ({'; '.join(evidence.proofs)}) {against}"
@@ -387,7 +398,7 @@ class ManualResolution:
             register.Heuristic(*self.branch, name, finding, detail.strip(), self.by)
             for name in sorted(evidence.prepared_in) or ["-"]
         ]
-        outcomes = await txn_log.report_changes(changes)
+        outcomes = await txn_log.submit_log_changes(changes)
         if not _RECORDED_RESULTS.issuperset(outcomes):
             refused = sorted(
                 {each.name.lower() for each in outcomes if each not in _RECORDED_RESULTS}
@@ -401,7 +412,7 @@ class ManualResolution:
         return True
 
     async def _record_outcome(
-        self, txn_log: _AppTransactionLog, evidence: TxnEvidence, done: dict[str, str]
+        self, txn_log: _AppTransactionLog, evidence: TxnCommitEvidence, done: dict[str, str]
     ) -> bool:
         """Write the outcome to the transaction log, and return whether that succeeded."""
         changes: list[TxnLogChange] = [
@@ -411,43 +422,47 @@ class ManualResolution:
             for name, outcome in done.items()
             if outcome == "missing"
         ]
-        if evidence.verdict is TxnVerdict.COMMIT:
+        if evidence.verdict is TxnOutcomeVerdict.COMMIT:
             changes.append(register.Committed(*self.branch, "", self.by))
-        elif evidence.verdict is TxnVerdict.ABORT:
+        elif evidence.verdict is TxnOutcomeVerdict.ABORT:
             changes.append(register.Aborted(*self.branch, self.by))
         if not evidence.earlier:
             changes.append(register.Ended(*self.branch))
         try:
-            outcomes = await txn_log.report_changes(changes)
+            outcomes = await txn_log.submit_log_changes(changes)
         except Unreachable as error:
             print_message(
                 f"The transaction was resolved, but the coordinator could not record that: {error}"
             )
             return False
-        return ChangeResult.CONTRADICTS not in outcomes
+        return TxnLogChangeResult.CONTRADICTS not in outcomes
 
 
 @dataclass(frozen=True, slots=True)
 class _AppTransactionLog:
-    """One application's view of the coordinator's transaction log, which may be unreachable."""
+    """Reads and writes one application's entries in the coordinator's transaction log.
+
+    The coordinator may be unreachable.
+    """
 
     record: CoordinatorClient
     scope: str
     app: str
 
-    async def report_changes(self, changes: list[TxnLogChange]) -> list[ChangeResult]:
+    async def submit_log_changes(self, changes: list[TxnLogChange]) -> list[TxnLogChangeResult]:
         return await self.record.submit_changes(
-            register.ChangeBatch(self.scope, self.app, now_ms(), changes)
+            register.TxnLogCommand(self.scope, self.app, now_ms(), changes)
         )
 
     async def check_worker_is_dead(self, incarnation: str) -> None:
-        """Raise if the transaction's worker is still running and will resolve it itself.
+        """Raise an error if the worker that began the transaction is still running.
 
-        If the coordinator is unreachable, the worker is assumed to be dead.
+        A running worker resolves its own transactions. If the coordinator is unreachable, the
+        worker is assumed to be dead.
         """
         try:
             # The coordinator's clock advances only with log entries, so append one first.
-            await self.report_changes([register.Observed()])
+            await self.submit_log_changes([register.Observed()])
             workers = await self.record.workers(self.scope)
         except Unreachable as error:
             print_message(

@@ -93,11 +93,14 @@ class CoordinatorCliOptions:
 
 @contextmanager
 def _use_app_coordinator(app: Any) -> Generator[Settings]:
-    """Yield settings for the app's configured coordinator, or else for its embedded one."""
+    """Yield the settings for connecting to an application's coordinator.
+
+    If the application has no coordinator configured, its embedded coordinator is used.
+    """
     from onceflow.engine.adapter.worker import find_coordinator_directory, use_hosted_coordinator
     from onceflow.engine.runtime.runtime import get_runtime
     from onceflow.supervisor.embedded_coordinator import (
-        build_directory_arguments,
+        build_coordinator_directory_args,
         find_running_coordinator,
         run_embedded_coordinator,
     )
@@ -109,7 +112,7 @@ def _use_app_coordinator(app: Any) -> Generator[Settings]:
     directory = find_coordinator_directory(app)
     running = find_running_coordinator(directory)
     with (
-        run_embedded_coordinator(build_directory_arguments(directory))
+        run_embedded_coordinator(build_coordinator_directory_args(directory))
         if running is None
         else nullcontext(running) as at
     ):

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from onceflow.cli.option_groups import ExecuteOption, OutputOption, with_options
+from onceflow.cli.option_groups import ExecuteOption, OutputOption, with_dataclass_options
 from onceflow.cli.printing import print_message, print_result, print_table, print_text
 from onceflow.cli.target import AppPath, BrokerOption, load_connected_app
 from onceflow.cli.upgrade_finish import finish
 
 if TYPE_CHECKING:
-    from onceflow.engine.runtime.runtime import Runtime
+    from onceflow.engine.runtime.runtime import EngineRuntime
     from onceflow.operate.upgrade.cutover import CutoverDirection, CutoverOptions
     from onceflow.operate.upgrade.status import Progress, TableUpgradeStatus, UpgradeStatus
 
@@ -105,7 +105,7 @@ def status(
 
 
 @app.command()
-@with_options(CutoverFlags)
+@with_dataclass_options(CutoverFlags)
 def cutover(
     flags: CutoverFlags,
     app_path: AppPath,
@@ -135,7 +135,7 @@ def cutover(
 
 
 @app.command()
-@with_options(CutoverFlags)
+@with_dataclass_options(CutoverFlags)
 def rollback(
     flags: CutoverFlags,
     app_path: AppPath,
@@ -170,7 +170,10 @@ app.command()(finish)
 
 
 async def _execute_cutover(
-    runtime: Runtime, direction: CutoverDirection, options: CutoverOptions, output: OutputOption
+    runtime: EngineRuntime,
+    direction: CutoverDirection,
+    options: CutoverOptions,
+    output: OutputOption,
 ) -> None:
     from onceflow.operate.upgrade.cutover import activate_version
     from onceflow.operate.upgrade.versions import open_version_pair
@@ -182,7 +185,10 @@ async def _execute_cutover(
 
 
 async def _preview_cutover(
-    runtime: Runtime, direction: CutoverDirection, options: CutoverOptions, output: OutputOption
+    runtime: EngineRuntime,
+    direction: CutoverDirection,
+    options: CutoverOptions,
+    output: OutputOption,
 ) -> None:
     from onceflow.operate.upgrade.cutover import describe_already_active, is_cutover_needed
     from onceflow.operate.upgrade.status import check_no_blockers, read_upgrade_status

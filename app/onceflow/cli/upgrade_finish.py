@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from onceflow.cli.option_groups import ExecuteOption, OutputOption, with_options
+from onceflow.cli.option_groups import ExecuteOption, OutputOption, with_dataclass_options
 from onceflow.cli.printing import print_message, print_result, print_text
 from onceflow.cli.target import AppPath, BrokerOption, load_connected_app
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class UpgradeFinishFlags:
-    """Options that select the versions to remove, and accept possible data loss."""
+    """The command-line options of ``onceflow upgrade finish``."""
 
     abandon: Annotated[
         bool,
@@ -48,7 +48,7 @@ class UpgradeFinishFlags:
     ] = False
 
 
-@with_options(UpgradeFinishFlags)
+@with_dataclass_options(UpgradeFinishFlags)
 def finish(
     flags: UpgradeFinishFlags,
     app_path: AppPath,

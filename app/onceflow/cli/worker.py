@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from onceflow.cli.option_groups import with_options
+from onceflow.cli.option_groups import with_dataclass_options
 from onceflow.cli.target import AppPath, load_effective_settings
 from onceflow.errors import ConfigError
 from onceflow.limits import WORKER_PROCESSES_MAX
@@ -37,7 +37,7 @@ LogLevelOption = Annotated[
 
 
 @dataclass(frozen=True, slots=True)
-class ParallelVersionOptions:
+class BlueGreenWorkerOptions:
     """The options of a worker that runs next to another version of its application."""
 
     upgrade_from: Annotated[
@@ -126,9 +126,9 @@ class ParallelVersionOptions:
 
 
 @app.command()
-@with_options(ParallelVersionOptions)
+@with_dataclass_options(BlueGreenWorkerOptions)
 def worker(
-    beside: ParallelVersionOptions,
+    beside: BlueGreenWorkerOptions,
     app_path: AppPath,
     *,
     processes: Processes = None,

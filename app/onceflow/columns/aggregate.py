@@ -1,21 +1,23 @@
-"""The columnar windowed aggregate: consumes batches, emits changed windows once per epoch.
+"""Computes windowed aggregates from record batches, using columnar operations.
 
-``update`` decodes and validates a batch, so that each error is attributed to its record, but only
-buffers the columns. They are folded when the buffer is large, or when the epoch is sealed, because
-the cost of folding is mostly per call. At the seal, ``collect_changes`` reads the stored rows of
-the affected windows, merges the new records into them, and returns the changed windows. Small
-epochs are folded without Arrow, with the same result (`grouping`). The merged rows take effect in
-``on_commit``; ``abort`` discards them.
+An epoch is the work between two commits. During an epoch, ``update`` decodes and validates each
+batch, so that an error can be attributed to its record. The columns are only buffered, because most
+of the cost of aggregating is per call. They are aggregated when the buffer is large, or when the
+commit begins. Small epochs are aggregated without Arrow, with the same result (`grouping`).
 
-The module is sans-IO (the store is read through callbacks, nothing is written) and does not loop
-over records in Python. An update is atomic. Integers are exact; the last digits of float sums
-depend on where batches and epochs end.
+When the commit begins, ``collect_changes`` reads the stored rows of the affected windows, merges
+the new records into these rows, and returns the changed windows. The merged rows take effect in
+``on_commit``. ``abort`` discards them.
 
-Committed rows of recent windows are cached (`WindowCache`), so that a commit seldom reads the
-store: a key takes about 1.2 us from the store, and 0.1 us from the cache. A window that had no row
-in the store when it was first seen is *complete*: a key that is not in the cache is not in the
-store either. Only rows that Kafka has committed and the store has written are cached; the cache is
-cleared whenever that is uncertain.
+The module does no I/O: it reads the store through callbacks, and writes nothing. It does not loop
+over records in Python. Adding a batch is atomic. Integer sums are exact. The last digits of float
+sums depend on where batches and epochs end.
+
+The committed rows of recent windows are cached (`WindowCache`), so a commit seldom reads the store.
+Reading a key takes about 1.2 us from the store, and 0.1 us from the cache. A cached window is
+*complete* if the store had no row for it when it was first seen. A key that is missing from a
+complete window need not be looked up in the store. A row is cached only after Kafka has committed
+it and the store has written it. The cache is cleared whenever either step is uncertain.
 """
 
 from __future__ import annotations
@@ -35,13 +37,17 @@ from onceflow.columns.aggregate_spec import (
     ChangedWindows,
     OutputColumn,
     WindowSlice,
-    json_object,
-    key_at_start,
+    format_window_keys,
+    format_windows_as_json,
 )
 from onceflow.columns.arrow import ArrowTable, pa, pc, preload_arrow
-from onceflow.columns.column_extraction import AggregateInputExtractor, ColumnChunk, concat_columns
+from onceflow.columns.column_extraction import (
+    AggregateInputColumns,
+    AggregateInputExtractor,
+    concat_columns,
+)
 from onceflow.columns.grouping import (
-    PaneLayout,
+    WindowTimeSlicer,
     group_records,
     group_without_arrow,
     merge_groups,
@@ -65,10 +71,16 @@ if TYPE_CHECKING:
     from onceflow.columns.batch import RecordBatch
 
 RowFetcher: TypeAlias = Callable[[list[bytes]], Sequence[bytes | None]]
-"""Reads the committed row of each store key, in key order; None for a missing row."""
+"""A function that reads the committed rows for a list of store keys.
+
+It returns one entry per key, in order. The entry is None if the key has no row.
+"""
 
 RangeEmptyCheck: TypeAlias = Callable[[bytes, bytes], bool]
-"""Returns whether the store has no committed row in a half-open range of store keys."""
+"""A function that returns whether a range of store keys has no committed row.
+
+The range includes its start key and excludes its end key.
+"""
 
 INTEGER_SUM_SAFE = 1 << 62
 """Sums whose magnitude stays below this limit cannot overflow int64 during grouping."""
@@ -76,9 +88,10 @@ INTEGER_SUM_SAFE = 1 << 62
 
 @dataclass(frozen=True, slots=True)
 class ChangedWindowRows:
-    """The windows that one transaction changed in one partition.
+    """The store rows and output records of the windows that a transaction changed.
 
-    The four lists are parallel: each has one entry per changed window.
+    All windows belong to one partition. Each of the four lists has one entry per changed window, in
+    the same order.
     """
 
     store_keys: list[bytes]
@@ -91,14 +104,14 @@ class ChangedWindowRows:
 
 
 @dataclass(slots=True)
-class _PendingRecords:
+class _UncommittedPartitionRecords:
     """The records that one partition received in this epoch.
 
     Attributes:
         fetch: reads committed rows from the store.
         is_range_empty: checks whether a window has no rows in the store; may be None.
-        chunks: the records that are not folded yet, by number kind.
-        groups: the folded records, by number kind.
+        chunks: the records that are not aggregated yet; integers and floats are kept apart.
+        groups: the aggregated records; integers and floats are kept apart.
         chunk_records: the number of records in ``chunks``.
         sum_bound: an upper bound on the magnitude of any integer sum of these records.
         latest_ms: the highest timestamp of these records.
@@ -106,8 +119,8 @@ class _PendingRecords:
 
     fetch: RowFetcher
     is_range_empty: RangeEmptyCheck | None
-    chunks: dict[NumberKind, list[ColumnChunk]] = field(
-        default_factory=dict[NumberKind, list[ColumnChunk]]
+    chunks: dict[NumberKind, list[AggregateInputColumns]] = field(
+        default_factory=dict[NumberKind, list[AggregateInputColumns]]
     )
     groups: dict[NumberKind, ArrowTable] = field(default_factory=dict[NumberKind, ArrowTable])
     chunk_records: int = 0
@@ -124,11 +137,11 @@ class _RowsAwaitingCommit:
     rows: list[bytes]
 
 
-class WindowedFold:
-    """A windowed aggregate over the partitions of one worker.
+class ColumnarWindowAggregator:
+    """Computes a windowed aggregate for all partitions of one worker.
 
-    An epoch is any number of ``update``s, then ``collect_changes`` once per partition, then
-    ``on_commit``; or ``abort`` at any point.
+    In each epoch (transaction), call ``update`` for every batch. Then call ``collect_changes`` once
+    per partition, and finally ``on_commit``. ``abort`` may be called at any point.
 
     Args:
         spec: the windows and aggregates to compute.
@@ -142,8 +155,8 @@ class WindowedFold:
         self,
         spec: AggregateSpec,
         *,
-        output_keys: OutputColumn = key_at_start,
-        output_values: OutputColumn = json_object,
+        output_keys: OutputColumn = format_window_keys,
+        output_values: OutputColumn = format_windows_as_json,
         cached_rows_max: int = CACHED_WINDOW_ROWS_MAX,
     ) -> None:
         preload_arrow()
@@ -151,11 +164,11 @@ class WindowedFold:
         self._output_keys = output_keys
         self._output_values = output_values
         self._extractor = AggregateInputExtractor(spec)
-        self._panes = PaneLayout(spec.size_ms, spec.step_ms)
+        self._panes = WindowTimeSlicer(spec.size_ms, spec.step_ms)
         self._few_records_max = FEW_RECORDS_MAX * spec.step_ms // spec.size_ms
         self._codec = WindowRowCodec(spec.numbers)
         self._cache = WindowCache(cached_rows_max)
-        self._pending: dict[int, _PendingRecords] = {}
+        self._pending: dict[int, _UncommittedPartitionRecords] = {}
         self._sealed: dict[int, list[_RowsAwaitingCommit]] = {}
         # The (partition, start) of windows that had no row in the store at the seal.
         self._complete_windows: set[tuple[int, int]] = set()
@@ -177,15 +190,17 @@ class WindowedFold:
         fetch: RowFetcher,
         absent: RangeEmptyCheck | None = None,
     ) -> None:
-        """Add a batch to the epoch. If this raises, no record of the batch was added.
+        """Add a batch of records to the current epoch.
+
+        If this method raises an error, no record of the batch was added.
 
         Args:
             partition: the partition whose windows are updated.
             batch: the records.
-            fetch: reads committed rows; it is kept and called at the seal.
-            absent: returns whether a store range is empty; it is kept and called at the seal,
-                once per window that was not seen before. With it, keys of windows that begin
-                while this worker runs are never read. Without it, they are read one by one.
+            fetch: reads committed rows. It is called later, when the commit begins.
+            absent: returns whether a range of store keys is empty. It is called when the commit
+                begins, once for each new window. The keys of an empty window then need not be read
+                from the store. Without this function, every key is read.
 
         Raises:
             ColumnDecodeError: identifies the invalid record. Let it propagate out of the agent.
@@ -200,7 +215,7 @@ class WindowedFold:
         extracted = self._extractor.extract(batch)
         pending = self._pending.get(partition)
         if pending is None:
-            pending = self._pending[partition] = _PendingRecords(fetch, absent)
+            pending = self._pending[partition] = _UncommittedPartitionRecords(fetch, absent)
         pending.fetch, pending.is_range_empty = fetch, absent
         for kind, chunk in extracted.chunks.items():
             pending.chunks.setdefault(kind, []).append(chunk)
@@ -217,7 +232,7 @@ class WindowedFold:
         return None if pending is None else pending.latest_ms
 
     def collect_changes(self, partition: int) -> ChangedWindowRows:
-        """Fold the epoch's records of a partition and return each changed window once.
+        """Aggregate a partition's new records, and return each changed window once.
 
         Raises:
             ProcessingError: a sum overflows 64 bits. No single record is at fault, so
@@ -233,7 +248,7 @@ class WindowedFold:
         sealed = self._sealed.setdefault(partition, [])
         for windows in merge(partition, pending):
             rows = self._codec.pack(windows.kind, windows.counts, windows.numbers)
-            outputs = self._to_changed_windows(windows)
+            outputs = self._build_output_function_input(windows)
             folded.store_keys.extend(windows.store_keys)
             folded.rows.extend(rows)
             folded.output_keys.extend(self._output_keys(outputs))
@@ -278,28 +293,30 @@ class WindowedFold:
         self._cache.evict_windows(partition)
 
     def expire_windows(self, partition: int, stream_time_ms: int) -> bytes | None:
-        """Remove expired windows from the cache, and return the store key to delete up to.
+        """Remove the expired windows from the cache.
+
+        A record that arrives after its window has expired starts that window from scratch.
 
         Returns:
-            the exclusive upper bound of a range delete, or None if nothing expires. A record that
-            arrives after its window expired starts that window from scratch.
+            The store key below which the caller should delete all rows, or None if windows never
+            expire.
         """
         if self.spec.expires_ms is None:
             return None
-        return self.evict_before(
+        return self.evict_windows_before(
             partition, stream_time_ms - self.spec.expires_ms - self.spec.size_ms + 1
         )
 
-    def evict_before(self, partition: int, horizon_ms: int) -> bytes:
+    def evict_windows_before(self, partition: int, horizon_ms: int) -> bytes:
         """Remove the windows that start before ``horizon_ms`` from the cache.
 
-        Return the first store key after the keys of these windows.
+        Return a store key that separates the removed windows from all later windows.
         """
         self._horizon_ms[partition] = horizon_ms
         self._cache.evict_windows(partition, before_ms=horizon_ms)
         return encode_window_key_prefix(horizon_ms)
 
-    def build_results(
+    def build_output_records(
         self, rows: Mapping[bytes, bytes], keys: OutputColumn, values: OutputColumn
     ) -> tuple[list[bytes], list[bytes], list[int]]:
         """Return the output records of stored windows: keys, values, and timestamps in ms.
@@ -310,7 +327,7 @@ class WindowedFold:
         for kind in NumberKind:
             of_kind = {key: row for key, row in rows.items() if row[0] & 1 == kind}
             if of_kind:
-                outputs = self._to_changed_windows(
+                outputs = self._build_output_function_input(
                     decode_stored_windows(kind, of_kind, self._codec)
                 )
                 results[0].extend(keys(outputs))
@@ -319,7 +336,7 @@ class WindowedFold:
                     results[2].extend([start_ms + self.spec.size_ms - 1] * (end - first))
         return results
 
-    def _aggregate_buffered_records(self, pending: _PendingRecords) -> None:
+    def _aggregate_buffered_records(self, pending: _UncommittedPartitionRecords) -> None:
         """Aggregate the buffered records by key and by time slice (pane)."""
         numbers = self._codec.numbers
         exact = pending.sum_bound >= INTEGER_SUM_SAFE
@@ -344,7 +361,7 @@ class WindowedFold:
         pending.chunk_records = 0
 
     def _merge_in_python(
-        self, partition: int, pending: _PendingRecords
+        self, partition: int, pending: _UncommittedPartitionRecords
     ) -> list[Windows[list[Any]]]:
         """Aggregate a few records without Arrow, and merge them with the committed rows."""
         added = [
@@ -360,13 +377,15 @@ class WindowedFold:
         return self._merge_row_by_row(added, stored)
 
     def _merge_with_arrow(
-        self, partition: int, pending: _PendingRecords
+        self, partition: int, pending: _UncommittedPartitionRecords
     ) -> list[Windows[list[Any]]]:
         """Aggregate the records with Arrow, and merge them with the committed rows."""
         self._aggregate_buffered_records(pending)
         numbers = self._codec.numbers
         added = [
-            groups_to_windows(kind, self._panes.spread_over_windows(groups, numbers), numbers)
+            groups_to_windows(
+                kind, self._panes.combine_panes_into_windows(groups, numbers), numbers
+            )
             for kind, groups in pending.groups.items()
         ]
         added = self._drop_closed_windows(partition, added)
@@ -398,7 +417,7 @@ class WindowedFold:
         return merge_row_by_row(added, rows, self._codec)
 
     def _read_stored_rows(
-        self, partition: int, pending: _PendingRecords, windows: Windows[Any]
+        self, partition: int, pending: _UncommittedPartitionRecords, windows: Windows[Any]
     ) -> list[bytes | None]:
         """Return the committed row of each window, from the cache if possible."""
         rows: list[bytes | None] = []
@@ -424,8 +443,8 @@ class WindowedFold:
                 rows[at] = row
         return rows
 
-    def _to_changed_windows(self, windows: Windows[list[Any]]) -> ChangedWindows:
-        """Convert windows to the form that output functions receive."""
+    def _build_output_function_input(self, windows: Windows[list[Any]]) -> ChangedWindows:
+        """Convert windows to the `ChangedWindows` object that output functions receive."""
         aggregates = {"count": windows.counts, **windows.numbers}
         if "mean" in self.spec.aggregates:
             sums = windows.numbers["sum"]
@@ -485,7 +504,10 @@ class WindowCache:
             self._drop_window(next(iter(self._windows)))
 
     def evict_windows(self, partition: int, before_ms: int | None = None) -> None:
-        """Drop a partition's windows that start before ``before_ms``, or all of them."""
+        """Remove the windows of a partition that start before ``before_ms``.
+
+        If ``before_ms`` is None, remove all windows of the partition.
+        """
         for at in list(self._windows):
             if at[0] == partition and (before_ms is None or at[1] < before_ms):
                 self._drop_window(at)

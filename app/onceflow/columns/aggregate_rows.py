@@ -30,18 +30,19 @@ from onceflow.errors import TaskCorrupted
 
 WORD_BYTES = 8
 START_BYTES = 8
-"""Length of the part of a store key that holds the window's start."""
+"""The number of bytes at the start of a store key that hold the window's start time."""
 
 WINDOW_KEYS_END = b"\xff"
 """A store key that sorts after the keys of all windows."""
 
 GRACE_KEY = WINDOW_KEYS_END * START_BYTES
-"""Store key of the row that records up to which time windows are closed."""
+"""The store key of a metadata row. Windows are closed up to the time in that row."""
 
 NUMBERS_KEY = GRACE_KEY + b"numbers"
-"""Store key of the row that lists which of sum, minimum and maximum are stored.
+"""The store key of a metadata row that names the stored aggregates: sum, min or max.
 
-The list is needed because different choices give window rows of the same length.
+The length of a window's row is not enough to identify them. For example, a row with a sum is as
+long as a row with a maximum.
 """
 
 SIZE_KEY = GRACE_KEY + b"size"
@@ -71,7 +72,10 @@ _IDENTITY_VALUES: dict[NumberKind, dict[str, int | float]] = {
     NumberKind.INTEGER: {"sum": 0, "min": (1 << 63) - 1, "max": -(1 << 63)},
     NumberKind.FLOAT: {"sum": 0.0, "min": float("inf"), "max": float("-inf")},
 }
-"""The sum, minimum and maximum of an empty window; merging them changes nothing."""
+"""The sum, minimum and maximum of an empty window.
+
+Merging these values into another window leaves that window unchanged.
+"""
 
 
 def arrow_type_for_kind(kind: NumberKind) -> ArrowType:
@@ -82,7 +86,7 @@ def arrow_type_for_kind(kind: NumberKind) -> ArrowType:
 def encode_window_key_prefix(start_ms: int) -> bytes:
     """Return the store key prefix of the windows that start at ``start_ms``.
 
-    In the store's order it is also the lower bound of these and all later windows.
+    The prefix sorts before the keys of these windows, and after the keys of all earlier windows.
     """
     return (start_ms + _SIGN_BIT).to_bytes(START_BYTES, "big")
 
@@ -108,8 +112,8 @@ def column_to_numbers(column: ArrowArray) -> list[Any]:
     return numbers.tolist()
 
 
-def words_to_column(words: array[int], arrow_type: ArrowType) -> ArrowArray:
-    """Wrap 64-bit words in an Arrow column, without copying."""
+def wrap_64bit_array_as_column(words: array[int], arrow_type: ArrowType) -> ArrowArray:
+    """Wrap a Python array of 64-bit values in an Arrow column, without copying."""
     return pa.Array.from_buffers(arrow_type, len(words), [None, pa.py_buffer(words)])
 
 
@@ -160,10 +164,14 @@ class WindowRowCodec:
     def unpack(
         self, rows: Sequence[bytes | None], kind: NumberKind
     ) -> tuple[array[int], dict[str, array[int]]]:
-        """Unpack rows into columns; a missing row counts as an empty window of ``kind``.
+        """Unpack stored rows into columns of 64-bit values.
+
+        A missing row is treated as an empty window with numbers of type ``kind``.
 
         Returns:
-            the first word (count and kind) of each row, and a column per number, by name.
+            A pair. The first item has the header of each row, which encodes the record count and
+            the number type. The second item maps ``sum``, ``min`` and ``max``, where stored, to
+            their columns.
 
         Raises:
             TaskCorrupted: a row has the wrong length for these aggregates.
@@ -176,7 +184,9 @@ class WindowRowCodec:
             name: words[position :: self._words] for position, name in enumerate(self.numbers, 1)
         }
 
-    def unpack_few(self, rows: Sequence[bytes | None], kind: NumberKind) -> list[tuple[Any, ...]]:
+    def unpack_to_python_numbers(
+        self, rows: Sequence[bytes | None], kind: NumberKind
+    ) -> list[tuple[Any, ...]]:
         """Unpack a few stored rows into columns of Python numbers.
 
         The first column holds the first word of each row, which encodes the count and the number

@@ -17,7 +17,10 @@ from onceflow.decisions.event_time.grace_period import (
 from onceflow.errors import ConfigError
 
 WindowSlice: TypeAlias = tuple[int, int, int]
-"""The row range of one window: (start in ms, first row, exclusive end row)."""
+"""The rows of a columnar result that share one window start time.
+
+The tuple holds the start time in ms, the index of the first row, and the index after the last row.
+"""
 
 RECORD_TIMESTAMP = "record"
 """The value of ``AggregateSpec.timestamp`` that selects the record's Kafka timestamp."""
@@ -114,11 +117,11 @@ class AggregateSpec:
             watermark_ms - self.grace_ms, self.size_ms, self.step_ms
         )
 
-    def close_time_ms(self, start_ms: int) -> int:
-        """Return the watermark at which the window with this start closes."""
+    def compute_window_close_time_ms(self, start_ms: int) -> int:
+        """Return the watermark that closes the window that starts at ``start_ms``."""
         return start_ms + self.size_ms + (self.grace_ms or 0)
 
-    def find_missed_windows(
+    def find_closed_windows_containing(
         self, at_ms: int, closed: ClosedWindowBounds
     ) -> list[tuple[float, float]]:
         """Return the windows that contain a timestamp but are already closed.
@@ -186,14 +189,15 @@ class ChangedWindows:
 
 
 OutputColumn: TypeAlias = Callable[[ChangedWindows], Sequence[bytes]]
-"""Builds the keys or the values of the output records: one entry per changed window, in order.
+"""A function that builds either the keys or the values of the output records.
 
-It is called up to twice per partition and epoch: integer and float windows are passed separately,
-so that a column has one type and integers stay exact.
+The function returns one entry per changed window, in order. It is called up to twice per partition
+and transaction: once for the integer windows and once for the float windows. Each column therefore
+has one type, and integers stay exact.
 """
 
 
-def key_at_start(windows: ChangedWindows) -> list[bytes]:
+def format_window_keys(windows: ChangedWindows) -> list[bytes]:
     """Return the default output key of each window: ``key@start``, with the start in ms."""
     texts: list[bytes] = []
     for start_ms, first, end in windows.runs:
@@ -209,15 +213,15 @@ def format_session_keys(sessions: ChangedWindows) -> list[bytes]:
     session whose result was already emitted.
     """
     ends = sessions.ends_ms or ()
-    return [b"%b-%d" % each for each in zip(key_at_start(sessions), ends, strict=True)]
+    return [b"%b-%d" % each for each in zip(format_window_keys(sessions), ends, strict=True)]
 
 
-def json_object(windows: ChangedWindows) -> list[bytes]:
-    """Return the default output value of each window: JSON such as ``{"n":2,"sum":91.0}``.
+def format_windows_as_json(windows: ChangedWindows) -> list[bytes]:
+    """Return the default output value of each window, as a JSON object.
 
-    Sessions have their end in it, ``{"end":1700000001000,"n":2}``.
-
-    Floats have the shortest digits that read back as the same number.
+    An example is ``{"n":2,"sum":91.0}``. A session also has its end time, as in
+    ``{"end":1700000001000,"n":2}``. A float is written with the fewest digits that parse back to
+    the same number.
     """
     columns = windows.numbers
     if windows.ends_ms is not None:

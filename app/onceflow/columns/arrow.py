@@ -60,7 +60,10 @@ def is_columnar(value: object) -> bool:
 
 
 def preload_arrow_if_imported() -> None:
-    """Preload pyarrow if the application has imported it, since its agents will then use it."""
+    """Finish loading pyarrow now, if the application has imported it.
+
+    An application that imports pyarrow will use it in its agents.
+    """
     if "pyarrow" in sys.modules:
         preload_arrow()
 

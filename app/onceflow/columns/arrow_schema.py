@@ -26,17 +26,18 @@ PythonType: TypeAlias = Any
 
 @dataclass(frozen=True, slots=True)
 class RecordDecodingSpec:
-    """Describes how to decode a record class into columns.
+    """Describes how to decode the values of a record class into Arrow columns.
 
-    The columns hold the same values that a per-record agent would see.
+    The columns hold the same values that an agent would see if it read one record at a time.
 
     Attributes:
-        schema: one column per field of the class.
-        kinds: the type as which each field is decoded, by JSON name, in schema order.
-        defaults: the value of each missing field, by JSON name.
-        read: decodes a value into the object that an agent receives; raises ValueError or
+        schema: the Arrow schema, with one column per field of the class.
+        kinds: maps the JSON name of each field to its Python type, in schema order.
+        defaults: maps the JSON name of a field to the value to use if the field is missing.
+        read: decodes a value into the object that an agent receives. It raises ValueError or
             TypeError.
-        is_plain: whether decoding by ``kinds``, if it succeeds, gives the same values as ``read``.
+        is_plain: True if the faster decoding with ``kinds`` may be used. When that decoding
+            succeeds, it gives the same values as ``read``.
     """
 
     schema: ArrowSchema
@@ -140,7 +141,7 @@ def _unsupported_type_error(name: str, annotation: object) -> ConfigError:
 
 
 def decoding_type_for_field(field: ArrowField) -> PythonType:
-    """Return the type as which msgspec decodes a JSON field for this Arrow field."""
+    """Return the Python type that msgspec should decode for an Arrow field."""
     found = _non_null_decoding_type(field.name, field.type)
     return found | None if field.nullable else found
 

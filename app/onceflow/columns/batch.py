@@ -24,7 +24,7 @@ from onceflow.columns.json_decoding import (
     decode_column,
 )
 from onceflow.columns.json_parsing import parse_iso_time
-from onceflow.columns.timestamps import is_long_number, parse_timestamp_ms
+from onceflow.columns.timestamps import is_long_numeric_string, parse_timestamp_ms
 from onceflow.errors import ColumnDecodeError, ConfigError
 
 KEY_COLUMN, VALUE_COLUMN = "_key", "_value"
@@ -229,10 +229,12 @@ class RecordBatch:
         }
 
     def _decode_by_model(self, record: RecordDecodingSpec) -> dict[str, ArrowArray]:
-        """Decode the fields of a record class into the values that a per-record agent sees.
+        """Decode the batch into one Arrow column per field of a record class.
 
-        Decoding by field type handles most values and is ten times as fast. The class may accept
-        values that the types reject, so it is the fallback and the source of error messages.
+        The columns hold the same values that an agent would see if it read one record at a time.
+        The fields are first decoded by their types alone, which handles most values and is ten
+        times as fast. If that fails, the record class decodes the values, because the class may
+        accept more than the types do. Error messages also come from the class.
         """
         if record.is_plain:
             rows = (
@@ -297,7 +299,10 @@ class RecordBatch:
         return self._build_column("key", entries, keys)
 
     def _build_column(self, what: str, entries: Sequence[Any], arrow_type: ArrowType) -> ArrowArray:
-        """Build a column from decoded entries; if an entry does not fit, raise for its record."""
+        """Build an Arrow column from decoded values, one value per record.
+
+        If a value does not fit the column's type, raise an error that identifies its record.
+        """
         try:
             return pa.array(entries, arrow_type)
         except (pa.ArrowException, OverflowError, ValueError, TypeError):
@@ -338,7 +343,7 @@ def _to_datetime(value: Any) -> datetime | None:
     if isinstance(value, str):
         return (
             datetime.fromtimestamp(parse_timestamp_ms(value) / 1000, UTC)
-            if is_long_number(value)
+            if is_long_numeric_string(value)
             else parse_iso_time(value)
         )
     message = f"{value!r} is not a valid time"

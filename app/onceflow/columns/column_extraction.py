@@ -35,8 +35,10 @@ Column: TypeAlias = list[Any] | ArrowArray
 
 
 @dataclass(frozen=True, slots=True)
-class ColumnChunk:
-    """The columns of a batch's records with integer values, or with float values.
+class AggregateInputColumns:
+    """The timestamps, keys and values of some records of a batch, as columns.
+
+    The values are either all integers or all floats.
 
     Attributes:
         timestamps_ms: the event times, as int64.
@@ -55,14 +57,14 @@ class ColumnChunk:
 
 
 @dataclass(frozen=True, slots=True)
-class ExtractedColumns:
+class AggregateInputBatch:
     """The columns that an aggregate needs from one batch.
 
     Records with integer values and records with float values are in separate chunks. ``latest_ms``
     is the highest event time in the batch.
     """
 
-    chunks: dict[NumberKind, ColumnChunk]
+    chunks: dict[NumberKind, AggregateInputColumns]
     latest_ms: int
 
 
@@ -86,7 +88,7 @@ class AggregateInputExtractor:
         )
         self._reads_json = bool(roles)
 
-    def extract(self, batch: RecordBatch) -> ExtractedColumns:
+    def extract(self, batch: RecordBatch) -> AggregateInputBatch:
         """Extract and validate the columns of a non-empty batch."""
         documents: list[Any] = []
         if self._reads_json:
@@ -95,34 +97,38 @@ class AggregateInputExtractor:
         timestamps_ms, latest_ms = self._extract_timestamps(batch, documents)
         keys = self._extract_keys(batch, documents)
         if self._value is None:
-            return ExtractedColumns(
-                {NumberKind.INTEGER: ColumnChunk(timestamps_ms, keys, None)}, latest_ms
+            return AggregateInputBatch(
+                {NumberKind.INTEGER: AggregateInputColumns(timestamps_ms, keys, None)}, latest_ms
             )
         values = self._decoder.get_column(documents, self._value)
-        chunks: dict[NumberKind, ColumnChunk] = {}
+        chunks: dict[NumberKind, AggregateInputColumns] = {}
         types = set(map(type, values))
         if types == {float}:
-            chunks[NumberKind.FLOAT] = ColumnChunk(timestamps_ms, keys, _build_float_column(values))
+            chunks[NumberKind.FLOAT] = AggregateInputColumns(
+                timestamps_ms, keys, _build_float_column(values)
+            )
         elif types == {int}:
             column, magnitude = self._build_integer_values(batch, values)
-            chunks[NumberKind.INTEGER] = ColumnChunk(timestamps_ms, keys, column, magnitude)
+            chunks[NumberKind.INTEGER] = AggregateInputColumns(
+                timestamps_ms, keys, column, magnitude
+            )
         else:
             # Integers are checked at their original index, so errors name the right record.
             whole = [value if type(value) is int else 0 for value in values]
             column, magnitude = self._build_integer_values(batch, whole)
             mask = _build_mask([type(value) is int for value in values])
             rest = _build_mask([type(value) is float for value in values])
-            chunks[NumberKind.INTEGER] = ColumnChunk(
+            chunks[NumberKind.INTEGER] = AggregateInputColumns(
                 _filter_column(timestamps_ms, mask),
                 _filter_column(keys, mask),
                 _filter_column(column, mask),
                 magnitude,
             )
             floats = _build_float_column([value for value in values if type(value) is float])
-            chunks[NumberKind.FLOAT] = ColumnChunk(
+            chunks[NumberKind.FLOAT] = AggregateInputColumns(
                 _filter_column(timestamps_ms, rest), _filter_column(keys, rest), floats
             )
-        return ExtractedColumns(chunks, latest_ms)
+        return AggregateInputBatch(chunks, latest_ms)
 
     def _decode_non_json(self, read: Callable[[bytes], Any], value: bytes) -> Any:
         """Decode a non-JSON value and convert its event time to milliseconds."""

@@ -42,9 +42,10 @@ _PYTHON_TYPE_BY_PREDICATE: Final[tuple[tuple[str, type], ...]] = (
 
 
 def as_arrow_table(value: object) -> ArrowTable | None:
-    """Return an Arrow table or record batch as a ``pyarrow.Table``, or None for other values.
+    """Convert an Arrow table or record batch to a ``pyarrow.Table``.
 
-    Zoned timestamps are converted to UTC, so that each instant has a single text form.
+    Return None for any other value. Timestamps with a time zone are converted to UTC, so that equal
+    times are always written as the same text.
     """
     if not is_columnar(value):
         return None
@@ -66,10 +67,11 @@ def _normalize_column_types(table: ArrowTable) -> ArrowTable:
 
 
 def try_rows_to_table(rows: Sequence[object]) -> ArrowTable | None:
-    """Convert dicts with the same keys and simple values to a table; return None for other rows.
+    """Convert a list of dicts to an Arrow table, or return None if that is not possible.
 
-    Simple values are 64-bit numbers, strings, booleans and None, with one type per column. This is
-    faster than encoding the rows one by one, which is the fallback.
+    All dicts must have the same keys. The values must be 64-bit numbers, strings, booleans or None,
+    with one type per column. If the result is None, the caller encodes the rows one by one, which
+    is slower.
     """
     if set(map(type, rows)) != {dict}:
         return None
@@ -93,7 +95,8 @@ def try_rows_to_table(rows: Sequence[object]) -> ArrowTable | None:
 def get_column_types(table: ArrowTable) -> dict[str, type]:
     """Return the Python type of each column's values, by column name.
 
-    For Arrow's extension types it is ``object``: each value has to be inspected.
+    A column of an Arrow extension type is reported as ``object``. The caller then has to inspect
+    each value.
     """
     names = cast("list[str]", table.column_names)
     if len(set(names)) != len(names):

@@ -1,9 +1,15 @@
-"""Converts objects to their external form: the plain data that topics, sinks and schemas receive.
+"""Converts objects to plain dicts and lists, for writing to topics and sinks.
 
-Each class is converted as its library presents it: pydantic's classes by their serializer, structs
-with their renames and tags, dataclasses and attrs classes by their fields, and others by Faust's
-``__json__``. The result has mappings and lists in place of objects. Times, decimals and UUIDs are
-left to the encoder of the destination, and so are objects of unknown classes.
+This plain data is called the external form. Each object is converted by the rules of its own
+library:
+
+- A pydantic class uses its serializer.
+- A msgspec struct uses its renamed fields and its tags.
+- A dataclass or an attrs class uses its fields.
+- Any other class uses Faust's ``__json__`` method.
+
+Times, decimals, UUIDs and objects of unknown classes are not converted. The encoder of the
+destination handles them.
 """
 
 from __future__ import annotations
@@ -45,11 +51,13 @@ class SerializedFieldSet(StrEnum):
     """Selects which fields of an object are serialized."""
 
     PUBLIC = "public"
-    """Public fields, as in Faust: a class's ``__json__`` is used, and attributes of dataclasses and
-    attrs classes are omitted if their names begin with an underscore.
+    """Serialize only the public fields, as Faust does.
+
+    A class's ``__json__`` method is used. In dataclasses and attrs classes, attributes whose names
+    begin with an underscore are omitted.
     """
     ALL = "all"
-    """All declared fields, for a reader that reconstructs the object."""
+    """Serialize all declared fields, so that a reader can reconstruct the object."""
 
 
 class OutputValueFormat(StrEnum):
@@ -65,7 +73,8 @@ class PlainDataConverter(NamedTuple):
     """A callable that converts a value and its nested objects to plain dicts and lists.
 
     Fields:
-        dropped: receives the private fields that are left out, as ``Class._name``.
+        dropped: an optional set that collects the names of omitted private fields, such as
+            ``Order._cache``.
     """
 
     fields: SerializedFieldSet = SerializedFieldSet.PUBLIC
@@ -80,7 +89,7 @@ class PlainDataConverter(NamedTuple):
 
 
 to_external: Final = PlainDataConverter()
-"""Converts a value for JSON that other programs read."""
+"""Converts a value to plain data, to be written as JSON for other programs."""
 
 
 @lru_cache(CLASSES_CACHED_MAX)
@@ -109,9 +118,9 @@ def _select_converter(
         (issubclass(cls, msgspec.Struct), _convert_struct),
         (
             is_dataclass and fields is SerializedFieldSet.PUBLIC and "__slots__" not in vars(cls),
-            _convert_instance_dict,
+            _convert_dataclass_like_faust,
         ),
-        (has_fields(cls), _convert_attributes),
+        (has_fields(cls), _convert_declared_fields_to_dict),
         (True, lambda _, value: value),
     ]
     return next(convert for applies, convert in rules if applies)
@@ -170,13 +179,13 @@ def _convert_pydantic_dataclass(form: PlainDataConverter, value: Any) -> Any:
     return _drop_private_fields(form, value.__class__, found) if found.__class__ is dict else found
 
 
-def _convert_attributes(form: PlainDataConverter, value: Any) -> dict[str, Any]:
+def _convert_declared_fields_to_dict(form: PlainDataConverter, value: Any) -> dict[str, Any]:
     return _convert_mapping(
         form, _drop_private_fields(form, value.__class__, get_field_values(value) or {})
     )
 
 
-def _convert_instance_dict(form: PlainDataConverter, value: Any) -> dict[str, Any]:
+def _convert_dataclass_like_faust(form: PlainDataConverter, value: Any) -> dict[str, Any]:
     """Convert a dataclass as Faust does, including attributes that are not declared fields."""
     declared = value.__dataclass_fields__
     written: dict[str, Any] = {}
@@ -257,7 +266,10 @@ def json_default(value: Any) -> Any:
 
 
 def may_contain_custom_objects(value: Any) -> bool:
-    """Return whether a value may contain, at any depth, anything but JSON and native types."""
+    """Return whether a value may contain an object that needs conversion to plain data.
+
+    Nested values are checked too. JSON types and `NATIVE_TYPES` need no conversion.
+    """
     try:
         orjson.dumps(
             value, _reject_non_native, orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_NON_STR_KEYS
@@ -272,11 +284,12 @@ def _reject_non_native(value: Any) -> None:
         raise TypeError
 
 
-def object_to_columns(value: Any) -> dict[str, Any] | None:
-    """Return an object's column values by field name, or None if it has no fields.
+def object_to_database_row(value: Any) -> dict[str, Any] | None:
+    """Convert an object to a database row: a dict from field name to value.
 
-    A column of a pydantic class has a Python value, such as a ``Decimal`` or a ``datetime``. If
-    the field holds other objects, such as models or URLs, it has the same JSON form as in a topic.
+    Return None if the object has no fields. The fields of a pydantic object keep their Python
+    values, such as a ``Decimal`` or a ``datetime``. A pydantic field that holds other objects, such
+    as models or URLs, is converted to the JSON form that a topic would get.
     """
     cls, attributes = value.__class__, get_field_values(value)
     if attributes is None or not (is_pydantic_class(cls) or is_pydantic_v1(cls)):
@@ -287,7 +300,7 @@ def object_to_columns(value: Any) -> dict[str, Any] | None:
         columns = (
             value.model_dump()
             if is_pydantic_model(cls)
-            else _get_pydantic_writer(cls).dump_columns(value)
+            else _get_pydantic_writer(cls).dump_by_field_name(value)
         )
     if not isinstance(columns, dict):
         return None

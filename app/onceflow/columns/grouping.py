@@ -30,7 +30,7 @@ from onceflow.columns.window_merge import Windows, build_store_keys, find_window
 from onceflow.limits import EVENT_TIME_MS_MAX
 
 if TYPE_CHECKING:
-    from onceflow.columns.column_extraction import ColumnChunk
+    from onceflow.columns.column_extraction import AggregateInputColumns
 
 
 def overflow_safe_sum_type() -> ArrowType:
@@ -39,12 +39,16 @@ def overflow_safe_sum_type() -> ArrowType:
 
 
 @dataclass(frozen=True, slots=True)
-class PaneLayout:
-    """The division of event time into panes and windows.
+class WindowTimeSlicer:
+    """Divides event time into panes, and maps the panes to windows.
+
+    A pane is a time slice that no window boundary cuts. For example, windows of 10 minutes that
+    start every 5 minutes have panes of 5 minutes.
 
     Attributes:
-        size_ms: length of a window, at least the step.
-        step_ms: distance between the ends of windows, which lie at multiples of it since 1970.
+        size_ms: the length of a window. It is at least ``step_ms``.
+        step_ms: the time between the ends of consecutive windows. Windows end at multiples of this
+            step since 1970.
     """
 
     size_ms: int
@@ -67,7 +71,9 @@ class PaneLayout:
         panes = pc.divide(pc.add(timestamps_ms, shift_ms), length_ms)
         return pc.subtract(pc.multiply(panes, length_ms), shift_ms)
 
-    def spread_over_windows(self, groups: ArrowTable, numbers: tuple[str, ...]) -> ArrowTable:
+    def combine_panes_into_windows(
+        self, groups: ArrowTable, numbers: tuple[str, ...]
+    ) -> ArrowTable:
         if self.size_ms == self.step_ms:
             return groups
         starts = groups["start"]
@@ -126,7 +132,10 @@ def merge_groups(parts: Sequence[ArrowTable], numbers: tuple[str, ...]) -> Arrow
 def _aggregate_groups(
     table: ArrowTable, aggregations: list[tuple[str, str]], numbers: tuple[str, ...]
 ) -> ArrowTable:
-    """Group by start and key; the result has a ``count`` column and one column per number."""
+    """Group a table by its ``start`` and ``key`` columns, and aggregate each group.
+
+    The result has a ``count`` column, and one column for each name in ``numbers``.
+    """
     results = table.group_by(["start", "key"], use_threads=False).aggregate(aggregations)
     named = {
         "start": results["start"],
@@ -154,7 +163,10 @@ _REDUCE: dict[str, Callable[[Sequence[Any]], Any]] = {"sum": _sum_in_order, "min
 
 
 def group_without_arrow(
-    kind: NumberKind, chunks: Sequence[ColumnChunk], panes: PaneLayout, numbers: tuple[str, ...]
+    kind: NumberKind,
+    chunks: Sequence[AggregateInputColumns],
+    panes: WindowTimeSlicer,
+    numbers: tuple[str, ...],
 ) -> Windows[list[Any]]:
     length_ms = panes.length_ms
     group_keys = [
@@ -172,7 +184,7 @@ def group_without_arrow(
     }
     windows = list(groups)
     if panes.size_ms != length_ms:
-        windows, columns = _spread_over_windows(windows, columns, panes)
+        windows, columns = _combine_panes_into_windows(windows, columns, panes)
     if any(start_ms != windows[0][0] for start_ms, _ in windows):
         order = sorted(range(len(windows)), key=lambda index: windows[index][0])
         windows = [windows[index] for index in order]
@@ -184,8 +196,8 @@ def group_without_arrow(
     )
 
 
-def _spread_over_windows(
-    groups: list[_GroupKey], columns: dict[str, list[Any]], panes: PaneLayout
+def _combine_panes_into_windows(
+    groups: list[_GroupKey], columns: dict[str, list[Any]], panes: WindowTimeSlicer
 ) -> tuple[list[_GroupKey], dict[str, list[Any]]]:
     """Combine the aggregates of time slices (panes) into aggregates of windows.
 

@@ -22,7 +22,11 @@ if TYPE_CHECKING:
     from onceflow.errors import ColumnDecodeError
 
     Blame: TypeAlias = Callable[[int, str, str], ColumnDecodeError]
-    """Creates an error from the record's index, the part that failed to decode, and the reason."""
+    """A function that creates the error for a record that cannot be decoded.
+
+    Its arguments are the record's index in the batch, the part of the record that failed, and the
+    reason.
+    """
 
 DECODE_ERRORS: Final = (ValueError, TypeError, RecursionError)
 """The exceptions that decoders raise for invalid keys and values."""
@@ -67,10 +71,13 @@ class JsonFieldDecoder:
         blame: Blame,
         read: Callable[[Any], Any] | None = None,
     ) -> list[Any]:
-        """Return one row object per value. Raises like `decode_column`.
+        """Decode each record value into an object that holds the selected fields.
 
-        For non-JSON values, ``read`` decodes a value into a mapping or raises one of
-        `DECODE_ERRORS`.
+        If the values are not JSON, pass ``read``. That function must decode a value into a mapping,
+        or raise one of `DECODE_ERRORS`.
+
+        Raises:
+            ColumnDecodeError: identifies the first record whose value cannot be decoded.
         """
         decode = self._decode
         if read is not None:
@@ -140,7 +147,11 @@ class MappingFieldDecoder:
         }
 
     def decode(self, values: Sequence[bytes | None], blame: Blame) -> list[Any]:
-        """Return one mapping per value. Raises like `decode_column`."""
+        """Decode each record value into a mapping.
+
+        Raises:
+            ColumnDecodeError: identifies the first record whose value cannot be decoded.
+        """
         return decode_column("value", values, self._decode_mapping, blame)
 
     def _decode_mapping(self, value: bytes | None) -> Any:

@@ -27,12 +27,15 @@ parse_strict_json = msgspec.json.Decoder().decode
 encode_simple_json: Callable[[Any], bytes] = msgspec.json.Encoder().encode
 """Encodes strings, integers, booleans and None as JSON, also in lists and dicts.
 
-The bytes are the same as orjson's, but do not occupy a 4 kB buffer. A lone surrogate raises
-UnicodeEncodeError.
+The output equals that of orjson. It needs less memory, because orjson allocates 4 kB for every
+result. A lone surrogate raises UnicodeEncodeError.
 """
 
 _SHORT_DATE = re.compile(r"(\d{4})(?:-(\d{1,2})(?:-(\d{1,2})([T ].*)?)?)?")
-"""Matches a year, month or date, with optional zero padding and time of day."""
+"""Matches a full or partial date, such as ``2026``, ``2026-3`` or ``2026-03-07``.
+
+A time of day may follow a full date.
+"""
 
 
 class NestedTooDeepError(ValueError):
@@ -85,7 +88,9 @@ def read_json_keeping_digits(text: bytes | str) -> Any:
         return _parse_json_leniently(text, _parse_exact_float, float)
 
 
-def map_exact_floats(value: Any, convert: Callable[[FloatWithSourceDigits], Any]) -> Any:
+def convert_floats_with_source_digits(
+    value: Any, convert: Callable[[FloatWithSourceDigits], Any]
+) -> Any:
     """Apply ``convert`` to each `FloatWithSourceDigits` in a decoded JSON document.
 
     Only the lists and dicts that change are copied.
@@ -93,10 +98,10 @@ def map_exact_floats(value: Any, convert: Callable[[FloatWithSourceDigits], Any]
     if isinstance(value, FloatWithSourceDigits):
         return convert(value)
     if value.__class__ is list:
-        items = [map_exact_floats(each, convert) for each in value]
+        items = [convert_floats_with_source_digits(each, convert) for each in value]
         return value if all(map(is_, items, value)) else items
     if value.__class__ is dict:
-        items = [map_exact_floats(each, convert) for each in value.values()]
+        items = [convert_floats_with_source_digits(each, convert) for each in value.values()]
         is_same = all(map(is_, items, value.values()))
         return value if is_same else dict(zip(value, items, strict=True))
     return value
@@ -154,7 +159,7 @@ def bytes_to_json_value(raw: bytes) -> Any:
         return {"hex": raw.hex()}
 
 
-def copy_to_exact_size(text: bytes) -> bytes:
+def copy_bytes_to_free_spare_buffer(text: bytes) -> bytes:
     """Copy orjson's output to save memory.
 
     The original occupies 4 kB, even if the text is short.

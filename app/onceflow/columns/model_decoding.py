@@ -21,8 +21,8 @@ import msgspec
 
 from onceflow.columns.external_form import NATIVE_TYPES, json_default, to_external
 from onceflow.columns.json_parsing import (
+    convert_floats_with_source_digits,
     encode_json_keeping_digits,
-    map_exact_floats,
     read_json,
     read_json_keeping_digits,
 )
@@ -47,7 +47,13 @@ from onceflow.columns.type_inspection import (
 )
 from onceflow.errors import ConfigError
 
-__all__ = ["DataOrigin", "ModelReader", "has_fields", "is_structured_type", "to_stored_form"]
+__all__ = [
+    "ModelDataOrigin",
+    "ModelReader",
+    "has_fields",
+    "is_structured_type",
+    "to_table_storage_form",
+]
 
 ValueBuilder: TypeAlias = Callable[[Any], Any]
 """Builds a value from a decoded document; raises ValueError if the document does not fit."""
@@ -65,14 +71,18 @@ _MAPPINGS: Final[Mapping[Any, ValueBuilder]] = {
 }
 
 
-class DataOrigin(StrEnum):
+class ModelDataOrigin(StrEnum):
     """The source of the data that a `ModelReader` reads."""
 
     EXTERNAL = "external"
-    """Data from any producer: aliases, validators and converters apply."""
+    """Data that any producer may have written.
+
+    The model's aliases, validators and converters are applied.
+    """
     STORED = "stored"
-    """Data that `to_stored_form` wrote to a table: attrs classes and pydantic dataclasses are read
-    field by field.
+    """Data that `to_table_storage_form` converted for storage in a table.
+
+    Objects of attrs classes and pydantic dataclasses are restored field by field.
     """
 
 
@@ -84,15 +94,20 @@ def is_structured_type(kind: Any) -> bool:
     return has_fields(kind) or not (type(kind) is type or hasattr(kind, "from_data"))
 
 
-def to_stored_form(value: Any) -> Any:
-    """Convert objects to mappings, in the form that `DataOrigin.STORED` reads."""
+def to_table_storage_form(value: Any) -> Any:
+    """Convert objects to plain mappings, for storage in a table.
+
+    A `ModelReader` with the origin ``STORED`` converts the mappings back to objects.
+    """
     if is_pydantic_model(value.__class__):
         return value.model_dump(mode="json", by_alias=True)
     return msgspec.to_builtins(value, builtin_types=NATIVE_TYPES, enc_hook=_encode_nested)
 
 
 def _encode_nested(value: Any) -> Any:
-    return to_stored_form(value) if is_pydantic_model(value.__class__) else json_default(value)
+    return (
+        to_table_storage_form(value) if is_pydantic_model(value.__class__) else json_default(value)
+    )
 
 
 class ModelReader:
@@ -102,12 +117,12 @@ class ModelReader:
         ConfigError: no supported library can build objects of the type.
     """
 
-    def __init__(self, kind: Any, origin: DataOrigin = DataOrigin.EXTERNAL) -> None:
+    def __init__(self, kind: Any, origin: ModelDataOrigin = ModelDataOrigin.EXTERNAL) -> None:
         self.name: str = kind.__name__ if isinstance(kind, type) else str(kind)
         self.kind: Any = kind
         try:
             if (
-                origin is DataOrigin.STORED
+                origin is ModelDataOrigin.STORED
                 and not is_pydantic_model(kind)
                 and _is_msgspec_compatible(kind)
             ):
@@ -123,7 +138,9 @@ class ModelReader:
                 "processed. Use a pydantic model, a dataclass, a msgspec struct, an attrs class, "
                 "a TypedDict or a faust.Record"
             ) from error
-        self._read: ValueBuilder = self._read_and_assemble if reader is None else reader.read
+        self._read: ValueBuilder = (
+            self._parse_json_and_build_object if reader is None else reader.read
+        )
         # A tombstone is None for a list or a number, and for msgspec's unions of structs.
         self.needs_value = has_fields(kind) or (
             not _is_msgspec_compatible(kind)
@@ -142,13 +159,17 @@ class ModelReader:
             raise self._add_type_name_to_error(error) from error
 
     def build(self, members: Any) -> Any:
-        """Build an object from a decoded document; raises like `read`."""
+        """Build an object of the declared type from already parsed JSON.
+
+        Raises:
+            ValueError: the data does not fit the type. The message names the type and the field.
+        """
         try:
             return self._build(members)
         except ValueError as error:
             raise self._add_type_name_to_error(error) from error
 
-    def _read_and_assemble(self, text: bytes) -> Any:
+    def _parse_json_and_build_object(self, text: bytes) -> Any:
         return self._build(read_json_keeping_digits(text))
 
     def _add_type_name_to_error(self, error: Exception) -> ValueError:
@@ -179,11 +200,13 @@ class _MsgspecReader:
             )
 
     def build(self, members: Any) -> Any:
-        rounded = map_exact_floats(members, float)
+        rounded = convert_floats_with_source_digits(members, float)
         if self._has_decimals and rounded is not members:
             with suppress(msgspec.DecodeError):
                 return self._decode(encode_json_keeping_digits(members) or b"")
-            rounded = map_exact_floats(members, lambda number: Decimal(number.digits))
+            rounded = convert_floats_with_source_digits(
+                members, lambda number: Decimal(number.digits)
+            )
         return msgspec.convert(rounded, self._kind, strict=False, dec_hook=_decode_nested_model)
 
 
@@ -225,20 +248,23 @@ def _select_library_reader(kind: Any) -> PydanticReader | _MsgspecReader | None:
     parts = collect_nested_types(kind, _is_pydantic_or_faust_type)
     if any(map(is_pydantic_type, parts)):
         return PydanticReader(kind) if all(map(_is_pydantic_compatible, parts)) else None
-    if any(_is_pydantic_or_faust_type(each) or _needs_constructor(each) for each in parts):
+    if any(_is_pydantic_or_faust_type(each) or _needs_constructor_call(each) for each in parts):
         return None
     return _MsgspecReader(kind) if _is_msgspec_compatible(kind) else None
 
 
 def _is_pydantic_compatible(kind: Any) -> bool:
-    """Return whether pydantic can correctly decode onceflow's encoding of a nested type."""
+    """Return whether pydantic can decode a type that is nested in another type.
+
+    The result is False if onceflow encodes the type in a way that pydantic would misread.
+    """
     cls = get_origin_class(kind)
     is_foreign = has_fields(cls) or is_typed_dict(cls) or is_faust_model(cls) or cls is bytes
     has_limits = any(isinstance(each, msgspec.Meta) for each in get_args(kind))
     return is_pydantic_type(kind) or not (is_foreign or has_limits)
 
 
-def _needs_constructor(kind: Any) -> bool:
+def _needs_constructor_call(kind: Any) -> bool:
     """Return whether a class relies on its constructor, which msgspec bypasses."""
     cls = get_origin_class(kind)
     if is_attrs(cls):
@@ -274,7 +300,7 @@ class _ValueBuilderFactory:
         if cls is Annotated:
             return self._create_constrained_builder(*get_args(kind))
         if is_union(kind):
-            return _UnionBuilder([(each, self.get_builder(each)) for each in get_args(kind)])
+            return _UnionValueDecoder([(each, self.get_builder(each)) for each in get_args(kind)])
         if is_pydantic_v1(cls):
             return partial(build_v1_model, cls)
         if is_faust_model(cls):
@@ -287,7 +313,7 @@ class _ValueBuilderFactory:
             if any(isinstance(each, InitVar) for each in resolve_annotations(kind).values()):
                 message = f"{cls.__name__} has an InitVar, which is not supported"
                 raise TypeError(message)
-            return _ObjectBuilder(
+            return _ModelInstanceBuilder(
                 cls, [(each, self.get_builder(each.annotation)) for each in get_fields(kind)]
             )
         return self._create_container_builder(cls, get_args(kind)) or self._create_scalar_builder(
@@ -392,14 +418,14 @@ def _build_faust_record(cls: Any, members: Any, *, has_decimals: bool) -> Any:
     if isinstance(members, cls):
         return members
     _require_json_type(members, f"an object for {cls.__name__}", Mapping)
-    copied = {**(members if has_decimals else map_exact_floats(members, float))}
+    copied = {**(members if has_decimals else convert_floats_with_source_digits(members, float))}
     try:
         return cls.from_data(copied, preferred_type=cls)
     except TypeError as error:  # a field is missing
         raise ValueError(str(error)) from error
 
 
-class _ObjectBuilder:
+class _ModelInstanceBuilder:
     """Builds the objects of a class by calling its constructor."""
 
     def __init__(self, cls: Any, fields: Sequence[tuple[FieldSpec, ValueBuilder]]) -> None:
@@ -412,25 +438,25 @@ class _ObjectBuilder:
     def __call__(self, members: Any) -> Any:
         if not is_typed_dict(self._cls) and isinstance(members, self._cls):
             return members
-        inputs = self._map_members_to_fields(members)
+        inputs = self._map_json_keys_to_fields(members)
         found = {
             field.name: self._build_field(field, make, inputs[field.name])
             for field, make in self._fields
             if field.name in inputs
         }
         try:
-            return self._construct(found)
+            return self._call_constructor(found)
         except (TypeError, AttributeError, ArithmeticError):
             # A converter may expect the JSON value, and not a value of the annotated type.
             converted = [field.name for field, _ in self._fields if field.has_converter]
         raw = {name: _to_plain_floats(inputs[name]) for name in converted if name in inputs}
         try:
-            return self._construct(found | raw)
+            return self._call_constructor(found | raw)
         except (TypeError, AttributeError, ArithmeticError) as error:
             message = f"{self._cls.__name__}: {error}"
             raise ValueError(message) from error
 
-    def _map_members_to_fields(self, members: Any) -> dict[str, Any]:
+    def _map_json_keys_to_fields(self, members: Any) -> dict[str, Any]:
         name, config = self._cls.__name__, self._struct
         tag_field = config.tag_field if config else None
         names = [tag_field, *self._names] if tag_field else self._names
@@ -462,7 +488,7 @@ class _ObjectBuilder:
                 raise
         return _to_plain_floats(members)
 
-    def _construct(self, found: Mapping[str, Any]) -> Any:
+    def _call_constructor(self, found: Mapping[str, Any]) -> Any:
         values = [(field, found[field.name]) for field, _ in self._fields if field.name in found]
         instance = self._cls(**{field.argument: value for field, value in values if field.argument})
         for field, value in values:
@@ -472,14 +498,14 @@ class _ObjectBuilder:
 
 
 def _to_plain_floats(members: Any) -> Any:
-    return map_exact_floats(members, float)
+    return convert_floats_with_source_digits(members, float)
 
 
-class _UnionBuilder:
-    """Builds a value of the union alternative that fits a document best.
+class _UnionValueDecoder:
+    """Decodes a JSON document as the best-fitting type of a union.
 
-    Among classes, that is the one which uses most members of the document. A document that fits
-    two classes equally well is rejected, because either choice could be wrong.
+    If several classes fit, the class that uses the most fields of the document is chosen. A
+    document that fits two classes equally well is rejected, because either choice could be wrong.
     """
 
     def __init__(self, alternatives: Sequence[tuple[Any, ValueBuilder]]) -> None:
@@ -510,7 +536,7 @@ class _UnionBuilder:
 
 
 def _get_input_field_names(kind: Any) -> frozenset[str]:
-    """Return the names of the members that a class reads from a document."""
+    """Return the names of the JSON fields that a class reads."""
     [kind, *_] = get_union_alternatives(kind)
     cls = get_origin_class(kind)
     if is_faust_model(cls):
@@ -523,7 +549,10 @@ def _get_input_field_names(kind: Any) -> frozenset[str]:
 
 
 def _score_union_alternative(members: Any, value: Any, names: frozenset[str]) -> float:
-    """Score how well a value, built as one alternative of a union, fits the document."""
+    """Score how well one type of a union fits a JSON document. A higher score is better.
+
+    ``value`` is the result of decoding the document as that type.
+    """
     if not isinstance(members, dict):
         return value.__class__ is _to_plain_floats(members).__class__
     document = cast("dict[str, Any]", members)

@@ -146,7 +146,7 @@ class ParquetRowEncoder:
                     raise _missing_value_error(name)
             elif fits is None or not fits(value):
                 value = to_builtin_scalar(value)
-                _build_exact_column([value], field)
+                _build_lossless_column([value], field)
                 value = deepcopy(value)
             if name != self._partition_by:
                 values.append(value)
@@ -192,7 +192,7 @@ class ParquetRowEncoder:
                 raise _type_mismatch_error(field, error) from error
         # Arrow also rejects nulls that lie below a null struct, where Polars and joins leave them.
         # A rebuilt column has no nulls there, so Parquet accepts it.
-        return pa.chunked_array([_build_exact_column(column.to_pylist(), field)])
+        return pa.chunked_array([_build_lossless_column(column.to_pylist(), field)])
 
     def _reject_forbidden_nulls(self, batch: ArrowBatch) -> ArrowBatch:
         for index, field in enumerate(self._schema):
@@ -402,9 +402,10 @@ def _create_fast_type_check(arrow_type: ArrowType) -> Callable[[Any], bool] | No
 
 
 def _check_column_type(column: Any, field: ArrowField) -> None:
-    """Reject a column whose values would not be accepted in a single row.
+    """Raise an error if a column's values have the wrong type for a schema field.
 
-    A cast alone is too lenient: it would turn strings into numbers.
+    The column is checked by the same rule as the value of a single row. An Arrow cast alone would
+    be too lenient, because it converts strings to numbers.
     """
     try:
         pa.array(column.drop_null()[:1].to_pylist(), field.type)
@@ -412,8 +413,11 @@ def _check_column_type(column: Any, field: ArrowField) -> None:
         raise _type_mismatch_error(field, error) from error
 
 
-def _build_exact_column(values: list[Any], field: ArrowField) -> ArrowArray:
-    """Build a column of this field's type; raise unless the values fit it exactly."""
+def _build_lossless_column(values: list[Any], field: ArrowField) -> ArrowArray:
+    """Build an Arrow column for a schema field, without changing any value.
+
+    Raise an error if a value does not fit the field's type exactly.
+    """
     if any(isinstance(value, time) and value.tzinfo is not None for value in values):
         raise _type_mismatch_error(
             field,

@@ -17,8 +17,8 @@ import msgspec
 
 from onceflow.columns.json_parsing import (
     FloatWithSourceDigits,
+    convert_floats_with_source_digits,
     encode_json_keeping_digits,
-    map_exact_floats,
     read_json,
     read_json_keeping_digits,
 )
@@ -29,7 +29,10 @@ Schema = Mapping[str, Any]
 _MAY_LOSE_DIGITS: Final = re.compile(
     rb"(?:^|[:,\[\s])-?\d+(?:\.\d*0(?!\d)|(?:\.\d+)?[eE])|\d[\d.]{15}"
 ).search
-"""Searches JSON for numbers with a trailing zero, an exponent, or too many digits for a float."""
+"""Searches JSON text for a number whose digits would change if parsed as a float.
+
+Such a number has a trailing zero, an exponent, or too many digits.
+"""
 
 _MAY_CONTAIN_FLOATS: Final = (float, FloatWithSourceDigits, dict, list)
 
@@ -94,12 +97,12 @@ class _FloatWithDigits(float):
         return self.digits
 
 
-def _loses_digits(number: FloatWithSourceDigits) -> bool:
+def _loses_digits_as_float(number: FloatWithSourceDigits) -> bool:
     return Decimal(number.digits) != Decimal(repr(number))
 
 
 def _to_digit_preserving_float(number: FloatWithSourceDigits) -> float:
-    if not _loses_digits(number):
+    if not _loses_digits_as_float(number):
         return float(number)
     exact = _FloatWithDigits(number)
     exact.digits = number.digits
@@ -107,7 +110,12 @@ def _to_digit_preserving_float(number: FloatWithSourceDigits) -> float:
 
 
 class PydanticReader:
-    """Decodes values of a type by pydantic's JSON rules; raises like `create_type_adapter`."""
+    """Decodes JSON into objects of a type, using pydantic.
+
+    Raises:
+        TypeError: pydantic does not support the type.
+        NameError: an annotation refers to an undefined name.
+    """
 
     def __init__(self, kind: Any) -> None:
         self._adapter = create_type_adapter(kind)
@@ -129,14 +137,14 @@ class PydanticReader:
         )  # perhaps in UTF-16, or with a byte order mark
 
     def build(self, members: Any) -> Any:
-        """Validate an already decoded document; raises like `read`."""
+        """Validate already parsed JSON. Raise ValueError if it does not fit the type."""
         rounded: list[FloatWithSourceDigits] = []
         root = [self._adapter.core_schema]
         quoted = self._quote_decimals(members, root, rounded) if self._has_decimals else members
         text = encode_json_keeping_digits(quoted)
         if text is not None and not rounded:
             return self._adapter.validate_json(text)
-        objects = map_exact_floats(quoted, _to_digit_preserving_float)
+        objects = convert_floats_with_source_digits(quoted, _to_digit_preserving_float)
         try:
             return self._adapter.validate_python(objects)
         except ValueError as error:
@@ -149,25 +157,28 @@ class PydanticReader:
     def _quote_decimals(
         self, value: Any, schemas: list[Schema], rounded: list[FloatWithSourceDigits]
     ) -> Any:
-        """Return a value with strings in place of the numbers that become decimals.
+        """Replace each number that belongs to a ``Decimal`` field with a string.
 
         Args:
-            value: a part of the document.
-            schemas: all schemas that may apply to it.
-            rounded: receives the numbers that cannot be quoted, although a float would round them.
+            value: a part of the JSON document.
+            schemas: all pydantic schemas that may apply to ``value``.
+            rounded: an output list. It collects the numbers that lose digits as floats but cannot
+                be replaced.
         """
         if value.__class__ not in _MAY_CONTAIN_FLOATS or not schemas:
             return value
         nodes = [node for each in schemas for node in self._resolve_leaf_schemas(each, value)]
         if any(node["type"] in _RAW_INPUT_VALIDATORS for node in nodes):
-            map_exact_floats(value, lambda each: _loses_digits(each) and rounded.append(each))
+            convert_floats_with_source_digits(
+                value, lambda each: _loses_digits_as_float(each) and rounded.append(each)
+            )
             return value
         if isinstance(value, float):
             is_exact = isinstance(value, FloatWithSourceDigits)
             kinds = {node["type"] for node in nodes}
             if "decimal" in kinds and kinds <= _QUOTE_SAFE_TYPES:
                 return value.digits if is_exact else repr(value)
-            if "decimal" in kinds and is_exact and _loses_digits(value):
+            if "decimal" in kinds and is_exact and _loses_digits_as_float(value):
                 rounded.append(value)
             return value
         is_list = isinstance(value, list)
@@ -255,7 +266,7 @@ def _iter_field_paths(node: Schema) -> Iterator[tuple[list[Any], Schema]]:
 
 def build_v1_model(model: Any, members: Any) -> Any:
     """Build a pydantic 1 model from a decoded document."""
-    return model.parse_obj(map_exact_floats(members, _to_digit_preserving_float))
+    return model.parse_obj(convert_floats_with_source_digits(members, _to_digit_preserving_float))
 
 
 def dump_v1_model(model: Any) -> Any:
@@ -269,7 +280,10 @@ def dump_v1_model(model: Any) -> Any:
 
 
 class PydanticWriter:
-    """Serializes the objects of one class; ``fallback`` converts types unknown to pydantic."""
+    """Serializes the objects of one class, using pydantic.
+
+    The ``fallback`` function converts values of types that pydantic does not know.
+    """
 
     def __init__(self, cls: Any, fallback: Callable[[Any], Any]) -> None:
         adapter = create_type_adapter(cls)
@@ -279,7 +293,7 @@ class PydanticWriter:
         self._has_untyped = any(
             node["type"] in _UNTYPED
             or "serialization" in node
-            or "allow" in (node.get("extra_behavior"), _get_extra_behavior(node))
+            or "allow" in (node.get("extra_behavior"), _get_extra_fields_policy(node))
             for node in nodes
         )
 
@@ -292,15 +306,15 @@ class PydanticWriter:
         return found
 
     def dump_native_form(self, value: Any) -> Any:
-        """Convert an object like `dump_json_form`, but keep times, decimals and bytes unchanged."""
+        """Convert an object to plain data, keeping times, decimals and bytes unchanged."""
         return self._adapter.dump_python(value, by_alias=True)
 
-    def dump_columns(self, value: Any) -> Any:
-        """Dump an object like ``model_dump()``, which by default uses field names, not aliases."""
+    def dump_by_field_name(self, value: Any) -> Any:
+        """Convert an object to a dict whose keys are the field names, not their aliases."""
         return self._adapter.dump_python(value)
 
 
-def _get_extra_behavior(node: Schema) -> Any:
+def _get_extra_fields_policy(node: Schema) -> Any:
     return node.get("config", {}).get("extra_fields_behavior")
 
 

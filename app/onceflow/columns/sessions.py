@@ -1,17 +1,22 @@
-"""Columnar session windows: consumes batches, emits changed and ended sessions once per epoch.
+"""Computes session window aggregates from record batches, using columnar operations.
 
-`decisions.event_time.session_windows` defines which records belong together. A fold first groups
-the epoch's own records into sessions, per key, with columnar operations. Only these sessions are
-merged with the stored ones in Python, one by one, so that the cost depends on the number of keys,
-not of records.
+Changed and ended sessions are emitted once per epoch (transaction).
+`decisions.event_time.session_windows` defines which records belong to the same session.
 
-Whether a record is late may depend on the records before it. So for a record behind the watermark
-this is decided when its batch arrives, after all records before it.
+The epoch's own records are first grouped into sessions per key, with columnar operations. These new
+sessions are then merged with the stored sessions in Python, one by one. The cost of merging
+therefore depends on the number of keys, not on the number of records.
 
-Store keys: each key has one row, under ``fe`` and then the key's bytes. It holds the due time of
-the key's timer index entry, and the open sessions. The index entry is a separate row whose store
-key begins with that time, like the key of a window. It may be due too early, but never too late, so
-a growing session does not have to move it (`decisions.event_time.firing_order`).
+Whether a record is late may depend on the records before it. A record that is older than the
+watermark is therefore checked when its batch arrives, after all earlier records.
+
+The store has two rows per key:
+
+- The session row holds the open sessions, and the due time of the key's timer index entry. Its
+  store key is the byte ``fe`` followed by the record key.
+- The timer index entry schedules the check for closed sessions. Its store key begins with the due
+  time, encoded like the start of a window. The entry may be due too early, but never too late. So
+  the entry need not move when a session grows (`decisions.event_time.firing_order`).
 """
 
 from __future__ import annotations
@@ -36,7 +41,11 @@ from onceflow.columns.aggregate_rows import (
 from onceflow.columns.aggregate_spec import AggregateSpec, ChangedWindows
 from onceflow.columns.arrow import pa, pc
 from onceflow.columns.batch import RecordBatch
-from onceflow.columns.column_extraction import AggregateInputExtractor, ColumnChunk, concat_columns
+from onceflow.columns.column_extraction import (
+    AggregateInputColumns,
+    AggregateInputExtractor,
+    concat_columns,
+)
 from onceflow.columns.grouping import find_records_before, overflow_safe_sum_type
 from onceflow.columns.window_merge import MERGE_NUMBERS, sum_overflow_error
 from onceflow.decisions.event_time.timer_index import TimerOrSession
@@ -47,7 +56,10 @@ if TYPE_CHECKING:
     from onceflow.decisions.event_time.session_windows import SessionWindows
 
 SESSION_KEY_PREFIX: Final = b"\xfe"
-"""The prefix of the store keys of session rows; all timer index entries sort before it."""
+"""The prefix of the store keys of the rows that hold sessions.
+
+The store keys of all timer index entries sort before this prefix.
+"""
 
 INDEX_VALUE_PREFIX: Final = b"session"
 """The prefix that marks a stored value as a timer index entry.
@@ -80,7 +92,10 @@ class SessionAggregate(NamedTuple):
 
 
 class SessionRowCodec:
-    """Packs and unpacks session rows, as little-endian 8-byte words like window rows."""
+    """Converts between a key's sessions and their stored row.
+
+    Every number is stored as 8 little-endian bytes, as in the rows of fixed-size windows.
+    """
 
     def __init__(self, numbers: tuple[str, ...]) -> None:
         self._structs = {
@@ -113,7 +128,10 @@ class SessionRowCodec:
         return row
 
     def unpack(self, row: bytes) -> tuple[int, list[SessionAggregate]]:
-        """Return the due time of a key's timer index entry, and its sessions."""
+        """Unpack the stored row of a key.
+
+        Return the time at which the key's timer is due, and the key's sessions.
+        """
         size = self._structs[NumberKind.INTEGER].size
         if len(row) % size != WORD_BYTES % size:
             raise TaskCorrupted(
@@ -131,13 +149,14 @@ class SessionRowCodec:
 
 
 @dataclass(slots=True)
-class _KeySessions:
+class _SessionsOfKey:
     """The sessions of one key.
 
     Attributes:
-        due_ms: the due time of its stored timer index entry; None if it has none.
-        committed: its sessions as of the last epoch.
-        closed: the committed sessions that no record can extend any more, until they are emitted.
+        due_ms: the time at which the key's stored timer is due; None if there is no timer.
+        committed: the sessions as of the last commit.
+        closed: the committed sessions that can no longer grow. They stay here until they are
+            emitted.
         open: the other sessions, including the records of this epoch.
         is_changed: whether this epoch has touched the key.
     """
@@ -166,10 +185,10 @@ class SessionChanges(NamedTuple):
 
 
 class ColumnarSessionAggregator:
-    """The sessions of one partition.
+    """Computes the session window aggregates of one partition.
 
-    An epoch is any number of `update` calls, then `collect_changes`, then `on_commit`; or `abort`
-    at any point.
+    In each epoch (transaction), call `update` for every batch. Then call `collect_changes`, and
+    finally `on_commit`. `abort` may be called at any point.
     """
 
     def __init__(
@@ -189,14 +208,14 @@ class ColumnarSessionAggregator:
             replace(spec, value=None, aggregates=("count",))
         )
         self._closed_until_ms = windows.closed_until_ms(None)
-        self._chunks: dict[NumberKind, list[ColumnChunk]] = {}
+        self._chunks: dict[NumberKind, list[AggregateInputColumns]] = {}
         self._chunk_records = 0
-        self._keys: dict[bytes, _KeySessions] = {}
+        self._keys: dict[bytes, _SessionsOfKey] = {}
         """The sessions of this epoch's keys, and of keys cached from earlier epochs."""
         self._changed: list[bytes] = []
-        self._sealed: list[tuple[_KeySessions, int | None, list[SessionAggregate]]] = []
+        self._sealed: list[tuple[_SessionsOfKey, int | None, list[SessionAggregate]]] = []
 
-    def set_close_time(self, closed_until_ms: int) -> None:
+    def set_session_close_time(self, closed_until_ms: int) -> None:
         """Set the event time up to which sessions are closed, from the next epoch on.
 
         A session is closed if it has no record after ``closed_until_ms``.
@@ -230,9 +249,11 @@ class ColumnarSessionAggregator:
         return late
 
     def _find_late_records(self, batch: RecordBatch, behind: list[int]) -> list[int]:
-        """Return the indexes in ``behind`` of records that join no open session.
+        """Return the indexes of the batch's late records.
 
-        The batch is checked in order, because an earlier record may open or extend a session.
+        ``behind`` has the indexes of the records that are old enough to be late. Such a record is
+        late unless it belongs to an open session. The records are checked in order, because an
+        earlier record may open or extend a session.
         """
         self._aggregate_buffered_records()
         [chunk] = self._key_extractor.extract(batch).chunks.values()
@@ -258,7 +279,7 @@ class ColumnarSessionAggregator:
             spans[key][begin:end] = [TimerOrSession(first_ms, last_ms, None)]
         return late
 
-    def _load_sessions_for_update(self, keys: Iterable[bytes]) -> dict[bytes, _KeySessions]:
+    def _load_sessions_for_update(self, keys: Iterable[bytes]) -> dict[bytes, _SessionsOfKey]:
         """Return the sessions of these keys, and mark the keys as changed.
 
         Sessions that are not cached are read from the store.
@@ -268,14 +289,16 @@ class ColumnarSessionAggregator:
         if unknown:
             rows = self._fetch([SESSION_KEY_PREFIX + key for key in unknown])
             for key, row in zip(unknown, rows, strict=True):
-                known[key] = _KeySessions() if row is None else _KeySessions(*self.rows.unpack(row))
+                known[key] = (
+                    _SessionsOfKey() if row is None else _SessionsOfKey(*self.rows.unpack(row))
+                )
         found = {key: known[key] for key in keys}
         for key, each in found.items():
             if not each.is_changed:
                 self._mark_key_changed(key, each)
         return found
 
-    def _mark_key_changed(self, key: bytes, known: _KeySessions) -> None:
+    def _mark_key_changed(self, key: bytes, known: _SessionsOfKey) -> None:
         """Mark a key as changed in this epoch, and split its sessions into open and closed ones."""
         closed_until_ms = self._closed_until_ms
         known.open = [each for each in known.committed if each.last_ms > closed_until_ms]
@@ -363,7 +386,10 @@ class ColumnarSessionAggregator:
     def _close_and_store_sessions(
         self, key: bytes, watermark_ms: int | None, changes: SessionChanges
     ) -> None:
-        """Add a key's closed sessions to ``changes`` as ended, and its open sessions as a row."""
+        """End the closed sessions of a key, and store its open sessions.
+
+        The ended sessions and the updated store rows are added to ``changes``.
+        """
         known, closed_until_ms = self._keys[key], self._windows.closed_until_ms(watermark_ms)
         left = [*known.closed, *known.open] if known.closed else known.open
         due_ms = _find_earliest_session_end_ms(left)
@@ -438,7 +464,8 @@ def _drop_records(batch: RecordBatch, left_out: list[int]) -> RecordBatch:
 def encode_timer_index_value(numbers: tuple[str, ...]) -> bytes:
     """Return the value of a timer index entry.
 
-    It lists the stored numbers, because the length of a row does not identify them.
+    The value names the stored aggregates, such as ``count,sum``. The length of a session row is not
+    enough to identify them.
     """
     return b"%b of %b" % (INDEX_VALUE_PREFIX, ",".join(("count", *numbers)).encode())
 
@@ -451,7 +478,7 @@ def extract_key_from_timer_index(store_key: bytes) -> bytes:
 
 
 def group_into_sessions(
-    kind: NumberKind, chunks: Sequence[ColumnChunk], gap_ms: int, numbers: tuple[str, ...]
+    kind: NumberKind, chunks: Sequence[AggregateInputColumns], gap_ms: int, numbers: tuple[str, ...]
 ) -> Iterable[tuple[bytes, SessionAggregate]]:
     """Group new records into sessions, and return (key, session) pairs.
 
@@ -501,7 +528,7 @@ def group_into_sessions(
 
 def _aggregate_groups(
     kind: NumberKind,
-    chunks: Sequence[ColumnChunk],
+    chunks: Sequence[AggregateInputColumns],
     order: Any,
     numbering: Any,
     numbers: tuple[str, ...],
@@ -520,7 +547,7 @@ def _aggregate_groups(
 
 
 def _group_without_arrow(
-    kind: NumberKind, chunks: Sequence[ColumnChunk], gap_ms: int, numbers: tuple[str, ...]
+    kind: NumberKind, chunks: Sequence[AggregateInputColumns], gap_ms: int, numbers: tuple[str, ...]
 ) -> Iterable[tuple[bytes, SessionAggregate]]:
     """Group records into sessions in plain Python.
 

@@ -21,11 +21,16 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from onceflow.columns.json_parsing import parse_iso_time
 
 PLAUSIBLE_UNTIL_MS: Final = 7_258_118_400_000
-"""The start of the year 2200. A larger number has another unit or is not a Unix time."""
+"""The latest plausible timestamp: the start of the year 2200, in milliseconds.
+
+A larger number is either in another unit or not a Unix time.
+"""
 
 _UNIT_INFERABLE_MIN: Final = 100_000_000
-"""The smallest number whose unit can be inferred from its magnitude. Smaller numbers are before
-March 1973 in seconds, and in the first days of 1970 in any other unit.
+"""The smallest timestamp whose unit can be inferred from its magnitude.
+
+Read as seconds, a smaller number is a time before March 1973. Read in any other unit, it is a time
+in the first days of 1970.
 """
 
 _PER_MS: Final = {"ms": 1, "us": 1_000, "ns": 1_000_000}
@@ -34,13 +39,17 @@ UNITS: Final = ("s", *_PER_MS)
 """The supported units of numeric timestamps."""
 
 _UNAMBIGUOUS_RANGE_S: Final = (1_000_000_000, 1_970_000_000)
-"""The range of Unix times, in seconds, that cannot be mistaken for a date in digits.
+"""The Unix times, in seconds, that do not look like a date such as ``2026030714``.
 
-This holds in every unit. Larger Unix times look like dates of the form YYYYMMDDhh.
+The same times are also unambiguous in the other units. Later Unix times look like dates of the form
+YYYYMMDDhh.
 """
 
 _DATE_DIGITS: Final = frozenset({8, 10, 12, 14, 15, 16, 17, 18, 19, 20, 23})
-"""The possible lengths of YYYYMMDD with optional hours, minutes, seconds and fraction."""
+"""The possible numbers of digits in a date such as ``20260307143000``.
+
+The date is YYYYMMDD, optionally followed by hours, minutes, seconds and a fraction.
+"""
 
 _DATE_YEARS: Final = range(1970, 2100)
 _SHORT_YEARS: Final = range(2020, 2100)
@@ -50,10 +59,10 @@ distinguished from current Unix times in seconds.
 
 _DAY_MS: Final = 86_400_000
 _TOLERANCES_MS: Final = (_DAY_MS, 366 * _DAY_MS)
-"""The distances that are used to choose between two readings of a timestamp.
+"""Time tolerances for resolving a timestamp that has two possible meanings.
 
-They are tried in order. A reading is chosen if it is the only one within that distance of the
-record's Kafka timestamp.
+The tolerances are tried in order. If exactly one meaning is within the tolerance of the record's
+Kafka timestamp, that meaning is chosen.
 """
 
 _UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -65,7 +74,7 @@ _LONG_NUMBER = re.compile(r"-?\d{8,}(\.\d*)?")
 """Matches a long numeric string, which `datetime` could misread as a date in 1712."""
 
 _ZONE = re.compile(r"\[([\w/+-]+)\]$")
-"""The name of a zone that Java appends to a time."""
+"""Matches the time zone name that Java appends to a time, such as ``[Europe/Paris]``."""
 
 _DATE_AND_OFFSET = re.compile(r"\d{4}-\d\d-\d\d[+-]\d\d:\d\d")
 """Matches an XML Schema date with a UTC offset, which `datetime` misreads as a time."""
@@ -89,7 +98,7 @@ def parse_timestamp_ms(
     if isinstance(timestamp, (int, float, str)) and not isinstance(timestamp, bool):
         if unit is None:
             return _parse_unitless_number(timestamp, zone, sent_ms)
-        return _number_to_ms(_to_number(timestamp), unit)
+        return _number_to_ms(_parse_numeric_timestamp(timestamp), unit)
     if hasattr(timestamp, "ToDatetime"):
         timestamp = _protobuf_to_datetime(timestamp)
     if not isinstance(timestamp, date):
@@ -155,7 +164,7 @@ def _date_to_ms(timestamp: date, zone: tzinfo, sent_ms: int | None) -> int:
 
 def _parse_unitless_number(timestamp: float | str, zone: tzinfo, sent_ms: int | None) -> int:
     """Convert a Unix time of unknown unit, or a date written as digits, to Unix ms."""
-    number = _to_number(timestamp)
+    number = _parse_numeric_timestamp(timestamp)
     unit = _infer_unit(number)
     counted_ms = None if unit is None else _number_to_ms(number, unit)
     written = _parse_digits_as_date(str(timestamp), _DATE_YEARS)
@@ -232,12 +241,15 @@ def _format_iso_time(ms: int) -> str:
     return f"{_UNIX_EPOCH + ms * _MS:%Y-%m-%dT%H:%M:%SZ}"
 
 
-def is_long_number(text: str) -> bool:
-    """Return whether a string is a long number, which `parse_iso_time` would misread or reject."""
+def is_long_numeric_string(text: str) -> bool:
+    """Return whether a string is a number with at least eight digits before any fraction.
+
+    `parse_iso_time` would misread or reject such a string.
+    """
     return _LONG_NUMBER.fullmatch(text) is not None
 
 
-def _to_number(timestamp: float | str) -> float:
+def _parse_numeric_timestamp(timestamp: float | str) -> float:
     if not isinstance(timestamp, str):
         return timestamp
     return float(timestamp) if "." in timestamp else int(timestamp)
@@ -254,7 +266,10 @@ def _number_to_ms(number: float, unit: str) -> int:
 
 
 def _infer_unit(number: float) -> str | None:
-    """Return the unit in which a number is a plausible time; small numbers are seconds."""
+    """Guess the unit of a Unix timestamp from its magnitude.
+
+    Small numbers are taken as seconds. Return None if no unit gives a plausible time.
+    """
     size, least, until = abs(number), 0, PLAUSIBLE_UNTIL_MS // 1000
     for index, unit in enumerate(UNITS):
         if least <= size < until * 1000**index:
@@ -279,7 +294,11 @@ def _seconds_to_ms(seconds: float) -> int:
 def parse_event_time(
     timestamp: Any, unit: str | None, zone: tzinfo, sent_ms: int | None = None
 ) -> int:
-    """Parse like `parse_timestamp_ms`, but reject times before 1970 and numbers of unclear unit."""
+    """Convert a record's event time to milliseconds since 1970.
+
+    This function is stricter than `parse_timestamp_ms`. It rejects times before 1970, and numbers
+    whose unit cannot be inferred.
+    """
     is_small = timestamp.__class__ in {int, float} and abs(timestamp) < _UNIT_INFERABLE_MIN
     if unit is None and is_small and _parse_digits_as_date(str(timestamp), _DATE_YEARS) is None:
         message = f"cannot infer the unit of the timestamp {timestamp!r} from its magnitude"

@@ -61,7 +61,7 @@ def get_origin_class(kind: Any) -> Any:
 
 
 def has_fields(kind: Any) -> bool:
-    """Return whether a type is a class whose objects have named fields of their own."""
+    """Return whether a type is a class with named fields, such as a dataclass or model."""
     if not isinstance(kind, type):
         return False
     cls: Any = kind
@@ -133,7 +133,7 @@ def _has_pydantic_alias(kind: Any) -> bool:
 
 
 def is_pydantic_type(kind: Any) -> bool:
-    """Return whether an annotation is a class of pydantic, or has pydantic's metadata."""
+    """Return whether a type is a pydantic class, or is annotated with pydantic metadata."""
     if get_origin(kind) is Annotated:
         return any(
             type(metadata).__module__.startswith(_PYDANTIC_MODULES)
@@ -255,7 +255,10 @@ def _substitute_type_vars(kind: Any, type_args: Mapping[Any, Any]) -> Any:
 
 
 def collect_nested_types(kind: Any, is_opaque: Callable[[Any], bool]) -> list[Any]:
-    """Return an annotation and its nested annotations, without entering opaque types."""
+    """Return an annotation and all annotations that are nested in it.
+
+    The search does not look inside opaque types.
+    """
     found: list[Any] = []
     left = [kind]
     while left:

@@ -1,10 +1,14 @@
-"""Merges an epoch's partial window aggregates with the stored rows.
+"""Merges the window aggregates of new records with the stored aggregates.
 
-There are three implementations with the same result. If the new and the stored windows all have the
-same number kind, they are merged column by column: by ``merge_arrow_columns`` in Arrow, by
-``merge_list_columns`` without it, because one Arrow call costs as much as about fifty numbers in
-Python. ``merge_row_by_row`` handles the rest, namely windows in which integers and floats meet and
-integers that could overflow, and loops over the windows (not the records).
+There are three implementations, which give the same result:
+
+- ``merge_arrow_columns`` merges whole columns with Arrow.
+- ``merge_list_columns`` merges whole columns in plain Python. It is for small inputs, because one
+  Arrow call costs as much as about fifty numbers in Python.
+- ``merge_row_by_row`` loops over the windows, though not over the records. It handles windows that
+  mix integers and floats, and integers that could overflow.
+
+The first two require that all new and stored windows have the same number type.
 """
 
 from __future__ import annotations
@@ -25,7 +29,7 @@ from onceflow.columns.aggregate_rows import (
     column_to_numbers,
     decode_window_start_ms,
     encode_window_key_prefix,
-    words_to_column,
+    wrap_64bit_array_as_column,
 )
 from onceflow.columns.arrow import ArrowArray, ArrowTable, pa, pc
 from onceflow.errors import ProcessingError
@@ -40,7 +44,7 @@ _MERGE_COLUMNS = {
     "min": "min_element_wise",
     "max": "max_element_wise",
 }
-"""The name of the ``pyarrow.compute`` function that merges each stored number."""
+"""Maps ``sum``, ``min`` and ``max`` to the Arrow function that merges two columns."""
 
 MERGE_NUMBERS: dict[str, Callable[[int | float, int | float], int | float]] = {
     "sum": operator.add,
@@ -119,7 +123,7 @@ def decode_stored_windows(
 ) -> Windows[list[Any]]:
     """Decode one or more stored rows of the same kind into columns."""
     store_keys = sorted(rows)
-    heads, *numbers = codec.unpack_few([rows[key] for key in store_keys], kind)
+    heads, *numbers = codec.unpack_to_python_numbers([rows[key] for key in store_keys], kind)
     return Windows(
         kind,
         find_window_slices(map(decode_window_start_ms, store_keys)),
@@ -139,7 +143,10 @@ def build_store_keys(runs: Sequence[WindowSlice], keys: Sequence[bytes]) -> list
 
 
 def find_window_slices(starts_ms: Iterable[int]) -> list[WindowSlice]:
-    """Return the ranges of equal starts in a sorted sequence of window starts."""
+    """Return one `WindowSlice` for each distinct time in ``starts_ms``.
+
+    ``starts_ms`` holds the window start of each row, and must be sorted.
+    """
     runs: list[WindowSlice] = []
     first = 0
     for start_ms, count in Counter(starts_ms).items():
@@ -175,13 +182,13 @@ def merge_arrow_columns(
         TaskCorrupted: a stored row is not one of these aggregates.
     """
     heads, words = codec.unpack(stored, added.kind)
-    head_column = words_to_column(heads, pa.int64())
+    head_column = wrap_64bit_array_as_column(heads, pa.int64())
     kinds = pc.bit_wise_and(head_column, 1)
     if not pc.all(pc.equal(kinds, int(added.kind))).as_py():
         return None
     numbers: dict[str, ArrowArray] = {}
     for name, column in added.numbers.items():
-        held = words_to_column(words[name], arrow_type_for_kind(added.kind))
+        held = wrap_64bit_array_as_column(words[name], arrow_type_for_kind(added.kind))
         try:
             numbers[name] = getattr(pc, _MERGE_COLUMNS[name])(held, column)
         except pa.ArrowException as reason:
@@ -207,7 +214,7 @@ def merge_list_columns(
 
     The result and the errors are the same as those of ``merge_arrow_columns``.
     """
-    heads, *words = codec.unpack_few(stored, added.kind)
+    heads, *words = codec.unpack_to_python_numbers(stored, added.kind)
     kind = int(added.kind)
     if any(head & 1 != kind for head in heads):
         return None
@@ -276,7 +283,10 @@ class _WindowAccumulator:
 def _totals_to_windows(
     kind: NumberKind, totals: list[tuple[bytes, _WindowAccumulator]], codec: WindowRowCodec
 ) -> Windows[list[Any]]:
-    """Convert accumulators of one kind, sorted by start, to columns."""
+    """Convert per-window totals to columns.
+
+    All totals must have the number type ``kind``, and be sorted by window start.
+    """
     number_type = int if kind is NumberKind.INTEGER else float
     numbers = {
         name: [number_type(total.numbers[position]) for _, total in totals]
@@ -296,12 +306,15 @@ def _totals_to_windows(
 def _replace_aggregate_columns(
     windows: Windows[Any], counts: list[int], numbers: dict[str, list[Any]]
 ) -> Windows[list[Any]]:
-    """Return the same windows with other counts and numbers."""
+    """Return a copy of ``windows`` with new record counts and aggregate values."""
     return Windows(windows.kind, windows.runs, windows.keys, windows.store_keys, counts, numbers)
 
 
 def _check_sum_overflow(kind: NumberKind, numbers: Mapping[str, list[Any]]) -> None:
-    """Raise if a sum overflows. Minimum and maximum are input values, so they always fit."""
+    """Raise `ProcessingError` if a sum does not fit in 64 bits.
+
+    A minimum or maximum is one of the input values, so it needs no check.
+    """
     sums = numbers.get("sum")
     if sums is None:
         return

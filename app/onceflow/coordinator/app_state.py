@@ -1,15 +1,18 @@
-"""The transaction log's state for one application: transactions, offsets and worker leases.
+"""The transaction log's state for one application: transactions, offsets and leases.
 
-Several workers and tools report to the log, some of them late, and it waits for none. So a step may
-be missing (a prepared epoch that was never announced), or arrive out of order. ``TRANSITIONS``
-lists the changes that advance a transaction; all others have no effect. A decision never changes:
-INV-META-1.
+Several workers and tools report to the log, and the log waits for none of them. Reports may
+therefore be late, out of order or missing. For example, an epoch may be reported as prepared but
+never as begun. ``TRANSITIONS`` lists the reports that advance a transaction. All other reports have
+no effect. A commit or abort decision never changes (INV-META-1).
 
 An ``AppTxnLogState`` changes only in ``apply``. It holds immutable values in insertion-ordered
-dictionaries, so the same changes give the same state, and copying the dictionaries copies the
-state. A transaction is in exactly one of three dictionaries, by its ``TxnCategory``. Open and
-heuristic transactions are never dropped. Only the most recent cleanly ended ones are retained, plus
-each incarnation's highest dropped epoch, so that a late report cannot reopen a transaction.
+dictionaries. So the same changes always give the same state, and copying the dictionaries copies
+the state.
+
+Each transaction is in one of three dictionaries, according to its ``TxnCategory``. Open and
+heuristic transactions are never dropped. Of the cleanly ended transactions, only the most recent
+are retained. The log remembers the highest dropped epoch of each incarnation (worker instance), so
+that a late report cannot reopen a transaction.
 
 Pure: must never import anything that does I/O.
 """
@@ -25,12 +28,11 @@ from onceflow.coordinator.messages import (
     EVERY_EPOCH,
     Aborted,
     Begun,
-    ChangeResult,
     Committed,
-    DecisionAlarm,
+    ConflictingDecisionAlarm,
     Ended,
     Heuristic,
-    HeuristicEntry,
+    HeuristicOutcomeEntry,
     Leased,
     Left,
     Observed,
@@ -41,6 +43,7 @@ from onceflow.coordinator.messages import (
     TxnDecision,
     TxnEntry,
     TxnLogChange,
+    TxnLogChangeResult,
     TxnState,
     WorkerLease,
 )
@@ -74,20 +77,22 @@ TRANSITIONS: dict[type[TxnStep], dict[TxnState | None, TxnState]] = {
         _S.ABORTED: _S.ENDED,
     },
 }
-"""The state transitions of each change type. The source state None means "not recorded yet". In any
-state that is not listed, the change has no effect.
+"""Maps each type of report to its state transitions, as ``{old state: new state}``.
+
+The old state None means that the transaction is not recorded yet. A report has no effect in a state
+that is not listed.
 """
 
 DECISIONS: dict[type[TxnLogChange], TxnDecision] = {
     Committed: TxnDecision.COMMIT,
     Aborted: TxnDecision.ABORT,
 }
-"""Changes that record a decision."""
+"""Maps the reports that decide a transaction to their decision: commit or abort."""
 
 
 def evaluate_txn_transition(
     known: TxnEntry | None, step: TxnStep
-) -> tuple[ChangeResult, TxnState | None]:
+) -> tuple[TxnLogChangeResult, TxnState | None]:
     """Decide whether a reported change advances a transaction. Return the result and the next
     state, which is None if the change has no effect.
     """
@@ -95,9 +100,13 @@ def evaluate_txn_transition(
     reported = DECISIONS.get(type(step))
     recorded = TxnDecision.NONE if known is None else known.decision
     if reported is not None and recorded is not TxnDecision.NONE:
-        return (ChangeResult.ALREADY if reported is recorded else ChangeResult.CONTRADICTS), None
+        return (
+            TxnLogChangeResult.ALREADY if reported is recorded else TxnLogChangeResult.CONTRADICTS
+        ), None
     following = TRANSITIONS[type(step)].get(state)
-    return (ChangeResult.ALREADY if following is None else ChangeResult.APPLIED), following
+    return (
+        TxnLogChangeResult.ALREADY if following is None else TxnLogChangeResult.APPLIED
+    ), following
 
 
 def apply_txn_transition(
@@ -144,9 +153,11 @@ def apply_txn_transition(
 def add_heuristic_outcome(
     known: TxnEntry | None, heuristic: Heuristic, reported_unix_ms: int, index: int
 ) -> TxnEntry | None:
-    """Return the transaction with the heuristic outcome added, or None if it is a duplicate.
+    """Return a copy of a transaction with a heuristic outcome added.
 
-    A transaction that is not recorded counts as ended: nothing more is expected of it.
+    A heuristic outcome is a possible disagreement between a sink and Kafka. Return None if the
+    transaction already has this outcome. If ``known`` is None, a new transaction is created in the
+    state ENDED, because no further reports are expected.
     """
     before = known or TxnEntry(
         0,
@@ -155,7 +166,7 @@ def add_heuristic_outcome(
         TxnState.ENDED,
         begun_unix_ms=reported_unix_ms,
     )
-    entry = HeuristicEntry(
+    entry = HeuristicOutcomeEntry(
         heuristic.participant, heuristic.finding, heuristic.detail, heuristic.by, reported_unix_ms
     )
     same = (heuristic.participant, heuristic.finding, heuristic.detail)
@@ -165,7 +176,7 @@ def add_heuristic_outcome(
 
 
 TxnKey = tuple[str, int]
-"""The key of a transaction: its incarnation and commit epoch."""
+"""Identifies a transaction by its worker instance (incarnation) and its epoch number."""
 
 _CAPACITY = {
     TxnCategory.OPEN: limits.COORDINATOR_OPEN_MAX,
@@ -175,42 +186,46 @@ _CAPACITY = {
 
 
 def categorize_txn(transaction: TxnEntry) -> TxnCategory:
-    """Return whether a transaction is open, heuristic or cleanly ended."""
+    """Return the `TxnCategory` of a transaction: open, heuristic or cleanly ended."""
     if transaction.state is not TxnState.ENDED:
         return TxnCategory.OPEN
     return TxnCategory.HEURISTIC if transaction.heuristics else TxnCategory.ENDED
 
 
 @dataclass(frozen=True, slots=True)
-class CommandTime:
-    """The time of a command: its log index, the log time and the sender's wall clock."""
+class LogCommandTimestamps:
+    """The position and time of a command in the coordinator's replicated log.
+
+    ``log_time_ms`` is the replicated log's own clock. ``told_unix_ms`` is the sender's wall clock.
+    """
 
     index: int
     log_time_ms: int
     told_unix_ms: int
 
 
-def _empty_categories() -> dict[TxnCategory, dict[TxnKey, TxnEntry]]:
+def _create_empty_txns_by_category() -> dict[TxnCategory, dict[TxnKey, TxnEntry]]:
     return {category: {} for category in TxnCategory}
 
 
 @dataclass(slots=True)
 class AppTxnLogState:
-    """The transaction log's state for one application.
+    """The transactions, offsets and worker leases of one application.
 
     Fields:
-        scope: the application's identity.
-        name: the application's name in its last report.
-        moves: how often a transaction entered a category; the source of sequence numbers.
-        transactions: by category, in sequence order.
-        forgotten: per incarnation, the epoch up to which transactions were dropped.
+        scope: identifies the application and its Kafka cluster.
+        name: the application's name, from its last report.
+        moves: counts how often any transaction entered a category. Sequence numbers come from this
+            counter.
+        transactions: the transactions of each category, ordered by sequence number.
+        forgotten: the highest epoch that was dropped from the log, for each worker instance.
     """
 
     scope: str
     name: str
     moves: int = 0
     transactions: dict[TxnCategory, dict[TxnKey, TxnEntry]] = field(
-        default_factory=_empty_categories
+        default_factory=_create_empty_txns_by_category
     )
     offsets: dict[tuple[str, int], OffsetEntry] = field(
         default_factory=dict[tuple[str, int], OffsetEntry]
@@ -242,14 +257,14 @@ class AppTxnLogState:
         """Return whether a transaction may have ended and been dropped from the log."""
         return commit_epoch <= self.forgotten.get(incarnation, -1)
 
-    def apply(self, change: TxnLogChange, when: CommandTime) -> ChangeResult:
-        """Apply a change that passed ``find_command_error``."""
+    def apply(self, change: TxnLogChange, when: LogCommandTimestamps) -> TxnLogChangeResult:
+        """Apply one reported change, which ``find_command_error`` must have validated."""
         match change:
             case Observed():
-                return ChangeResult.APPLIED
+                return TxnLogChangeResult.APPLIED
             case Left():
                 gone = self.leases.pop(change.incarnation, None)
-                return ChangeResult.ALREADY if gone is None else ChangeResult.APPLIED
+                return TxnLogChangeResult.ALREADY if gone is None else TxnLogChangeResult.APPLIED
             case Leased():
                 return self._renew_lease(change, when)
             case OffsetsMoved():
@@ -268,7 +283,9 @@ class AppTxnLogState:
         """Return the incarnations whose leases have expired by the given log time."""
         return [each for each, row in self.leases.items() if row.expires_log_ms <= log_time_ms]
 
-    def _record_txn_transition(self, step: TxnStep, when: CommandTime) -> ChangeResult:
+    def _record_txn_transition(
+        self, step: TxnStep, when: LogCommandTimestamps
+    ) -> TxnLogChangeResult:
         known = self.find_transaction(step.incarnation, step.commit_epoch)
         if isinstance(step, Ended):
             self._end_earlier_epochs(step, when)
@@ -276,16 +293,16 @@ class AppTxnLogState:
                 # The fenced owner may still report an epoch, which nobody would ever end.
                 self._mark_epochs_pruned(step.incarnation, EVERY_EPOCH)
         if known is None and None not in TRANSITIONS[type(step)]:
-            return ChangeResult.ALREADY
+            return TxnLogChangeResult.ALREADY
         if known is None and self.is_forgotten(step.incarnation, step.commit_epoch):
-            return ChangeResult.FORGOTTEN
+            return TxnLogChangeResult.FORGOTTEN
         outcome, state = evaluate_txn_transition(known, step)
-        if outcome is not ChangeResult.APPLIED or state is None:
+        if outcome is not TxnLogChangeResult.APPLIED or state is None:
             return outcome
         after = apply_txn_transition(known, step, state, when.told_unix_ms, when.index)
         return self._store_transaction(known, after)
 
-    def _end_earlier_epochs(self, last: Ended, when: CommandTime) -> None:
+    def _end_earlier_epochs(self, last: Ended, when: LogCommandTimestamps) -> None:
         earlier = [
             row
             for row in self.transactions[TxnCategory.OPEN].values()
@@ -295,32 +312,34 @@ class AppTxnLogState:
             after = apply_txn_transition(row, last, TxnState.ENDED, when.told_unix_ms, when.index)
             self._store_transaction(row, after)
 
-    def _record_heuristic(self, heuristic: Heuristic, when: CommandTime) -> ChangeResult:
+    def _record_heuristic(
+        self, heuristic: Heuristic, when: LogCommandTimestamps
+    ) -> TxnLogChangeResult:
         known = self.find_transaction(heuristic.incarnation, heuristic.commit_epoch)
         after = add_heuristic_outcome(known, heuristic, when.told_unix_ms, when.index)
         if after is None:
-            return ChangeResult.ALREADY
+            return TxnLogChangeResult.ALREADY
         if len(after.heuristics) > limits.COORDINATOR_NOTES_MAX:
-            return ChangeResult.FULL
+            return TxnLogChangeResult.FULL
         return self._store_transaction(known, after)
 
-    def _store_transaction(self, before: TxnEntry | None, after: TxnEntry) -> ChangeResult:
-        """Store ``after`` in its category, replacing ``before``."""
+    def _store_transaction(self, before: TxnEntry | None, after: TxnEntry) -> TxnLogChangeResult:
+        """Replace the transaction entry ``before`` with ``after``, in the right category."""
         key = (after.incarnation, after.commit_epoch)
         to = categorize_txn(after)
         rows = self.transactions[to]
         if before is not None and categorize_txn(before) is to:
             rows[key] = msgspec.structs.replace(after, sequence=before.sequence)
-            return ChangeResult.APPLIED
+            return TxnLogChangeResult.APPLIED
         if len(rows) >= _CAPACITY[to]:
             if to is not TxnCategory.ENDED:
-                return ChangeResult.FULL
+                return TxnLogChangeResult.FULL
             self._drop_oldest_ended_transaction()
         if before is not None:
             del self.transactions[categorize_txn(before)][key]
         self.moves += 1
         rows[key] = msgspec.structs.replace(after, sequence=self.moves)
-        return ChangeResult.APPLIED
+        return TxnLogChangeResult.APPLIED
 
     def _drop_oldest_ended_transaction(self) -> None:
         """Drop the transaction that ended first."""
@@ -335,18 +354,19 @@ class AppTxnLogState:
         self._mark_epochs_pruned(incarnation, commit_epoch)
 
     def _mark_epochs_pruned(self, incarnation: str, commit_epoch: int) -> None:
-        """Record that an incarnation's transactions up to this epoch are over. A late report can
-        then no longer reopen them.
+        """Record that a worker instance's transactions up to ``commit_epoch`` have ended.
+
+        A late report can then no longer reopen these transactions.
         """
         last = self.forgotten.pop(incarnation, -1)
         self.forgotten[incarnation] = max(last, commit_epoch)
         if len(self.forgotten) > limits.COORDINATOR_FORGOTTEN_KEPT:
             del self.forgotten[next(iter(self.forgotten))]
 
-    def _renew_lease(self, leased: Leased, when: CommandTime) -> ChangeResult:
+    def _renew_lease(self, leased: Leased, when: LogCommandTimestamps) -> TxnLogChangeResult:
         is_full = len(self.leases) >= limits.COORDINATOR_WORKERS_MAX
         if is_full and leased.incarnation not in self.leases:
-            return ChangeResult.FULL
+            return TxnLogChangeResult.FULL
         self.leases[leased.incarnation] = WorkerLease(
             leased.incarnation,
             leased.worker,
@@ -355,16 +375,18 @@ class AppTxnLogState:
             when.log_time_ms + leased.lease_ms,
             when.told_unix_ms,
         )
-        return ChangeResult.APPLIED
+        return TxnLogChangeResult.APPLIED
 
-    def _record_offsets(self, report: OffsetsMoved, when: CommandTime) -> ChangeResult:
-        outcome = ChangeResult.APPLIED
+    def _record_offsets(
+        self, report: OffsetsMoved, when: LogCommandTimestamps
+    ) -> TxnLogChangeResult:
+        outcome = TxnLogChangeResult.APPLIED
         for topic, number, offset in report.rows:
             known = self.offsets.get((topic, number))
             if known is not None and self._is_stale_offset(known, report, offset):
                 continue
             if known is None and len(self.offsets) >= limits.COORDINATOR_PARTITIONS_MAX:
-                outcome = ChangeResult.FULL
+                outcome = TxnLogChangeResult.FULL
                 continue
             self.offsets[topic, number] = OffsetEntry(
                 topic,
@@ -380,8 +402,9 @@ class AppTxnLogState:
     def _is_stale_offset(self, known: OffsetEntry, report: OffsetsMoved, offset: int) -> bool:
         """Return whether a reported offset is older than the recorded offset.
 
-        If two workers reported the offsets, the higher offset wins while its worker holds a lease.
-        This is safe because only a reset decreases offsets, and no worker runs during a reset.
+        If the two offsets come from different workers, a lower offset is stale as long as the
+        worker of the recorded offset holds a lease. This is safe because only a reset decreases
+        offsets, and no worker runs during a reset.
         """
         if known.incarnation == report.incarnation:
             return report.commit_epoch < known.commit_epoch
@@ -404,4 +427,4 @@ class TxnLogState:
     next_sweep_ms: int = 0
     alarms_total: int = 0
     apps: dict[str, AppTxnLogState] = field(default_factory=dict[str, AppTxnLogState])
-    alarms: list[DecisionAlarm] = field(default_factory=list["DecisionAlarm"])
+    alarms: list[ConflictingDecisionAlarm] = field(default_factory=list["ConflictingDecisionAlarm"])

@@ -21,23 +21,23 @@ import msgspec
 from onceflow.coordinator.connection_options import translate_cluster_errors
 from onceflow.coordinator.messages import (
     AlarmsPage,
-    ChangeBatch,
-    ChangeResult,
     CommandResults,
-    DecisionAlarm,
-    ListAlarms,
-    ListOffsets,
-    ListTransactions,
-    ListWorkers,
+    ConflictingDecisionAlarm,
+    ListAlarmsQuery,
+    ListOffsetsQuery,
+    ListTransactionsQuery,
+    ListWorkersQuery,
     Observed,
     OffsetEntry,
     OffsetsPage,
     QueryResponse,
     RejectionResponse,
-    ShowTransaction,
+    ShowTransactionQuery,
     TransactionRow,
     TransactionsPage,
     TxnCategory,
+    TxnLogChangeResult,
+    TxnLogCommand,
     TxnLogQuery,
     WorkersResponse,
     decode_query_response,
@@ -47,11 +47,15 @@ from onceflow.coordinator.messages import (
 )
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.limits import CLUSTER_POLL_TIMEOUT_S, PAGE_ROWS_MAX
-from onceflow.observe.status_snapshot import CoordinatorNodeRow, InDoubtRow, redact_and_truncate
+from onceflow.observe.status_snapshot import (
+    CoordinatorNodeRow,
+    InDoubtTransactionRow,
+    redact_and_truncate,
+)
 from onceflow_consensus.client import ClientOptions, GroupClient
 from onceflow_consensus.errors import ConsensusError, SessionLost
 from onceflow_consensus.transport.addresses import Address, parse_address
-from onceflow_consensus.transport.codec import Consistency, StatusRequest
+from onceflow_consensus.transport.codec import QueryConsistencyLevel, StatusRequest
 
 ResponseT = TypeVar("ResponseT", bound=QueryResponse)
 
@@ -85,7 +89,7 @@ class CoordinatorClient:
         self._group = None
         await self._stack.aclose()
 
-    async def submit_changes(self, changes: ChangeBatch) -> list[ChangeResult]:
+    async def submit_changes(self, changes: TxnLogCommand) -> list[TxnLogChangeResult]:
         """Record changes on a majority of the nodes, and return the result of each."""
         command = encode_command(changes)
         with translate_cluster_errors():
@@ -107,27 +111,27 @@ class CoordinatorClient:
     async def _submit_with_retry(self, command: bytes) -> bytes:
         while True:
             try:
-                return await self._open_client.submit(command)
+                return await self._require_open_client.submit(command)
             except SessionLost:
                 # It may have taken effect; a repetition changes nothing.
                 continue
 
     async def advance_log_time(self, scope: str, app: str) -> None:
         """Advance the log time, so that the leases of dead workers expire."""
-        await self.submit_changes(ChangeBatch(scope, app, 0, [Observed()]))
+        await self.submit_changes(TxnLogCommand(scope, app, 0, [Observed()]))
 
     async def transactions(
         self,
         of: str,
         standing: TxnCategory,
-        consistency: Consistency = Consistency.LINEARIZABLE,
+        consistency: QueryConsistencyLevel = QueryConsistencyLevel.LINEARIZABLE,
         rows_max: int = 10_000,
     ) -> list[TransactionRow]:
         """Return the transactions of one category, ordered by application and sequence."""
         rows: list[TransactionRow] = []
         after = ("", 0)
         while len(rows) < rows_max:
-            query = ListTransactions(of, standing, after, rows_max - len(rows))
+            query = ListTransactionsQuery(of, standing, after, rows_max - len(rows))
             page = await self._run_query(query, TransactionsPage, consistency)
             rows += page.rows
             if not page.more:
@@ -140,49 +144,56 @@ class CoordinatorClient:
         of: str,
         incarnation: str,
         commit_epoch: int,
-        consistency: Consistency = Consistency.LINEARIZABLE,
+        consistency: QueryConsistencyLevel = QueryConsistencyLevel.LINEARIZABLE,
     ) -> TransactionsPage:
-        """Look up one transaction in each application whose scope or name is ``of``."""
-        query = ShowTransaction(of, incarnation, commit_epoch)
+        """Look up a transaction by its worker instance (incarnation) and epoch.
+
+        ``of`` is the scope or the name of the application. If several applications match, each of
+        them is searched.
+        """
+        query = ShowTransactionQuery(of, incarnation, commit_epoch)
         return await self._run_query(query, TransactionsPage, consistency)
 
     async def fetch_offsets(
-        self, scope: str, consistency: Consistency = Consistency.LINEARIZABLE
+        self, scope: str, consistency: QueryConsistencyLevel = QueryConsistencyLevel.LINEARIZABLE
     ) -> list[OffsetEntry]:
         """Return each partition's last reported offset. For display only; never resume from it."""
         rows: list[OffsetEntry] = []
         after = ("", -1)
         while True:
-            page = await self._run_query(ListOffsets(scope, after), OffsetsPage, consistency)
+            page = await self._run_query(ListOffsetsQuery(scope, after), OffsetsPage, consistency)
             rows += page.rows
             if not page.more:
                 return rows
             after = (rows[-1].topic, rows[-1].number)
 
     async def workers(
-        self, of: str, consistency: Consistency = Consistency.LINEARIZABLE
+        self, of: str, consistency: QueryConsistencyLevel = QueryConsistencyLevel.LINEARIZABLE
     ) -> WorkersResponse:
         """Return the workers whose leases have not expired at the current log time."""
-        return await self._run_query(ListWorkers(of), WorkersResponse, consistency)
+        return await self._run_query(ListWorkersQuery(of), WorkersResponse, consistency)
 
     async def fetch_alarms(
-        self, consistency: Consistency = Consistency.LINEARIZABLE
-    ) -> tuple[list[DecisionAlarm], int]:
-        """Return the retained alarms about contradicted decisions, and the all-time count."""
-        rows: list[DecisionAlarm] = []
+        self, consistency: QueryConsistencyLevel = QueryConsistencyLevel.LINEARIZABLE
+    ) -> tuple[list[ConflictingDecisionAlarm], int]:
+        """Return the stored alarms, and the number of alarms ever raised.
+
+        An alarm is raised when a report contradicts a recorded commit or abort decision.
+        """
+        rows: list[ConflictingDecisionAlarm] = []
         after = 0
         while True:
-            page = await self._run_query(ListAlarms(after), AlarmsPage, consistency)
+            page = await self._run_query(ListAlarmsQuery(after), AlarmsPage, consistency)
             rows += page.rows
             if not page.more:
                 return rows, page.total
             after = rows[-1].sequence
 
     async def _run_query(
-        self, query: TxnLogQuery, kind: type[ResponseT], consistency: Consistency
+        self, query: TxnLogQuery, kind: type[ResponseT], consistency: QueryConsistencyLevel
     ) -> ResponseT:
         with translate_cluster_errors():
-            payload = await self._open_client.query(encode_query(query), consistency)
+            payload = await self._require_open_client.query(encode_query(query), consistency)
         try:
             response = decode_query_response(payload)
         except msgspec.DecodeError as error:
@@ -192,7 +203,7 @@ class CoordinatorClient:
         raise _rejection_error(response)
 
     @property
-    def _open_client(self) -> GroupClient:
+    def _require_open_client(self) -> GroupClient:
         if self._group is None:
             raise OnceflowError(
                 "The coordinator client is not open. Use it in an 'async with' block."
@@ -227,7 +238,7 @@ ROLES = {
 LEARNER = "learner"
 
 
-class _NodeInfo(msgspec.Struct, frozen=True):
+class _ClusterMemberInfo(msgspec.Struct, frozen=True):
     id: int
     role: str
     is_leader: bool
@@ -236,20 +247,23 @@ class _NodeInfo(msgspec.Struct, frozen=True):
 
 
 class _NodeStatus(msgspec.Struct, frozen=True):
-    """The fields of a node's status that are used here; see ``administration.status``."""
+    """The part of a coordinator node's status response that this client reads.
+
+    See ``administration.status`` for the full response.
+    """
 
     id: int
     role: str
     term: int
     applied_index: int
-    members: list[_NodeInfo]
+    members: list[_ClusterMemberInfo]
 
 
 _decode = msgspec.json.Decoder(_NodeStatus).decode
 
 
 @dataclass(frozen=True, slots=True)
-class ClusterView:
+class CoordinatorClusterStatus:
     """The coordinator cluster's state as of the last poll."""
 
     term: int | None = None
@@ -257,7 +271,9 @@ class ClusterView:
     in_doubt: tuple[TransactionRow, ...] = ()
 
 
-async def fetch_cluster_view(options: ClientOptions, scope: str) -> ClusterView:
+async def fetch_coordinator_cluster_status(
+    options: ClientOptions, scope: str
+) -> CoordinatorClusterStatus:
     """Fetch the status of every configured or discovered node, and the open transactions."""
     responses: dict[str, _NodeStatus | str] = {}
     pending = {str(address): address for address in options.addresses}
@@ -269,7 +285,7 @@ async def fetch_cluster_view(options: ClientOptions, scope: str) -> ClusterView:
         known = _merge_node_lists(responses.values())
         discovered = [parse_address(each.client_address) for each in known if each.client_address]
         pending = {str(each): each for each in discovered if str(each) not in responses}
-    seen = _build_cluster_view(responses)
+    seen = _build_cluster_status(responses)
     if seen.term is None:
         return seen
     return replace(seen, in_doubt=await _fetch_open_transactions(options, scope))
@@ -292,23 +308,26 @@ async def _fetch_open_transactions(
     try:
         async with CoordinatorClient(replace(options, timeout_s=CLUSTER_POLL_TIMEOUT_S)) as client:
             rows = await client.transactions(
-                scope, TxnCategory.OPEN, Consistency.STALE, rows_max=PAGE_ROWS_MAX
+                scope, TxnCategory.OPEN, QueryConsistencyLevel.STALE, rows_max=PAGE_ROWS_MAX
             )
     except OnceflowError:
         return ()  # the nodes are still displayed without a transaction log
     return tuple(rows)
 
 
-def _merge_node_lists(responses: Iterable[_NodeStatus | str]) -> list[_NodeInfo]:
-    """Return the nodes listed in the responses; the response with the highest term wins."""
-    found: dict[int, _NodeInfo] = {}
+def _merge_node_lists(responses: Iterable[_NodeStatus | str]) -> list[_ClusterMemberInfo]:
+    """Merge the member lists that the nodes reported into one list.
+
+    If two responses describe the same member, the response with the higher Raft term is used.
+    """
+    found: dict[int, _ClusterMemberInfo] = {}
     statuses = [each for each in responses if isinstance(each, _NodeStatus)]
     for status in sorted(statuses, key=lambda each: each.term):
         found |= {each.id: each for each in status.members}
     return list(found.values())
 
 
-def _build_cluster_view(responses: dict[str, _NodeStatus | str]) -> ClusterView:
+def _build_cluster_status(responses: dict[str, _NodeStatus | str]) -> CoordinatorClusterStatus:
     statuses = {each.id: each for each in responses.values() if isinstance(each, _NodeStatus)}
     if not statuses:
         unreachable = [
@@ -317,7 +336,7 @@ def _build_cluster_view(responses: dict[str, _NodeStatus | str]) -> ClusterView:
             )
             for at, why in responses.items()
         ]
-        return ClusterView(None, tuple(unreachable))
+        return CoordinatorClusterStatus(None, tuple(unreachable))
     rows: list[CoordinatorNodeRow] = []
     for member in sorted(_merge_node_lists(responses.values()), key=lambda each: each.id):
         own = statuses.get(member.id)
@@ -338,21 +357,21 @@ def _build_cluster_view(responses: dict[str, _NodeStatus | str]) -> ClusterView:
                 why=redact_and_truncate(cast("str", why)),
             )
         )
-    return ClusterView(max(each.term for each in statuses.values()), tuple(rows))
+    return CoordinatorClusterStatus(max(each.term for each in statuses.values()), tuple(rows))
 
 
-def _format_role(member: _NodeInfo, own: _NodeStatus | None) -> str:
+def _format_role(member: _ClusterMemberInfo, own: _NodeStatus | None) -> str:
     if member.role == LEARNER:
         return LEARNER
     return "unknown" if own is None else ROLES.get(own.role, own.role)
 
 
-def build_in_doubt_row(row: TransactionRow, now_ms: int, reach: str) -> InDoubtRow:
+def build_in_doubt_row(row: TransactionRow, now_ms: int, reach: str) -> InDoubtTransactionRow:
     """Convert a transaction from the log into a row of the status page."""
     recorded = row.transaction
     display_id = f"{recorded.commit_epoch}@{recorded.incarnation}"
     age_s = max(0, now_ms - recorded.begun_unix_ms) / 1000 if recorded.begun_unix_ms else None
-    return InDoubtRow(
+    return InDoubtTransactionRow(
         id=display_id,
         worker=recorded.incarnation,
         is_own=False,

@@ -23,9 +23,11 @@ STATE_VERSION = 1
 
 
 class _ClusterSnapshotHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A snapshot header with the same layout as the key-value machine's, counts included.
+    """The header of a snapshot that holds the key-value store and the transaction log.
 
-    So a program that knows only the key-value machine can report which machine wrote the snapshot.
+    The header has the same fields as the header of a key-value snapshot, including the two counts.
+    An older node that knows only key-value snapshots can therefore read it, and report which state
+    machine wrote the snapshot.
     """
 
     machine: str
@@ -94,7 +96,11 @@ def _is_txn_log_message(payload: bytes) -> bool:
 
 
 def _is_combined_snapshot(first: bytes) -> bool:
-    """Return whether the first chunk starts a combined snapshot rather than a key-value one."""
+    """Return whether a snapshot holds the transaction log as well as the key-value store.
+
+    ``first`` is the snapshot's first chunk. The snapshot of an older node holds only the key-value
+    store.
+    """
     try:
         header = _HEADERS.decode(first)
     except msgspec.DecodeError:

@@ -62,7 +62,10 @@ def build_client_options(
 
 
 def locate_tls_files(folder: Path | None) -> TlsFiles | None:
-    """Return the paths of a directory's TLS files, unread; None if ``folder`` is None."""
+    """Return the paths of the TLS files in ``folder``, without reading the files.
+
+    Return None if ``folder`` is None.
+    """
     from onceflow_consensus.transport.addresses import TlsFiles  # noqa: PLC0415 - see above
 
     if folder is None:

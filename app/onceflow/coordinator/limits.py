@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 COORDINATOR_CHANGES_MAX = 256
-"""Changes per command to the transaction log. The response has one small number per change, and is
-retained until the client has seen it.
+"""The maximum number of changes in one command to the transaction log.
+
+The response has one small number per change. The coordinator keeps the response until the client
+has seen it.
 """
 
 COORDINATOR_NAME_BYTES_MAX = 249
-"""Length of names in the transaction log. Kafka topics have at most 249 bytes; other names less."""
+"""The maximum length of a name in the transaction log.
+
+The longest names are those of Kafka topics, which have at most 249 bytes.
+"""
 
 COORDINATOR_TEXT_BYTES_MAX = 2_048
 """Length of free text in the transaction log, such as a participant's error message."""
 
 COORDINATOR_PARTICIPANTS_MAX = 32
-"""Maximum participants per epoch. Each costs a prepare; an application has only a few."""
+"""The maximum number of two-phase-commit sinks in one transaction.
+
+Each sink costs one PREPARE call, so an application has only a few.
+"""
 
 COORDINATOR_PARTITIONS_MAX = 20_000
 """Maximum partitions per application in the transaction log. With more partitions, a commit would
@@ -25,31 +33,42 @@ COORDINATOR_APPS_MAX = 1_000
 """Applications that one coordinator cluster tracks."""
 
 COORDINATOR_OPEN_MAX = 10_000
-"""Maximum open transactions per application. Each incarnation has one or two, so the limit is
-reached only if thousands of workers died and their branches could not be finished.
+"""The maximum number of open transactions per application.
+
+A worker has only one or two open transactions. The limit is reached only if thousands of workers
+died, and their sink transactions could not be finished.
 """
 
 COORDINATOR_HEURISTICS_MAX = 10_000
-"""Transactions with heuristic outcomes per application. They are kept forever; more than this means
-that nobody reviews them.
+"""The maximum number of transactions with heuristic outcomes per application.
+
+Such transactions are kept forever. Reaching the limit means that nobody reviews them.
 """
 
 COORDINATOR_NOTES_MAX = 64
 """Maximum heuristic outcomes per transaction: two for each participant."""
 
 COORDINATOR_ENDED_KEPT = 1_000
-"""Ended transactions per application that are retained for inspection: a few minutes' worth."""
+"""The number of ended transactions per application that are kept for inspection.
+
+This number covers a few minutes.
+"""
 
 COORDINATOR_FORGOTTEN_KEPT = 10_000
-"""Maximum incarnations per application whose last pruned epoch is remembered. No late message is
-expected after that many restarts.
+"""How many worker instances per application are protected against late reports.
+
+For each instance, the log remembers the last epoch that it has dropped. No late report is expected
+after this many worker restarts.
 """
 
 COORDINATOR_WORKERS_MAX = 1_000
 """Workers per application that may hold a lease at the same time."""
 
 COORDINATOR_LEASE_MS_MIN = 1_000
-"""Shortest lease: a coordinator leader change takes half a second."""
+"""The shortest lease that a worker may request.
+
+A lease must outlast a change of the coordinator's leader, which takes half a second.
+"""
 
 COORDINATOR_LEASE_MS_MAX = 3_600_000
 """Longest lease, so that a dead worker is listed for at most an hour."""
@@ -63,7 +82,10 @@ Dropped alarms are still counted.
 """
 
 COORDINATOR_PAGE_ROWS_MAX = 1_000
-"""Rows per response. A query runs between commands and must not hold them up."""
+"""The maximum number of rows in the response to a query.
+
+Queries run between commands, so a long query would delay the commands.
+"""
 
 COORDINATOR_PAGE_BYTES_MAX = 256 * 1024
 """Soft size limit of a query response, so that a query does not delay commands."""

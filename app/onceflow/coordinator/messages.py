@@ -40,7 +40,7 @@ class TxnState(IntEnum):
     BEGUN = 1
     """The epoch is about to be prepared."""
     PREPARED = 2
-    """All participants have prepared. The epoch is in doubt if its owner disappears now."""
+    """All sinks have prepared. If the worker dies now, the transaction is in doubt."""
     COMMITTED = 3
     """Kafka has committed. The prepared sink transactions still have to be committed."""
     ABORTED = 4
@@ -116,10 +116,11 @@ class Aborted(msgspec.Struct, array_like=True, tag=4, frozen=True, gc=False):
 
 
 class Ended(msgspec.Struct, array_like=True, tag=5, frozen=True, gc=False):
-    """Reports that all prepared sink transactions of an epoch are finished.
+    """Reports that an epoch's prepared sink transactions are committed or rolled back.
 
-    The report also covers the incarnation's earlier epochs, because an epoch is prepared only after
-    those are finished. So one lost report does not leave an epoch in doubt forever.
+    The report also covers all earlier epochs of the same worker instance. A worker prepares an
+    epoch only after its earlier epochs are finished. A lost report therefore does not leave an
+    epoch in doubt forever.
     """
 
     incarnation: str
@@ -127,7 +128,7 @@ class Ended(msgspec.Struct, array_like=True, tag=5, frozen=True, gc=False):
 
 
 EVERY_EPOCH = (1 << 63) - 1
-"""The epoch number with which ``Ended`` covers all epochs of an incarnation."""
+"""The epoch number in an ``Ended`` report that ends all epochs of a worker instance."""
 
 
 class Heuristic(msgspec.Struct, array_like=True, tag=6, frozen=True, gc=False):
@@ -153,8 +154,9 @@ class OffsetsMoved(msgspec.Struct, array_like=True, tag=7, frozen=True, gc=False
 
 
 class Leased(msgspec.Struct, array_like=True, tag=8, frozen=True, gc=False):
-    """Reports that a worker is alive. The worker will renew its lease within ``lease_ms`` of log
-    time.
+    """Reports that a worker is alive, and starts or renews its lease.
+
+    The lease lasts ``lease_ms``, measured by the replicated log's clock.
     """
 
     incarnation: str
@@ -171,7 +173,10 @@ class Left(msgspec.Struct, array_like=True, tag=9, frozen=True, gc=False):
 
 
 class Observed(msgspec.Struct, array_like=True, tag=10, frozen=True, gc=False):
-    """An empty change that advances the log time, so that dead workers' leases expire."""
+    """A change that only advances the replicated log's clock.
+
+    Advancing the clock lets the leases of dead workers expire.
+    """
 
 
 TxnLogChange = (
@@ -188,11 +193,11 @@ TxnLogChange = (
 )
 
 
-class ChangeBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A command: changes of one application, applied in order.
+class TxnLogCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A command to the transaction log: an ordered list of changes for one application.
 
     Fields:
-        scope: identifies the application and its Kafka cluster (``Scope`` of the sinks).
+        scope: identifies the application and its Kafka cluster (see the sinks' ``Scope``).
         app: the application's display name.
         told_unix_ms: the sender's wall clock, used only to display times and ages.
     """
@@ -203,7 +208,7 @@ class ChangeBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
     changes: list[TxnLogChange]
 
 
-class ChangeResult(IntEnum):
+class TxnLogChangeResult(IntEnum):
     """The result of applying one change."""
 
     APPLIED = 0
@@ -216,15 +221,16 @@ class ChangeResult(IntEnum):
     FORGOTTEN = 3
     """The transaction ended and was dropped from the log, so its outcome is unknown here."""
     FULL = 4
-    """Nothing was recorded, because the log has reached a size limit. Only reports that can be
-    repeated may be lost.
+    """The change was not recorded, because the log has reached a size limit.
+
+    Only reports that can be repeated may be lost in this way.
     """
 
 
 class CommandResults(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
     """Response to a command: one outcome for each change, in order."""
 
-    outcomes: list[ChangeResult]
+    outcomes: list[TxnLogChangeResult]
 
 
 class RejectionResponse(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
@@ -233,8 +239,8 @@ class RejectionResponse(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=
     reason: str
 
 
-class HeuristicEntry(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A heuristic outcome as stored in the log; see ``Heuristic``."""
+class HeuristicOutcomeEntry(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A stored report that a sink's outcome for a transaction may differ from Kafka's."""
 
     participant: str
     finding: Finding
@@ -244,11 +250,12 @@ class HeuristicEntry(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class TxnEntry(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The recorded state of one epoch that has participants.
+    """The log's record of one transaction that wrote to two-phase-commit sinks.
 
     Fields:
-        sequence: orders an application's transactions within a category; never reused.
-        begun_unix_ms, decided_unix_ms: the senders' wall clocks; 0 if not reported.
+        sequence: orders an application's transactions within a category. It is never reused.
+        begun_unix_ms, decided_unix_ms: when the transaction began and was decided, by the reporting
+            workers' wall clocks; 0 if not reported.
         index: the log index of the last change.
     """
 
@@ -262,14 +269,17 @@ class TxnEntry(msgspec.Struct, array_like=True, frozen=True, gc=False):
     branches: list[NamedBranch] = []
     marker: str = ""
     decided_by: str = ""
-    heuristics: list[HeuristicEntry] = []
+    heuristics: list[HeuristicOutcomeEntry] = []
     begun_unix_ms: int = 0
     decided_unix_ms: int = 0
     index: int = 0
 
 
 class OffsetEntry(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The last committed offset reported for a partition. Never resume from it."""
+    """The last committed offset that a worker reported for a partition.
+
+    The offset is for display only. A worker must never resume from it.
+    """
 
     topic: str
     number: int
@@ -281,7 +291,10 @@ class OffsetEntry(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class WorkerLease(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A worker that the coordinator considers alive until ``expires_log_ms`` of log time."""
+    """A lease during which the coordinator considers a worker to be alive.
+
+    The lease ends when the replicated log's clock reaches ``expires_log_ms``.
+    """
 
     incarnation: str
     worker: str
@@ -291,8 +304,11 @@ class WorkerLease(msgspec.Struct, array_like=True, frozen=True, gc=False):
     told_unix_ms: int
 
 
-class DecisionAlarm(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """An alarm raised by a report that contradicts a recorded decision, which is kept."""
+class ConflictingDecisionAlarm(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """An alarm that a transaction was reported as both committed and aborted.
+
+    The log keeps the decision that was reported first.
+    """
 
     sequence: int
     index: int
@@ -317,10 +333,11 @@ class TxnCategory(IntEnum):
     """Ended cleanly; only the most recent are retained."""
 
 
-class ListTransactions(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
+class ListTransactionsQuery(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
     """Requests a page of the transactions in one category, starting after ``after``.
 
-    Rows are ordered by scope and sequence. ``of`` is an application's scope or name; empty for all.
+    Rows are ordered by scope and sequence. ``of`` is the scope or the name of an application. An
+    empty string selects all applications.
     """
 
     of: str
@@ -329,15 +346,19 @@ class ListTransactions(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=F
     limit: int = 100
 
 
-class ShowTransaction(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
-    """Requests one transaction from each application whose scope or name is ``of``."""
+class ShowTransactionQuery(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
+    """Requests a transaction by its worker instance (incarnation) and epoch.
+
+    ``of`` is the scope or the name of the application. If several applications match, each of them
+    is searched.
+    """
 
     of: str
     incarnation: str
     commit_epoch: int
 
 
-class ListOffsets(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=False):
+class ListOffsetsQuery(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=False):
     """Requests a page of an application's offsets, starting after the partition ``after``."""
 
     scope: str
@@ -345,24 +366,34 @@ class ListOffsets(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=False)
     limit: int = 1_000
 
 
-class ListWorkers(msgspec.Struct, array_like=True, tag=4, frozen=True, gc=False):
-    """Query: the workers with a valid lease. ``of`` is a scope or name; empty for all."""
+class ListWorkersQuery(msgspec.Struct, array_like=True, tag=4, frozen=True, gc=False):
+    """Requests the workers whose leases have not expired.
+
+    ``of`` is the scope or the name of an application. An empty string selects all applications.
+    """
 
     of: str
 
 
-class ListAlarms(msgspec.Struct, array_like=True, tag=5, frozen=True, gc=False):
+class ListAlarmsQuery(msgspec.Struct, array_like=True, tag=5, frozen=True, gc=False):
     """Query: the page of alarms that follows the sequence number ``after``."""
 
     after: int = 0
     limit: int = 100
 
 
-class ListApps(msgspec.Struct, array_like=True, tag=6, frozen=True, gc=False):
+class ListAppsQuery(msgspec.Struct, array_like=True, tag=6, frozen=True, gc=False):
     """Query: the applications, with their entry counts."""
 
 
-TxnLogQuery = ListTransactions | ShowTransaction | ListOffsets | ListWorkers | ListAlarms | ListApps
+TxnLogQuery = (
+    ListTransactionsQuery
+    | ShowTransactionQuery
+    | ListOffsetsQuery
+    | ListWorkersQuery
+    | ListAlarmsQuery
+    | ListAppsQuery
+)
 
 
 class TransactionRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -375,12 +406,12 @@ class TransactionRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class TransactionsPage(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=False):
-    """The response to ``ListTransactions`` and ``ShowTransaction``.
+    """The response to ``ListTransactionsQuery`` and ``ShowTransactionQuery``.
 
     Fields:
         more: whether more rows follow.
-        is_forgotten: for ``ShowTransaction``, whether the incarnation's transactions up to this
-            epoch have ended and were dropped from the log.
+        is_forgotten: for ``ShowTransactionQuery``, whether the incarnation's transactions up to
+            this epoch have ended and were dropped from the log.
     """
 
     rows: list[TransactionRow]
@@ -389,13 +420,13 @@ class TransactionsPage(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=F
 
 
 class OffsetsPage(msgspec.Struct, array_like=True, tag=4, frozen=True, gc=False):
-    """The response to ``ListOffsets``."""
+    """The response to ``ListOffsetsQuery``."""
 
     rows: list[OffsetEntry]
     more: bool
 
 
-class WorkerRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class WorkerLeaseRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A worker's lease and the application that it belongs to."""
 
     scope: str
@@ -404,16 +435,16 @@ class WorkerRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class WorkersResponse(msgspec.Struct, array_like=True, tag=5, frozen=True, gc=False):
-    """The response to ``ListWorkers``; leases expire relative to ``log_time_ms``."""
+    """The response to ``ListWorkersQuery``; leases expire relative to ``log_time_ms``."""
 
-    rows: list[WorkerRow]
+    rows: list[WorkerLeaseRow]
     log_time_ms: int
 
 
 class AlarmsPage(msgspec.Struct, array_like=True, tag=6, frozen=True, gc=False):
-    """The response to ``ListAlarms``; ``total`` includes alarms that were dropped."""
+    """The response to ``ListAlarmsQuery``; ``total`` includes alarms that were dropped."""
 
-    rows: list[DecisionAlarm]
+    rows: list[ConflictingDecisionAlarm]
     more: bool
     total: int
 
@@ -431,7 +462,7 @@ class AppSummary(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class AppsResponse(msgspec.Struct, array_like=True, tag=7, frozen=True, gc=False):
-    """The response to ``ListApps``."""
+    """The response to ``ListAppsQuery``."""
 
     rows: list[AppSummary]
 
@@ -445,7 +476,7 @@ T = TypeVar("T")
 
 _PREFIX = MAGIC_BYTE + bytes([FORMAT_VERSION])
 _ENCODER = msgspec.msgpack.Encoder()
-_COMMANDS = msgspec.msgpack.Decoder(ChangeBatch)
+_COMMANDS = msgspec.msgpack.Decoder(TxnLogCommand)
 _QUERIES = msgspec.msgpack.Decoder(TxnLogQuery)
 _RESPONSES = msgspec.msgpack.Decoder(CommandResponse)
 _QUERY_RESPONSES = msgspec.msgpack.Decoder(QueryResponse)
@@ -465,7 +496,7 @@ class InvalidMessage(Exception):  # noqa: N818 - control flow within this packag
     """The bytes are not a command or query of a known version; see ``RejectionResponse``."""
 
 
-def encode_command(batch: ChangeBatch) -> bytes:
+def encode_command(batch: TxnLogCommand) -> bytes:
     return _PREFIX + _ENCODER.encode(batch)
 
 
@@ -473,7 +504,7 @@ def encode_query(query: TxnLogQuery) -> bytes:
     return _PREFIX + _ENCODER.encode(query)
 
 
-def decode_command(payload: bytes) -> ChangeBatch:
+def decode_command(payload: bytes) -> TxnLogCommand:
     """Decode a command.
 
     Raises:

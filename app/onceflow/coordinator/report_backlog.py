@@ -33,13 +33,15 @@ IMPORTANCE: dict[type[TxnStep | Heuristic], int] = {
     Committed: 3,
     Heuristic: 4,
 }
-"""The priority of each change type; the lowest is dropped first. ``Ended`` outranks ``Prepared``,
-because without it the epoch stays in doubt in the transaction log.
+"""The priority of each type of report. A full backlog drops the lowest priority first.
+
+``Ended`` has a higher priority than ``Prepared``. If ``Ended`` were dropped, the transaction log
+would show the epoch as in doubt.
 """
 
 
 @dataclass(frozen=True, slots=True)
-class _PendingOffset:
+class _UnreportedOffset:
     offset: int
     incarnation: str
     commit_epoch: int
@@ -48,9 +50,10 @@ class _PendingOffset:
 
 @dataclass(slots=True)
 class ReportBacklog:
-    """Changes that wait to be reported.
+    """A bounded queue of the changes that a worker has not yet sent to the coordinator.
 
-    dropped: how many changes will never be reported, because the backlog was full.
+    Fields:
+        dropped: the number of changes that were discarded because the queue was full.
     """
 
     room: int = COORDINATOR_BACKLOG_MAX
@@ -59,11 +62,11 @@ class ReportBacklog:
     _by_importance: defaultdict[int, deque[int]] = field(
         default_factory=lambda: defaultdict[int, deque[int]](deque)
     )
-    _pending_offsets: dict[Partition, _PendingOffset] = field(
-        default_factory=dict["Partition", _PendingOffset]
+    _pending_offsets: dict[Partition, _UnreportedOffset] = field(
+        default_factory=dict["Partition", _UnreportedOffset]
     )
-    _offsets_in_flight: dict[Partition, _PendingOffset] = field(
-        default_factory=dict["Partition", _PendingOffset]
+    _offsets_in_flight: dict[Partition, _UnreportedOffset] = field(
+        default_factory=dict["Partition", _UnreportedOffset]
     )
     _next: int = 1
 
@@ -77,16 +80,18 @@ class ReportBacklog:
     def add(self, change: TxnStep | Heuristic) -> tuple[int, int | None]:
         """Queue a change for reporting.
 
-        Returns its sequence number, and the number of the change that was dropped to make space, if
-        any.
+        Return two sequence numbers. The first belongs to the new change. The second belongs to the
+        change that was dropped to make space, or is None.
         """
         number = self._next
         self._next += 1
         self._waiting[number] = change
         self._by_importance[IMPORTANCE[type(change)]].append(number)
-        return number, (self._drop_least_important() if len(self._waiting) > self.room else None)
+        return number, (
+            self._drop_least_important_change() if len(self._waiting) > self.room else None
+        )
 
-    def _drop_least_important(self) -> int:
+    def _drop_least_important_change(self) -> int:
         least = min(each for each, numbers in self._by_importance.items() if numbers)
         number = self._by_importance[least].popleft()
         del self._waiting[number]
@@ -102,7 +107,7 @@ class ReportBacklog:
     ) -> None:
         """Add committed offsets; only the last one of each partition is reported."""
         for partition, offset in offsets.items():
-            self._pending_offsets[partition] = _PendingOffset(
+            self._pending_offsets[partition] = _UnreportedOffset(
                 offset, incarnation, commit_epoch, marker
             )
 
@@ -118,13 +123,19 @@ class ReportBacklog:
         return taken
 
     def acknowledge(self, number: int) -> None:
-        """Remove a change that was reported; it may have been dropped meanwhile."""
+        """Remove a change from the queue after the coordinator has received it.
+
+        Nothing happens if the change was dropped in the meantime.
+        """
         change = self._waiting.pop(number, None)
         if change is not None:
             self._by_importance[IMPORTANCE[type(change)]].remove(number)
 
     def take_offsets(self) -> list[TxnLogChange]:
-        """Return the pending offsets, one change per epoch; see ``acknowledge_offsets``."""
+        """Return the offsets to report, grouped into one change per epoch.
+
+        The offsets stay in the backlog until ``acknowledge_offsets`` is called.
+        """
         self._offsets_in_flight, self._pending_offsets = (
             self._offsets_in_flight | self._pending_offsets,
             {},

@@ -28,8 +28,6 @@ from onceflow.coordinator.messages import (
     EVERY_EPOCH,
     Aborted,
     Begun,
-    ChangeBatch,
-    ChangeResult,
     Committed,
     Ended,
     Finding,
@@ -41,6 +39,8 @@ from onceflow.coordinator.messages import (
     TopicPartitions,
     TxnCategory,
     TxnLogChange,
+    TxnLogChangeResult,
+    TxnLogCommand,
 )
 from onceflow.coordinator.report_backlog import ReportBacklog
 from onceflow.decisions.commit.marker import NO_COMMIT_EPOCH
@@ -55,9 +55,13 @@ from onceflow_consensus.client import ClientOptions
 
 log = EventLogger(__name__)
 
-_RECORDED = frozenset({ChangeResult.APPLIED, ChangeResult.ALREADY, ChangeResult.FORGOTTEN})
-"""The results that count as a successful report. FORGOTTEN means that the transaction has already
-ended. Neither a fenced worker nor its successor can know that in advance.
+_RECORDED = frozenset(
+    {TxnLogChangeResult.APPLIED, TxnLogChangeResult.ALREADY, TxnLogChangeResult.FORGOTTEN}
+)
+"""The coordinator's results that count as a successful report.
+
+FORGOTTEN means that the transaction ended earlier. This result is no error, because a fenced worker
+or its successor cannot know whether the transaction has ended.
 """
 
 _LOGGED_CHARS_MAX = 300
@@ -66,7 +70,7 @@ _LOGGED_CHARS_MAX = 300
 
 @dataclass(frozen=True, slots=True)
 class ReporterIdentity:
-    """The sender of the reports: the application's scope and name, and the process."""
+    """Identifies the application and the worker process that send reports."""
 
     scope: str
     app: str
@@ -104,7 +108,7 @@ class CoordinatorReporter:
         metrics: WorkerMetrics,
         clock_ms: Callable[[], int],
     ) -> None:
-        """Accept reports; ``start`` begins to send them.
+        """Create the reporter. Reports are only queued until ``start`` is called.
 
         ``options.timeout_s`` limits each attempt. ``clock_ms`` returns Unix time, for display.
         """
@@ -136,10 +140,15 @@ class CoordinatorReporter:
 
     def start(self) -> None:
         """Start the background task that sends the reports."""
-        self._task = asyncio.create_task(self._run_with_reconnect(), name="coordinator-records")
+        self._task = asyncio.create_task(
+            self._send_reports_with_reconnect(), name="coordinator-records"
+        )
 
     def switch_incarnation(self, incarnation: Incarnation) -> None:
-        """Release the lease of the worker's old incarnation and take one for the new."""
+        """Send further reports under a new worker instance id (incarnation).
+
+        The lease of the old id is released, and a lease for the new id is taken.
+        """
         self._replaced = self._identity.incarnation
         self._identity = replace(self._identity, incarnation=incarnation)
         self._wake.set()
@@ -201,10 +210,10 @@ class CoordinatorReporter:
         self._enqueue(Ended(*branch))
 
     def report_incarnation_resolved(self, last: BranchId) -> None:
-        """Report that an incarnation is fenced and has no prepared sink transactions left.
+        """Report that a fenced worker instance has no prepared sink transactions left.
 
-        ``last`` identifies its last committed epoch that wrote to a two-phase-commit sink. The
-        epoch number is 0 if there is none.
+        ``last`` names the instance, and its last committed epoch that wrote to a two-phase-commit
+        sink. The epoch number is 0 if the instance never committed such an epoch.
         """
         if last.commit_epoch:
             self.committed(last)
@@ -225,10 +234,11 @@ class CoordinatorReporter:
         self._backlog.add_offsets(self._identity.incarnation, commit_epoch, marker, offsets)
 
     async def find_orphaned_txns(self) -> dict[Incarnation, OrphanedTransactions]:
-        """Return the open transactions of other incarnations that hold no lease.
+        """Return the open transactions of other workers whose leases have expired.
 
-        Their successor may have died before it reported that no branch is left. An expired lease
-        does not prove that a worker is dead: it may merely be unable to reach the coordinator.
+        Such a transaction may be finished already: the worker that took over may have died before
+        it could report that. An expired lease does not prove that a worker is dead. The worker may
+        only be unable to reach the coordinator.
         """
         async with CoordinatorClient(self._options) as client:
             rows = await client.transactions(self._identity.scope, TxnCategory.OPEN)
@@ -251,13 +261,13 @@ class CoordinatorReporter:
             self._metrics.update(catalogue.COORDINATOR_LOST, 1)
         self._wake.set()
 
-    async def _run_with_reconnect(self) -> None:
+    async def _send_reports_with_reconnect(self) -> None:
         """Send reports, reconnecting on errors, until the worker stops and the backlog is empty."""
         pause_s = limits.COORDINATOR_PAUSE_S
         while True:
             try:
                 async with CoordinatorClient(self._options) as client:
-                    await self._send_until_stopped(client)
+                    await self._send_reports_until_stopped(client)
             except OnceflowError as error:
                 pause_s = limits.COORDINATOR_PAUSE_S if self.is_connected else 2 * pause_s
                 self._on_connection_error(error)
@@ -265,7 +275,7 @@ class CoordinatorReporter:
             else:
                 return
 
-    async def _send_until_stopped(self, client: CoordinatorClient) -> None:
+    async def _send_reports_until_stopped(self, client: CoordinatorClient) -> None:
         loop = asyncio.get_running_loop()
         while True:
             self._wake.clear()
@@ -279,7 +289,7 @@ class CoordinatorReporter:
                 self._offsets_due_s = now_s + limits.COORDINATOR_OFFSETS_S
                 await self._send_offsets(client)
             if self._is_leaving and not self._backlog:
-                await self._submit(client, [Left(self._identity.incarnation)])
+                await self._submit_change_batch(client, [Left(self._identity.incarnation)])
                 return
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._seconds_until_next_report(loop.time())):
@@ -292,11 +302,11 @@ class CoordinatorReporter:
             due_s = min(due_s, self._offsets_due_s)
         return max(0.0, due_s - now_s)
 
-    async def _submit(
+    async def _submit_change_batch(
         self, client: CoordinatorClient, changes: list[TxnLogChange]
-    ) -> list[ChangeResult]:
+    ) -> list[TxnLogChangeResult]:
         identity = self._identity
-        batch = ChangeBatch(identity.scope, identity.app, self._clock_ms(), changes)
+        batch = TxnLogCommand(identity.scope, identity.app, self._clock_ms(), changes)
         outcomes = await client.submit_changes(batch)
         if not self.is_connected:
             self.is_connected = True
@@ -314,12 +324,14 @@ class CoordinatorReporter:
             limits.COORDINATOR_LEASE_MS,
         )
         replaced, self._replaced = self._replaced, None  # If this fails, its lease expires.
-        await self._submit(client, [lease] if replaced is None else [Left(replaced), lease])
+        await self._submit_change_batch(
+            client, [lease] if replaced is None else [Left(replaced), lease]
+        )
 
     async def _send_offsets(self, client: CoordinatorClient) -> None:
         for change in self._backlog.take_offsets():
             try:
-                await self._submit(client, [change])
+                await self._submit_change_batch(client, [change])
             except CoordinatorRejected as error:
                 self._on_change_rejected(change, str(error))
         self._backlog.acknowledge_offsets()
@@ -329,7 +341,7 @@ class CoordinatorReporter:
     ) -> None:
         """Send a batch of changes; if it is rejected, retry each change separately."""
         try:
-            outcomes = await self._submit(client, [*changes.values()])
+            outcomes = await self._submit_change_batch(client, [*changes.values()])
         except CoordinatorRejected as error:
             if len(changes) > 1:
                 for number, change in changes.items():

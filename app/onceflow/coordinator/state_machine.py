@@ -25,7 +25,7 @@ from onceflow.coordinator import limits
 from onceflow.coordinator.app_state import (
     DECISIONS,
     AppTxnLogState,
-    CommandTime,
+    LogCommandTimestamps,
     TxnLogState,
     categorize_txn,
 )
@@ -35,21 +35,19 @@ from onceflow.coordinator.messages import (
     AppsResponse,
     AppSummary,
     Begun,
-    ChangeBatch,
-    ChangeResult,
     CommandResults,
     Committed,
-    DecisionAlarm,
+    ConflictingDecisionAlarm,
     Ended,
     Heuristic,
     InvalidMessage,
     Leased,
     Left,
-    ListAlarms,
-    ListApps,
-    ListOffsets,
-    ListTransactions,
-    ListWorkers,
+    ListAlarmsQuery,
+    ListAppsQuery,
+    ListOffsetsQuery,
+    ListTransactionsQuery,
+    ListWorkersQuery,
     Observed,
     OffsetEntry,
     OffsetsMoved,
@@ -57,15 +55,17 @@ from onceflow.coordinator.messages import (
     Prepared,
     QueryResponse,
     RejectionResponse,
-    ShowTransaction,
+    ShowTransactionQuery,
     TransactionRow,
     TransactionsPage,
     TxnCategory,
     TxnEntry,
     TxnLogChange,
+    TxnLogChangeResult,
+    TxnLogCommand,
     TxnLogQuery,
     WorkerLease,
-    WorkerRow,
+    WorkerLeaseRow,
     WorkersResponse,
     decode_command,
     decode_query,
@@ -78,7 +78,7 @@ _NUMBER_MAX = (1 << 63) - 1
 """The largest valid offset, commit epoch or timestamp: a signed 64-bit integer."""
 
 
-def find_command_error(batch: ChangeBatch) -> str | None:
+def find_command_error(batch: TxnLogCommand) -> str | None:
     """Return why a command must be rejected, or None if it is within all limits."""
     if len(batch.changes) > limits.COORDINATOR_CHANGES_MAX:
         return f"a command can have at most {limits.COORDINATOR_CHANGES_MAX} changes"
@@ -189,33 +189,38 @@ Row = TypeVar("Row")
 
 def execute_query(content: TxnLogState, query: TxnLogQuery) -> QueryResponse:
     match query:
-        case ListTransactions():
+        case ListTransactionsQuery():
             rows, more = _take_page(_list_transactions(content, query), query.limit)
             return TransactionsPage(rows, more)
-        case ShowTransaction():
+        case ShowTransactionQuery():
             return _find_transaction(content, query)
-        case ListOffsets():
+        case ListOffsetsQuery():
             record = content.apps.get(query.scope)
             known = {} if record is None else record.offsets
             offsets = (known[key] for key in sorted(known) if key > query.after)
             return OffsetsPage(*_take_page(offsets, query.limit))
-        case ListWorkers():
+        case ListWorkersQuery():
             return WorkersResponse([*_list_live_workers(content, query.of)], content.log_time_ms)
-        case ListAlarms():
+        case ListAlarmsQuery():
             alarms = (each for each in content.alarms if each.sequence > query.after)
             return AlarmsPage(*_take_page(alarms, query.limit), content.alarms_total)
-        case ListApps():
+        case ListAppsQuery():
             return AppsResponse([_summarize_app(record) for record in _select_apps(content, "")])
 
 
 def _select_apps(content: TxnLogState, of: str) -> list[AppTxnLogState]:
-    """Return the applications whose scope or name is ``of`` (all if empty), by scope."""
+    """Return the applications whose scope or name equals ``of``, sorted by scope.
+
+    If ``of`` is empty, return all applications.
+    """
     return [
         record for scope, record in sorted(content.apps.items()) if of in ("", scope, record.name)
     ]
 
 
-def _list_transactions(content: TxnLogState, query: ListTransactions) -> Iterator[TransactionRow]:
+def _list_transactions(
+    content: TxnLogState, query: ListTransactionsQuery
+) -> Iterator[TransactionRow]:
     scope_after, sequence_after = query.after
     for record in _select_apps(content, query.of):
         if record.scope < scope_after:
@@ -226,7 +231,7 @@ def _list_transactions(content: TxnLogState, query: ListTransactions) -> Iterato
                 yield TransactionRow(record.scope, record.name, query.standing, each)
 
 
-def _find_transaction(content: TxnLogState, query: ShowTransaction) -> TransactionsPage:
+def _find_transaction(content: TxnLogState, query: ShowTransactionQuery) -> TransactionsPage:
     rows: list[TransactionRow] = []
     is_forgotten = False
     for record in _select_apps(content, query.of):
@@ -238,11 +243,11 @@ def _find_transaction(content: TxnLogState, query: ShowTransaction) -> Transacti
     return TransactionsPage(rows, more=False, is_forgotten=is_forgotten)
 
 
-def _list_live_workers(content: TxnLogState, of: str) -> Iterator[WorkerRow]:
+def _list_live_workers(content: TxnLogState, of: str) -> Iterator[WorkerLeaseRow]:
     for record in _select_apps(content, of):
         for lease in record.leases.values():
             if lease.expires_log_ms > content.log_time_ms:
-                yield WorkerRow(record.scope, record.name, lease)
+                yield WorkerLeaseRow(record.scope, record.name, lease)
 
 
 def _summarize_app(record: AppTxnLogState) -> AppSummary:
@@ -273,7 +278,7 @@ def _take_page(rows: Iterable[Row], limit: int) -> tuple[list[Row], bool]:
 
 
 MACHINE = "onceflow coordinator"
-"""First field of a header: the name of the machine that wrote the snapshot."""
+"""The name of this state machine. It is the first field of every snapshot header."""
 
 STATE_VERSION = 1
 
@@ -311,13 +316,13 @@ _ENCODER = msgspec.msgpack.Encoder()
 _HEADERS = msgspec.msgpack.Decoder(_TxnLogSnapshotHeader)
 _CHUNKS = msgspec.msgpack.Decoder(_SnapshotChunk)
 _ROWS: dict[_SnapshotRowKind, msgspec.msgpack.Decoder[Any]] = {
-    _SnapshotRowKind.ALARMS: msgspec.msgpack.Decoder(DecisionAlarm),
+    _SnapshotRowKind.ALARMS: msgspec.msgpack.Decoder(ConflictingDecisionAlarm),
     _SnapshotRowKind.TRANSACTIONS: msgspec.msgpack.Decoder(TxnEntry),
     _SnapshotRowKind.OFFSETS: msgspec.msgpack.Decoder(OffsetEntry),
     _SnapshotRowKind.LEASES: msgspec.msgpack.Decoder(WorkerLease),
     _SnapshotRowKind.FORGOTTEN: msgspec.msgpack.Decoder(_PrunedEpochRow),
 }
-_Row = DecisionAlarm | TxnEntry | OffsetEntry | WorkerLease | _PrunedEpochRow
+_Row = ConflictingDecisionAlarm | TxnEntry | OffsetEntry | WorkerLease | _PrunedEpochRow
 
 
 def encode_snapshot(content: TxnLogState) -> Iterator[bytes]:
@@ -404,7 +409,7 @@ def _check_snapshot_header(header: _TxnLogSnapshotHeader) -> None:
 
 
 def _restore_snapshot_row(content: TxnLogState, scope: str, row: _Row) -> None:
-    if isinstance(row, DecisionAlarm):
+    if isinstance(row, ConflictingDecisionAlarm):
         content.alarms.append(row)
         return
     record = content.apps[scope]
@@ -443,26 +448,32 @@ class TxnLogStateMachine:
             responses.append(encode_response(self._apply_command(batch, index)))
         return responses
 
-    def _apply_command(self, batch: ChangeBatch, index: int) -> CommandResults | RejectionResponse:
+    def _apply_command(
+        self, batch: TxnLogCommand, index: int
+    ) -> CommandResults | RejectionResponse:
         fault = find_command_error(batch)
         if fault is not None:
             return RejectionResponse(fault)
-        app_state = self._get_writable_app(batch.scope, batch.app)
+        app_state = self._get_app_state_for_update(batch.scope, batch.app)
         if app_state is None:
             return RejectionResponse(
                 f"at most {limits.COORDINATOR_APPS_MAX} applications can be recorded"
             )
-        when = CommandTime(index, self._state.log_time_ms, batch.told_unix_ms)
-        outcomes: list[ChangeResult] = []
+        when = LogCommandTimestamps(index, self._state.log_time_ms, batch.told_unix_ms)
+        outcomes: list[TxnLogChangeResult] = []
         for change in batch.changes:
             outcome = app_state.apply(change, when)
-            if outcome is ChangeResult.CONTRADICTS:
-                self._record_alarm(batch, change, app_state, when)
+            if outcome is TxnLogChangeResult.CONTRADICTS:
+                self._record_conflicting_decision(batch, change, app_state, when)
             outcomes.append(outcome)
         return CommandResults(outcomes)
 
-    def _get_writable_app(self, scope: str, name: str) -> AppTxnLogState | None:
-        """Return an application's state, created or copied as needed; None if the log is full."""
+    def _get_app_state_for_update(self, scope: str, name: str) -> AppTxnLogState | None:
+        """Return an application's state, ready to be modified.
+
+        The state is created if the application is new, and copied if a snapshot still uses it.
+        Return None if the log cannot hold another application.
+        """
         apps = self._state.apps
         app_state = apps.get(scope)
         if app_state is None:
@@ -475,8 +486,12 @@ class TxnLogStateMachine:
         app_state.name = name
         return app_state
 
-    def _record_alarm(
-        self, batch: ChangeBatch, change: TxnLogChange, record: AppTxnLogState, when: CommandTime
+    def _record_conflicting_decision(
+        self,
+        batch: TxnLogCommand,
+        change: TxnLogChange,
+        record: AppTxnLogState,
+        when: LogCommandTimestamps,
     ) -> None:
         if not isinstance(change, Committed | Aborted):
             return
@@ -486,7 +501,7 @@ class TxnLogStateMachine:
         content = self._state
         content.alarms_total += 1
         content.alarms.append(
-            DecisionAlarm(
+            ConflictingDecisionAlarm(
                 content.alarms_total,
                 when.index,
                 batch.scope,
@@ -505,7 +520,7 @@ class TxnLogStateMachine:
         self._state.next_sweep_ms = log_time_ms + limits.COORDINATOR_SWEEP_MS
         for scope, record in [*self._state.apps.items()]:
             if record.find_expired_leases(log_time_ms):
-                writable = self._get_writable_app(scope, record.name)
+                writable = self._get_app_state_for_update(scope, record.name)
                 if writable is not None:
                     writable.drop_expired_leases(log_time_ms)
 

@@ -21,7 +21,7 @@ from onceflow.ids import Partition
 
 
 class AsyncCallRecords(NamedTuple):
-    """The records of one async call, as ascending offsets of one partition."""
+    """The partition and the ascending offsets of the records that one async call handles."""
 
     partition: Partition
     offsets: list[int]
@@ -86,10 +86,10 @@ class AsyncCallScheduler:
         return sum([line.running for line in self._partitions.values()])
 
     def add_record(self, partition: Partition, offset: int, key: bytes | None = None) -> bool:
-        """Add a partition's next record. Return False if the record is already known, which happens
-        when records are read again after an abort.
+        """Queue an async call for the next record of a partition.
 
-        ``key`` is None if the record's call need not wait for other records.
+        Return False if the record is already known. That happens when records are read again after
+        an abort. ``key`` is None if the call need not wait for the calls of earlier records.
         """
         calls = self._partitions.setdefault(partition, _PartitionCallQueue())
         if calls.uncommitted and offset <= calls.uncommitted[-1]:
@@ -106,9 +106,9 @@ class AsyncCallScheduler:
                 calls.waiting_by_key[key].append(offset)
                 return
             calls.waiting_by_key[key] = deque()
-        self._mark_ready(partition, offset)
+        self._mark_record_ready_for_call(partition, offset)
 
-    def _mark_ready(self, partition: Partition, offset: int) -> None:
+    def _mark_record_ready_for_call(self, partition: Partition, offset: int) -> None:
         heappush(self._partitions[partition].ready, offset)
         self._ready_partitions.setdefault(partition)
 
@@ -138,11 +138,14 @@ class AsyncCallScheduler:
         return AsyncCallRecords(partition, offsets)
 
     def on_call_returned(self, partition: Partition, size_bytes: int = 0) -> None:
-        """Free the concurrency slot of a call that returned ``size_bytes`` or failed."""
+        """Record that an async call has returned or failed, so that another call may start.
+
+        ``size_bytes`` is the size of the call's result.
+        """
         self._partitions[partition].running -= 1
         self._average_bytes += (size_bytes - self._average_bytes) / 8
 
-    def mark_completed(self, partition: Partition, offset: int, size_bytes: int = 0) -> None:
+    def mark_record_completed(self, partition: Partition, offset: int, size_bytes: int = 0) -> None:
         """Mark a record as needing no further call.
 
         The size of the record's result is deducted from the memory budget.
@@ -155,7 +158,7 @@ class AsyncCallScheduler:
         if key is None:
             return
         if calls.waiting_by_key[key]:
-            self._mark_ready(partition, calls.waiting_by_key[key].popleft())
+            self._mark_record_ready_for_call(partition, calls.waiting_by_key[key].popleft())
         else:
             del calls.waiting_by_key[key]
 
@@ -163,7 +166,7 @@ class AsyncCallScheduler:
         calls.size_bytes += size_bytes
         self._budget.free_bytes -= size_bytes
 
-    def requeue_completed(
+    def requeue_completed_record(
         self, partition: Partition, offset: int, key: bytes | None = None
     ) -> None:
         """Queue a completed record for another call, as if it had just arrived."""
@@ -179,19 +182,22 @@ class AsyncCallScheduler:
         """
         return [*self._ready_partitions] if self.running < self._concurrency else []
 
-    def mark_urgent(self, partition: Partition, offset: int) -> None:
+    def exempt_record_from_memory_budget(self, partition: Partition, offset: int) -> None:
         """Allow a record's call to exceed the memory budget, because its agent waits for it."""
         calls = self._partitions.get(partition)
         if calls is not None:
             calls.urgent_offset = offset
 
     def schedule_retry(self, partition: Partition, offset: int, together: int) -> None:
-        """Queue a retry of a failed call's record, in a batch of at most ``together`` records."""
+        """Queue a record again after its async call has failed.
+
+        The new call handles at most ``together`` records.
+        """
         self._partitions[partition].batch_limits[offset] = together
-        self._mark_ready(partition, offset)
+        self._mark_record_ready_for_call(partition, offset)
 
     def count_deliverable(self, partition: Partition, offsets: Sequence[int]) -> int:
-        """Return the number of leading ``offsets`` whose calls have completed."""
+        """Count the records at the start of ``offsets`` whose async calls have completed."""
         calls = self._partitions.get(partition)
         if calls is None:
             return 0
@@ -199,12 +205,12 @@ class AsyncCallScheduler:
             (n for n, each in enumerate(offsets) if each not in calls.completed), len(offsets)
         )
 
-    def first_uncommitted(self, partition: Partition) -> int | None:
+    def get_first_uncommitted_offset(self, partition: Partition) -> int | None:
         """Return the partition's first uncommitted offset, or None if there is none."""
         calls = self._partitions.get(partition)
         return calls.uncommitted[0] if calls is not None and calls.uncommitted else None
 
-    def pop_committed(self, partition: Partition, offset: int) -> list[int]:
+    def pop_committed_offsets(self, partition: Partition, offset: int) -> list[int]:
         """Remove the completed records below a committed offset, and return their offsets."""
         calls, gone = self._partitions.get(partition), list[int]()
         while calls is not None and calls.uncommitted and calls.uncommitted[0] < offset:

@@ -26,8 +26,9 @@ _COMMIT_MS_MIN: Final = 2
 """Records closer in time than this are assumed to belong to the same transaction."""
 
 _KEYS_MAX: Final = 1_000_000
-"""The maximum number of keys that a scan remembers, which limits its memory use. Forgetting keys is
-safe, because the history can then only appear shorter than it is.
+"""The maximum number of keys that a changelog scan keeps in memory.
+
+Forgetting keys is safe. It can only make the intact history appear shorter than it is.
 """
 
 
@@ -39,21 +40,21 @@ class ChangelogEntry(NamedTuple):
     timestamp_ms: int
 
 
-class CompactionHorizon(NamedTuple):
-    """The start of the intact history of a changelog partition.
+class IntactHistoryStart(NamedTuple):
+    """The offset from which compaction has not damaged a changelog partition's history.
 
     Attributes:
-        offset: the state is intact at this position and at all later ones.
-        timestamp_ms: a time at which the log had reached that position; None if it is not known.
+        offset: the table's state can be rebuilt as of this offset, and as of any later offset.
+        timestamp_ms: a time at which the log had reached ``offset``; None if it is not known.
     """
 
     offset: int
     timestamp_ms: int | None
 
 
-def find_compaction_horizon(
+def find_intact_history_start(
     entries: Iterable[ChangelogEntry], end: int, is_wanted: Callable[[bytes], bool] = lambda _: True
-) -> CompactionHorizon:
+) -> IntactHistoryStart:
     """Return the position from which a compacted partition's history is intact. Reading stops at
     the first repeated key.
 
@@ -62,26 +63,29 @@ def find_compaction_horizon(
         end: the high watermark.
         is_wanted: selects the keys whose state matters.
     """
-    horizon, has_holes = CompactionHorizon(0, 0), False
+    horizon, has_holes = IntactHistoryStart(0, 0), False
     keys: set[int] = set()
     last: ChangelogEntry | None = None
     for entry in entries:
         if _has_missing_records_before(last, entry):
-            horizon, has_holes = CompactionHorizon(entry.offset, entry.timestamp_ms), True
+            horizon, has_holes = IntactHistoryStart(entry.offset, entry.timestamp_ms), True
         if hash(entry.key) in keys:
             return horizon
         if len(keys) == _KEYS_MAX:
             keys.clear()
         keys.add(hash(entry.key))
         if has_holes and entry.key is not None and is_wanted(entry.key):
-            horizon = CompactionHorizon(entry.offset + 1, entry.timestamp_ms)
+            horizon = IntactHistoryStart(entry.offset + 1, entry.timestamp_ms)
         last = entry
     last_marker, following = end - 1, 0 if last is None else last.offset + 1
-    return CompactionHorizon(last_marker, None) if following < last_marker else horizon
+    return IntactHistoryStart(last_marker, None) if following < last_marker else horizon
 
 
 def _has_missing_records_before(last: ChangelogEntry | None, entry: ChangelogEntry) -> bool:
-    """Return whether more than a transaction marker is missing before a record."""
+    """Return whether the offset gap before ``entry`` shows that records were removed.
+
+    A gap that a Kafka transaction marker can explain does not count.
+    """
     if last is None:
         return entry.offset > 0
     missing = entry.offset - last.offset - 1

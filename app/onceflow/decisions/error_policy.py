@@ -1,22 +1,24 @@
-"""The error policy: decides the outcome for the epoch and the record when an agent fails.
+"""Decides what happens to the epoch and to the record when an agent fails.
 
-If the failing record left partial effects in the epoch, the attempt is aborted and reprocessed. A
-failing batch is halved each time until one record is left; ``plan_isolation`` then cuts the epochs
-so that this record is the only one in its epoch. Once its retries are exhausted,
-``get_failure_action`` says whether the record is dead-lettered, is skipped or stops the worker,
-instead of going to the agent. These attempts are counted in memory, per agent.
+If the failing record has left partial effects, the epoch is aborted and reprocessed. A failing
+batch is halved on each failure, until one record is left. ``plan_isolation`` then gives this
+*suspect* record an epoch of its own. When the record's retries are exhausted, it no longer goes to
+the agent. ``get_failure_action`` then says whether the record is dead-lettered, is skipped or stops
+the worker. These attempts are counted in memory, per agent.
 
-Each agent also counts consecutive records that exhausted their retries for the same cause. After
-``PERMANENT_AFTER_FAILURES`` of them, further records are not retried. A small sample still gets all
-retries, and a successful retry resets the count.
+Each agent also counts the consecutive records that exhausted their retries for the same cause.
+After ``PERMANENT_AFTER_FAILURES`` such records, further records are not retried. A small sample
+still gets all retries, and a successful retry resets the count.
 
-A crash does not identify its record, which may be thousands of records past the committed offset.
-After ``PROBATION_ATTEMPTS`` owners were lost at one offset, the record there is tried alone, and
-the following records are read in a slow start: in epochs of 1, 4, 16 ... records of one partition
-at a time. If the process dies again, its commits have come closer to the poison pill. Only for such
-a record does the marker count each attempt *before* it begins (``IsolatedAttemptDue``), because
-that count applies to all agents of the topic. An ordinary kill costs no attempt, even during a
-retry.
+A crash does not show which record caused it. That record may be thousands of records past the
+committed offset. After ``PROBATION_ATTEMPTS`` workers have died at one offset, the record at that
+offset is tried alone. The following records are read in a *slow start*: in epochs of 1, 4, 16 ...
+records, one partition at a time. If the process dies again, the committed offset is then closer to
+the poison pill.
+
+Only for such a record is each attempt counted in the commit marker *before* it begins
+(``SingleRecordAttemptDue``), because that count applies to all agents of the topic. An ordinary
+kill costs no attempt, even during a retry.
 
 Must never import anything with side effects; the engine does the waiting.
 """
@@ -30,13 +32,13 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from onceflow.decisions.commit.marker import PROBATION_ATTEMPTS, count_isolated_attempts
+from onceflow.decisions.commit.marker import PROBATION_ATTEMPTS, count_single_record_attempts
 from onceflow.errors import invariant
 from onceflow.ids import Offset, Partition
 from onceflow.limits import CAREFUL_GROWTH, CAREFUL_RECORDS_MAX
 
 if TYPE_CHECKING:
-    from onceflow.decisions.commit.events import StartPosition
+    from onceflow.decisions.commit.events import PartitionStartPosition
 
 
 PERMANENT_AFTER_FAILURES = 16
@@ -47,13 +49,17 @@ a service to recover, or for a table to receive its first entries.
 """
 
 PROBE_ONE_IN = 128
-"""While retries are skipped for a repeated cause, one record in this many is still retried.
+"""The sampling rate for retries after a failure has been classified as permanent.
 
-These retries take less than 1 % of the time that retrying every record would.
+One record in this many is still retried. These retries take less than 1 % of the time that retrying
+every record would take.
 """
 
 _HASH_MULTIPLIER: Final = 2_654_435_761
-"""Knuth's multiplier, which spreads offsets evenly over 32 bits, whatever their distances."""
+"""Knuth's hash multiplier, used to choose a sample of offsets.
+
+It spreads offsets evenly over 32 bits, however far apart they are.
+"""
 
 
 class RepeatedFailureTracker:
@@ -66,7 +72,10 @@ class RepeatedFailureTracker:
         """
 
     def count_exhausted_record(self, agent: str, cause: str) -> None:
-        """Count a record whose retries are exhausted. ``cause`` is "" if it may be transient."""
+        """Count a record that has used up all its retries.
+
+        ``cause`` identifies the failure. It is an empty string if the failure may be transient.
+        """
         known, count = self._counts.get(agent, ("", 0))
         self._counts[agent] = cause, count + 1 if cause == known else 1
 
@@ -86,9 +95,10 @@ class RepeatedFailureTracker:
 
 
 def is_sampled_for_retries(offset: int) -> bool:
-    """Whether the record at an offset always gets all of its attempts.
+    """Return whether a record is in the small sample that is always retried.
 
-    This depends on the offset alone, so that an abort does not move the choice to other records.
+    These records are retried even after a failure has been classified as permanent. The choice
+    depends only on the offset, so the same records are chosen after an abort.
     """
     return offset * _HASH_MULTIPLIER % 2**32 * PROBE_ONE_IN < 2**32
 
@@ -146,7 +156,10 @@ class RecordFailure(Struct, frozen=True):
 
 
 class ApplyFailureActionNow(Struct, frozen=True):
-    """Apply the failure action without an abort: the record has no effects in this epoch."""
+    """Dead-letter or skip the failed record without aborting the epoch.
+
+    No abort is needed, because the record has not sent or written anything in this epoch.
+    """
 
     action: FailureAction
 
@@ -162,11 +175,11 @@ class AbortAndRetry(Struct, frozen=True):
 
 
 class ReadUntilSuspectRecord(Struct, frozen=True):
-    """Read ``partition`` up to a suspect record at ``offset``, then end the epoch.
+    """Process ``partition`` up to a record that may fail, then end the epoch.
 
-    Offsets may have gaps, so a next record beyond ``offset`` also ends the read. Other partitions
-    are read freely, except those in ``held``. Those have suspect records too, which would abort the
-    epoch and lead to the same plan again.
+    The suspect record is at ``offset``. Offsets may have gaps, so a record beyond ``offset`` also
+    ends the epoch. Other partitions are read normally, except for the partitions in ``held``. They
+    have suspect records too, which would abort the epoch and lead to the same plan again.
     """
 
     partition: Partition
@@ -174,17 +187,22 @@ class ReadUntilSuspectRecord(Struct, frozen=True):
     held: frozenset[Partition]
 
 
-class CommitAttemptCountFirst(Struct, frozen=True):
-    """Commit a marker that counts the attempt before any record is delivered."""
+class CommitAttemptCountBeforeRetry(Struct, frozen=True):
+    """Commit an increased attempt count before retrying a possible poison pill.
+
+    The count is stored in the offset metadata, so it survives a crash. No record is delivered
+    before this commit.
+    """
 
     partition: Partition
 
 
-class ProcessInIsolation(Struct, frozen=True):
-    """Give the next ``records`` records of ``partition`` to the agents, then end the epoch.
+class ProcessRecordsInOwnEpoch(Struct, frozen=True):
+    """Process the next ``records`` records of ``partition``, then end the epoch.
 
-    Nothing else is yielded until then. If the attempt ``is_recorded`` in the marker, it must not be
-    postponed: a crash meanwhile would count against its record.
+    No other record is delivered in this epoch. ``is_recorded`` means that the attempt is already
+    counted in the offset metadata. Such an attempt must not be postponed, because any crash in the
+    meantime would be attributed to its record.
     """
 
     partition: Partition
@@ -206,20 +224,26 @@ class PauseSuspectPartitions(Struct, frozen=True):
 
 
 IsolationPlan = (
-    ReadUntilSuspectRecord | CommitAttemptCountFirst | ProcessInIsolation | PauseSuspectPartitions
+    ReadUntilSuspectRecord
+    | CommitAttemptCountBeforeRetry
+    | ProcessRecordsInOwnEpoch
+    | PauseSuspectPartitions
 )
-"""The reading plan for the next epoch while there are suspect records."""
+"""Specifies which records the next epoch may read while a failing record is isolated."""
 
 
-class _AttemptRecorded(Enum):
-    """Whether the coming single-record attempt is counted in the marker."""
+class _IsAttemptCountCommitted(Enum):
+    """Whether the next attempt of a possible poison pill is already counted in Kafka."""
 
     NO = auto()
     YES = auto()
 
 
-class _SuspectRange(Struct):
-    """A record, or a range that contains one, that must be isolated."""
+class _FailingOffsetRange(Struct):
+    """A range of offsets that contains a failing record.
+
+    The range is processed apart from other records. It may consist of a single record.
+    """
 
     offset: Offset
     """The first offset of the range. Commits inside the range advance it."""
@@ -229,12 +253,21 @@ class _SuspectRange(Struct):
     """The number of records per attempt. Each failure halves it, down to 1."""
     attempts: dict[str, int] = field(default_factory=dict[str, int])
     """The failed single-record attempts per agent. Crashes count under ``_ANY_AGENT``."""
-    recorded: _AttemptRecorded = _AttemptRecorded.NO
-    """Whether a committed marker counts the next attempt. Each failure resets it."""
+    recorded: _IsAttemptCountCommitted = _IsAttemptCountCommitted.NO
+    """Whether the next attempt is already counted in the committed offset metadata.
+
+    Each failure resets this flag.
+    """
     seen_attempts: int = 0
-    """``CommitMarker.attempts`` at the last commit; grows by one when an attempt is recorded."""
+    """The attempt count in the offset metadata at the last commit.
+
+    If a commit increases the count, the next attempt has been recorded.
+    """
     first: Offset | None = None
-    """The actual offset of the first record, which differs from ``offset`` after a gap."""
+    """The offset of the first record that exists in the range.
+
+    It is higher than ``offset`` if the range begins with a gap in the offsets.
+    """
 
     def is_isolated_record(self, offset: Offset) -> bool:
         """Return whether the record at ``offset`` is the next one to be tried alone."""
@@ -242,7 +275,7 @@ class _SuspectRange(Struct):
 
 
 class _SlowStartAfterCrashes(Struct):
-    """The slow start of a partition after repeated crashes: its epochs start small and grow."""
+    """Limits the records per epoch of a partition after repeated crashes. The limit grows."""
 
     offset: Offset
     """Committed offset at the last check. Invariant: only grows."""
@@ -267,12 +300,14 @@ class FailurePolicy:
     def __init__(self, options: Mapping[str, FailureOptions], default: FailureOptions) -> None:
         self.options: Final = dict(options)
         self.default = default
-        self._suspects: Final[dict[Partition, list[_SuspectRange]]] = {}
-        """The suspect ranges of each partition, sorted by offset, until commits pass them.
-        Invariant: ranges do not overlap, and no list is empty.
+        self._suspects: Final[dict[Partition, list[_FailingOffsetRange]]] = {}
+        """The offset ranges that contain a failing record, for each partition.
+
+        The ranges are sorted by offset. A range is removed when it has been committed. Invariant:
+        ranges do not overlap, and no list is empty.
         """
         self._slow_starts: Final[dict[Partition, _SlowStartAfterCrashes]] = {}
-        """The partitions that are in a slow start after repeated crashes."""
+        """The partitions that are read in small epochs after repeated crashes."""
         self._exhausted: Final[dict[Partition, dict[Offset, set[str]]]] = {}
         """The uncommitted records whose retries were exhausted in an aborted attempt."""
         self._causes: Final = RepeatedFailureTracker()
@@ -283,25 +318,29 @@ class FailurePolicy:
         return any(each.action is FailureAction.DEAD_LETTER for each in self.options.values())
 
     @property
-    def is_clear(self) -> bool:
+    def has_no_pending_failures(self) -> bool:
         """Whether every record that failed is committed by now."""
         return not (self._suspects or self._slow_starts or self._exhausted)
 
     @property
-    def suspect_partitions(self) -> frozenset[Partition]:
-        """The partitions that have suspects or are in a slow start."""
+    def partitions_with_failing_records(self) -> frozenset[Partition]:
+        """The partitions with a record to isolate, or with small epochs after crashes."""
         return frozenset(self._suspects.keys() | self._slow_starts.keys())
 
-    def on_claimed(self, starts: Mapping[Partition, StartPosition]) -> None:
-        """Suspect the first record of each claimed partition whose owners crashed repeatedly."""
+    def on_partitions_taken_over(self, starts: Mapping[Partition, PartitionStartPosition]) -> None:
+        """Check newly acquired partitions for poison pills.
+
+        If the previous owners of a partition crashed repeatedly, its first record is processed
+        alone.
+        """
         self.forget_partitions(starts)
         for partition, start in starts.items():
             if start.attempts < PROBATION_ATTEMPTS:
                 continue
             self._slow_starts[partition] = _SlowStartAfterCrashes(start.offset)
-            suspect = _SuspectRange(start.offset, Offset(start.offset + 1), 1)
+            suspect = _FailingOffsetRange(start.offset, Offset(start.offset + 1), 1)
             suspect.seen_attempts = start.attempts
-            suspect.attempts[_ANY_AGENT] = count_isolated_attempts(start.attempts)
+            suspect.attempts[_ANY_AGENT] = count_single_record_attempts(start.attempts)
             self._suspects[partition] = [suspect]
 
     def forget_partitions(self, partitions: Iterable[Partition]) -> None:
@@ -314,8 +353,8 @@ class FailurePolicy:
     def on_commit(
         self, offsets: Mapping[Partition, Offset], attempts: Mapping[Partition, int]
     ) -> None:
-        """Forget the suspect records that are committed, and update the attempt counts."""
-        self._forget_unclaimed(offsets)
+        """Forget the failed records that are now committed, and update the attempt counts."""
+        self._forget_unowned_partitions(offsets)
         for partition, exhausted in list(self._exhausted.items()):
             for offset in [each for each in exhausted if each < offsets[partition]]:
                 del exhausted[offset]
@@ -324,7 +363,9 @@ class FailurePolicy:
         for partition in list(self._suspects):
             self._reset_failure_counts(self._suspects[partition], offsets[partition])
             left = [
-                self._advance_suspect(suspect, offsets[partition], attempts[partition])
+                self._trim_failing_range_after_commit(
+                    suspect, offsets[partition], attempts[partition]
+                )
                 for suspect in self._suspects[partition]
                 if suspect.end_offset > offsets[partition]
             ]
@@ -339,12 +380,17 @@ class FailurePolicy:
             if slow_start.records > CAREFUL_RECORDS_MAX:
                 del self._slow_starts[partition]
 
-    def _forget_unclaimed(self, committed: Mapping[Partition, Offset]) -> None:
-        """Forget partitions whose claim failed. The next claim reads their markers again."""
+    def _forget_unowned_partitions(self, committed: Mapping[Partition, Offset]) -> None:
+        """Forget the partitions whose takeover failed.
+
+        The next takeover reads their attempt counts from Kafka again.
+        """
         known = self._suspects.keys() | self._slow_starts.keys() | self._exhausted.keys()
         self.forget_partitions(known - committed.keys())
 
-    def _reset_failure_counts(self, suspects: Iterable[_SuspectRange], committed: Offset) -> None:
+    def _reset_failure_counts(
+        self, suspects: Iterable[_FailingOffsetRange], committed: Offset
+    ) -> None:
         for suspect in suspects:
             if suspect.records == 1 and suspect.offset < committed:
                 for agent, attempts in suspect.attempts.items():
@@ -352,12 +398,14 @@ class FailurePolicy:
                         self._causes.reset_count(agent)
 
     @staticmethod
-    def _advance_suspect(suspect: _SuspectRange, committed: Offset, attempts: int) -> _SuspectRange:
+    def _trim_failing_range_after_commit(
+        suspect: _FailingOffsetRange, committed: Offset, attempts: int
+    ) -> _FailingOffsetRange:
         if committed > suspect.offset:
-            return _SuspectRange(committed, suspect.end_offset, suspect.records)
+            return _FailingOffsetRange(committed, suspect.end_offset, suspect.records)
         if committed == suspect.offset:
             if attempts > suspect.seen_attempts:
-                suspect.recorded = _AttemptRecorded.YES
+                suspect.recorded = _IsAttemptCountCommitted.YES
             suspect.seen_attempts = attempts
         return suspect
 
@@ -371,55 +419,58 @@ class FailurePolicy:
         options = self.get_options(failure.agent)
         if failure.kind is FailureKind.DECODE and options.action is not FailureAction.STOP:
             return ApplyFailureActionNow(options.action)
-        if failure.count == 1 and self.get_immediate_action(failure) is not None:
-            self._mark_exhausted(failure)
+        if failure.count == 1 and self.get_action_if_not_retried(failure) is not None:
+            self._mark_retries_exhausted(failure)
             return AbortAndRetry()
         if failure.count > 1:
             # The count may include gaps between offsets, but the next try must be smaller.
             known = self._suspects.get(failure.partition, ())
             tried = [each.records for each in known if each.offset == failure.offset]
             records = max(1, min([failure.count, *tried]) // 2)
-            half = _SuspectRange(failure.offset, failure.end_offset, records)
-            self._add_suspect(failure.partition, half)
+            half = _FailingOffsetRange(failure.offset, failure.end_offset, records)
+            self._add_failing_range(failure.partition, half)
             return AbortAndRetry()
         return self._handle_single_failure(failure, options)
 
-    def mark_suspect(self, failure: RecordFailure) -> None:
-        """Isolate a record without counting an attempt, since another record may be at fault."""
+    def isolate_possibly_failing_record(self, failure: RecordFailure) -> None:
+        """Arrange for a record to be processed alone, without counting a failed attempt.
+
+        The attempt is not counted, because another record may have caused the failure.
+        """
         self._isolate_record(failure)
 
-    def handle_effectless_failure(
+    def handle_failure_without_side_effects(
         self, failure: RecordFailure, tried: int
     ) -> ApplyFailureActionNow | AbortAndRetry:
-        """Return the reaction to the failure of a record that has had no effects.
+        """Decide how to react to a failed record that has not sent or written anything.
 
-        Either the agent failed before it sent or wrote anything, or an async call (``ahead=``)
-        failed, so no epoch is aborted. With `ApplyFailureActionNow`, the action is applied when the
-        agent reaches the record.
+        This happens if the agent failed before its first send or write, or if an async call
+        (``ahead=``) failed. No epoch has to be aborted. If the result is `ApplyFailureActionNow`,
+        the action is applied when the agent reaches the record.
         """
         options = self.get_options(failure.agent)
-        if self.get_immediate_action(failure) is None and tried <= options.retries_max:
+        if self.get_action_if_not_retried(failure) is None and tried <= options.retries_max:
             return AbortAndRetry(after_s=_compute_backoff_s(options, tried))
         if options.action is FailureAction.STOP:
             return AbortAndRetry(stop_message=_format_stop_message(failure))
-        self._mark_exhausted(failure)
+        self._mark_retries_exhausted(failure)
         return ApplyFailureActionNow(options.action)
 
     def on_retry_succeeded(self, agent: str) -> None:
         """Reset the agent's count of repeated failures after a successful retry."""
         self._causes.reset_count(agent)
 
-    def _mark_exhausted(self, failure: RecordFailure) -> None:
+    def _mark_retries_exhausted(self, failure: RecordFailure) -> None:
         self._causes.count_exhausted_record(failure.agent, failure.cause)
         exhausted = self._exhausted.setdefault(failure.partition, {})
         exhausted.setdefault(failure.offset, set()).add(failure.agent)
 
-    def get_immediate_action(self, failure: RecordFailure) -> FailureAction | None:
-        """Return the action for a record that gets no retry. Return None if the record is retried
-        or stops the worker.
+    def get_action_if_not_retried(self, failure: RecordFailure) -> FailureAction | None:
+        """Return whether to dead-letter or to skip a failed record that gets no retry.
 
-        The action is applied in the open epoch (`on_action_applied`) if the record has no effects
-        there, otherwise during reprocessing.
+        Return None if the record will be retried, or will stop the worker. If the record has not
+        sent or written anything, the action is applied in the open epoch (`on_action_applied`).
+        Otherwise it is applied when the epoch is reprocessed.
         """
         options = self.get_options(failure.agent)
         is_permanent = (
@@ -448,7 +499,7 @@ class FailurePolicy:
         self, failure: RecordFailure, options: FailureOptions
     ) -> AbortAndRetry:
         suspect = self._isolate_record(failure)
-        suspect.recorded = _AttemptRecorded.NO
+        suspect.recorded = _IsAttemptCountCommitted.NO
         # Attempts that killed the process were recorded and are in the marker's count. An attempt
         # that failed here is in that count too, and must not count twice.
         before = suspect.attempts.get(failure.agent, suspect.attempts.get(_ANY_AGENT, 0))
@@ -465,10 +516,11 @@ class FailurePolicy:
     def get_failure_action(
         self, partition: Partition, offset: Offset, agent: str
     ) -> FailureAction | None:
-        """Return the action for a record that ``agent`` must not receive again, or None.
+        """Return the failure action for a record if ``agent`` must not receive it again.
 
-        Called for each record while there are suspects, before it is yielded. STOP is returned only
-        for records that crashed the process.
+        Return None if the record may be delivered. While any failing record is being isolated, this
+        method is called before each delivery. STOP is returned only for records that crashed the
+        process.
         """
         options = self.get_options(agent)
         if agent in self.get_exhausted_records(partition).get(offset, ()):
@@ -479,18 +531,20 @@ class FailurePolicy:
                 return options.action if known > options.retries_max else None
         return None
 
-    def get_isolation_limit(self, partition: Partition) -> Offset | None:
-        """Return the offset at which `ProcessInIsolation` must end, or None for no limit.
+    def get_isolation_end_offset(self, partition: Partition) -> Offset | None:
+        """Return the end offset of the range that is being isolated, or None if there is none.
 
-        A record after the range may always fail, and the range would then fail each time.
+        An isolated epoch must not read past this offset. A later record might always fail, and
+        would then make every attempt of the range fail.
         """
         suspects = self._suspects.get(partition)
         return suspects[0].end_offset if suspects else None
 
     def count_failed_attempts(self, partition: Partition, offset: Offset) -> int | None:
-        """Return how often a suspect record has failed alone, or None if it is no suspect.
+        """Return how often a record has failed when it was processed alone.
 
-        The result is the highest count among the agents.
+        The result is the highest count of any agent. Return None if the record is not being
+        isolated.
         """
         for suspect in self._suspects.get(partition, ()):
             if suspect.offset <= offset < suspect.end_offset:
@@ -503,22 +557,24 @@ class FailurePolicy:
         next_offsets: Mapping[Partition, Offset],
         waiting: frozenset[Partition] = frozenset(),
     ) -> IsolationPlan | None:
-        """Return how the next epoch isolates suspect records, or None to read freely.
+        """Plan the next epoch so that a failing record is processed alone.
 
-        Called when record delivery resumes. Suspects are tried one by one, so that a crash
-        identifies its record. The least tried suspect is first, and slow starts are last.
+        Return None if all partitions may be read normally. This method is called when record
+        delivery resumes. Records that may fail (suspects) are tried one by one, so that a crash
+        identifies its record. The suspect with the fewest attempts goes first. Partitions that are
+        read in small epochs after crashes go last.
 
         Args:
-            committed: ``CommitStateMachine.committed_offsets``.
-            next_offsets: the offset of each partition's first unread record. Nothing waits for a
-                partition without one, because its next record may never come.
+            committed: the committed offset of each partition.
+            next_offsets: the offset of each partition's first unread record. The plan does not wait
+                for a partition that has no unread record, because its next record may never come.
             waiting: the partitions whose suspect is still backing off (``AbortAndRetry.after_s``).
                 The other partitions are read meanwhile.
         """
-        self._forget_unclaimed(committed)
-        held = self.suspect_partitions
+        self._forget_unowned_partitions(committed)
+        held = self.partitions_with_failing_records
         later: ReadUntilSuspectRecord | None = None
-        for partition, suspect in self._sort_suspects():
+        for partition, suspect in self._sort_failing_ranges_for_retry():
             if committed[partition] < suspect.offset:
                 read = ReadUntilSuspectRecord(partition, suspect.offset, held - {partition})
                 if partition in next_offsets:
@@ -532,34 +588,38 @@ class FailurePolicy:
                 suspect.first = next_offsets[partition]
                 suspect.end_offset = max(suspect.end_offset, Offset(suspect.first + 1))
                 suspect.records = min(suspect.records, suspect.end_offset - suspect.first)
-                may_kill = _ANY_AGENT in suspect.attempts and not self._is_exhausted(suspect)
-                if may_kill and suspect.recorded is _AttemptRecorded.NO:
-                    return CommitAttemptCountFirst(partition)
-                return ProcessInIsolation(partition, suspect.records, may_kill)
-            if suspect.recorded is _AttemptRecorded.YES:
+                may_kill = _ANY_AGENT in suspect.attempts and not self._are_retries_exhausted(
+                    suspect
+                )
+                if may_kill and suspect.recorded is _IsAttemptCountCommitted.NO:
+                    return CommitAttemptCountBeforeRetry(partition)
+                return ProcessRecordsInOwnEpoch(partition, suspect.records, may_kill)
+            if suspect.recorded is _IsAttemptCountCommitted.YES:
                 # Its marker counts an attempt: a crash caused by another record would count for it.
                 return PauseSuspectPartitions(held, frozenset({partition}))
         for partition, slow_start in sorted(self._slow_starts.items(), key=lambda each: each[0]):
             if partition in next_offsets and partition not in self._suspects:
-                return ProcessInIsolation(partition, slow_start.records)
+                return ProcessRecordsInOwnEpoch(partition, slow_start.records)
         return later or (PauseSuspectPartitions(held, held) if held else None)
 
-    def _sort_suspects(self) -> list[tuple[Partition, _SuspectRange]]:
-        """Return the first suspect of each partition. Suspects with a recorded attempt come first,
-        then those with the fewest attempts.
+    def _sort_failing_ranges_for_retry(self) -> list[tuple[Partition, _FailingOffsetRange]]:
+        """Return each partition's first failing offset range, in the order of their retries.
+
+        Ranges whose next attempt is already counted in Kafka come first. After that, ranges with
+        fewer attempts come first.
         """
         firsts = [(partition, suspects[0]) for partition, suspects in self._suspects.items()]
         return sorted(
             firsts,
             key=lambda first: (
-                first[1].recorded is _AttemptRecorded.NO,
+                first[1].recorded is _IsAttemptCountCommitted.NO,
                 sum(first[1].attempts.values()),
                 first[0],
             ),
         )
 
-    def _is_exhausted(self, suspect: _SuspectRange) -> bool:
-        """Return whether any agent has exhausted its retries for the suspect."""
+    def _are_retries_exhausted(self, suspect: _FailingOffsetRange) -> bool:
+        """Return whether any agent has used up its retries for a failing offset range."""
         return any(
             attempts > self.get_options(agent).retries_max
             for agent, attempts in suspect.attempts.items()
@@ -568,26 +628,26 @@ class FailurePolicy:
     def get_options(self, agent: str) -> FailureOptions:
         return self.options.get(agent, self.default)
 
-    def _isolate_record(self, failure: RecordFailure) -> _SuspectRange:
+    def _isolate_record(self, failure: RecordFailure) -> _FailingOffsetRange:
         for suspect in self._suspects.get(failure.partition, ()):
             if suspect.is_isolated_record(failure.offset):
                 return suspect
-        single = _SuspectRange(failure.offset, failure.end_offset, 1)
+        single = _FailingOffsetRange(failure.offset, failure.end_offset, 1)
         around = [
             suspect
             for suspect in self._suspects.get(failure.partition, ())
             if suspect.offset < single.offset and single.end_offset < suspect.end_offset
         ]
-        self._add_suspect(failure.partition, single)
+        self._add_failing_range(failure.partition, single)
         for suspect in around:
             # Another agent failed on the range: the records before and after stay suspect.
-            self._add_suspect(failure.partition, replace(suspect, end_offset=single.offset))
-            after = _SuspectRange(single.end_offset, suspect.end_offset, suspect.records)
-            self._add_suspect(failure.partition, after)
+            self._add_failing_range(failure.partition, replace(suspect, end_offset=single.offset))
+            after = _FailingOffsetRange(single.end_offset, suspect.end_offset, suspect.records)
+            self._add_failing_range(failure.partition, after)
         return single
 
-    def _add_suspect(self, partition: Partition, suspect: _SuspectRange) -> None:
-        """Add a suspect, in place of any that it overlaps."""
+    def _add_failing_range(self, partition: Partition, suspect: _FailingOffsetRange) -> None:
+        """Add a failing offset range, and remove the existing ranges that overlap it."""
         others = [
             other
             for other in self._suspects.get(partition, [])
@@ -597,7 +657,10 @@ class FailurePolicy:
 
 
 def without_retries(options: FailureOptions) -> FailureOptions:
-    """Return a copy of the options in which the first failure triggers the action."""
+    """Return a copy of an error policy with retries disabled.
+
+    The first failure of a record then triggers the failure action.
+    """
     return replace(options, retries_max=0)
 
 

@@ -1,8 +1,8 @@
 """Validates an outbox sink's progress, and isolates the rows that the sink rejects.
 
-The *progress row* in the target holds the next outbox offset to apply. Only this row
-says which messages were applied: the topic may have been recreated or truncated, or the target
-restored, and a comparison of the row with the log shows each of these. Pure: no I/O, no clock.
+The *progress row* in the target holds the next outbox offset to apply. Only this row says which
+messages were applied. Comparing the row with the outbox topic reveals a recreated topic, a
+truncated topic, or a target that was restored from a backup. Pure: no I/O, no clock.
 """
 
 from __future__ import annotations
@@ -65,11 +65,13 @@ def find_progress_mismatch(progress: Progress | None, log: OutboxPartitionBounds
 
 
 def split_around_rejected_message(count: int, culprit: int | None) -> list[range]:
-    """Split a batch of messages that a sink rejected into index ranges to retry in order.
+    """Split a rejected batch into smaller batches, to isolate the bad message.
+
+    The result is a list of index ranges, which must be retried in order.
 
     Args:
-        count: the number of messages in the run, at least two.
-        culprit: index of the rejected message; None if unknown, which halves the run.
+        count: the number of messages in the batch, at least two.
+        culprit: the index of the rejected message. If it is None, the batch is split in half.
     """
     cuts = [0, count // 2, count] if culprit is None else sorted({0, culprit, culprit + 1, count})
     return [range(start, stop) for start, stop in pairwise(cuts)]

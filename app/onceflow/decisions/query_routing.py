@@ -27,7 +27,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum, StrEnum, auto
 
-from onceflow.decisions.commit.marker import CommitMarker, ReleaseState
+from onceflow.decisions.commit.marker import CommitMarker, PartitionReleaseState
 from onceflow.ids import CommitEpoch, Incarnation
 
 
@@ -39,10 +39,13 @@ class ReadConsistency(StrEnum):
     WEAK = "weak"
     """The response is committed state from the last known owner."""
     EVENTUAL = "eventual"
-    """The response is committed but possibly stale state from any replica, and includes its age."""
+    """Any replica may respond with committed state, which may be stale.
+
+    The response includes the age of the state.
+    """
 
 
-class QueryAction(Enum):
+class QueryRoutingAction(Enum):
     """The action that a worker takes on a query for a partition."""
 
     ANSWER = auto()
@@ -74,38 +77,46 @@ class PartitionAvailability:
 
 def choose_query_action(
     consistency: ReadConsistency, availability: PartitionAvailability
-) -> QueryAction:
+) -> QueryRoutingAction:
     """Return the action for a query. A query is forwarded at most once, so it cannot loop."""
     if availability.is_here:
         return (
-            QueryAction.VERIFY_OWNERSHIP
+            QueryRoutingAction.VERIFY_OWNERSHIP
             if consistency is ReadConsistency.STRONG
-            else QueryAction.ANSWER
+            else QueryRoutingAction.ANSWER
         )
     if availability.has_copy and consistency is ReadConsistency.EVENTUAL:
-        return QueryAction.ANSWER
+        return QueryRoutingAction.ANSWER
     if availability.was_passed_on:
-        return QueryAction.REJECT
-    return QueryAction.FORWARD if availability.has_owner else QueryAction.WAIT
+        return QueryRoutingAction.REJECT
+    return QueryRoutingAction.FORWARD if availability.has_owner else QueryRoutingAction.WAIT
 
 
-class OwnershipProof(Enum):
-    """The ownership of a partition, according to a stable read of its commit marker."""
+class PartitionOwnershipStatus(Enum):
+    """Who owns a partition, according to the metadata of its committed offset.
+
+    That metadata, the commit marker, is read while no transaction is open for the partition.
+    """
 
     OURS = auto()
-    """This worker owns the partition, and its store has every commit up to the read."""
+    """This worker owns the partition, and its state store is up to date.
+
+    The store contains every commit that was made before the ownership check.
+    """
     UNAPPLIED = auto()
     """This worker made the last commit, but may not have applied it to the store yet."""
     OTHER_OWNER = auto()
     """Another worker owns the partition."""
     UNOWNED = auto()
-    """The partition was released or never claimed."""
+    """No worker owns the partition: it was released, or it never had an owner."""
 
 
 def evaluate_partition_ownership(
     marker: CommitMarker | None, own: Incarnation, current_epoch: CommitEpoch
-) -> OwnershipProof:
-    """Determine from a partition's commit marker whether this worker owns the partition.
+) -> PartitionOwnershipStatus:
+    """Determine whether this worker still owns a partition.
+
+    The answer comes from the commit marker, the metadata of the partition's committed offset.
 
     Args:
         marker: the result of a stable read that began after the query arrived.
@@ -113,14 +124,14 @@ def evaluate_partition_ownership(
         current_epoch: the worker's latest epoch, the only one that may be committed but not yet in
             the store.
     """
-    if marker is None or marker.released is not ReleaseState.HELD:
-        return OwnershipProof.UNOWNED
+    if marker is None or marker.released is not PartitionReleaseState.HELD:
+        return PartitionOwnershipStatus.UNOWNED
     if marker.incarnation != own:
-        return OwnershipProof.OTHER_OWNER
+        return PartitionOwnershipStatus.OTHER_OWNER
     return (
-        OwnershipProof.UNAPPLIED
+        PartitionOwnershipStatus.UNAPPLIED
         if marker.is_written_by(own, current_epoch)
-        else OwnershipProof.OURS
+        else PartitionOwnershipStatus.OURS
     )
 
 

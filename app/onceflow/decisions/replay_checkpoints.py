@@ -1,4 +1,4 @@
-"""Replay checkpoints: the positions from which a point-in-time replay starts, and its steps.
+"""Replay checkpoints: the recorded positions from which a point-in-time replay starts.
 
 With the setting ``keep_past``, each worker writes a checkpoint about every 30 seconds: its input
 offsets, changelog offsets and watermarks. A checkpoint also lists the *steps* since the previous
@@ -22,18 +22,21 @@ from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition, TaskId
 
 WatermarksByTask: TypeAlias = Mapping[TaskId, Mapping[frozenset[str], int]]
-"""Table watermarks in ms, keyed by task and then by the topics that feed the table."""
+"""Table watermarks in ms, as ``{task: {input topics of the table: watermark}}``."""
 
 _VERSION: Final = 1
 
 
 class ReplayStep(NamedTuple):
-    """The progress of one committed epoch, or of several epochs of different workers.
+    """The offsets and watermarks that a point-in-time replay advances to in one step.
+
+    A step corresponds to one committed epoch. Epochs of different workers may be merged into one
+    step.
 
     Fields:
-        at_ms: when it was committed.
-        offsets: the committed offsets that it moved.
-        reached: the watermarks that it advanced.
+        at_ms: the time of the commit.
+        offsets: the committed offsets that changed.
+        reached: the watermarks that advanced.
     """
 
     at_ms: int
@@ -145,9 +148,10 @@ def _decode_offsets(rows: Iterable[Any]) -> dict[Partition, int]:
     return {Partition(topic, number): offset for topic, number, offset in rows}
 
 
-class ReplayStart(NamedTuple):
-    """The starting point of a replay. It combines each partition's last checkpoint before the
-    requested time.
+class ReplayStartPosition(NamedTuple):
+    """The offsets and watermarks from which a point-in-time replay starts.
+
+    For each partition, they come from the last checkpoint before the requested time.
 
     Fields:
         at_ms: time of the oldest of these checkpoints.
@@ -159,7 +163,9 @@ class ReplayStart(NamedTuple):
     reached: WatermarksByTask
 
 
-def find_replay_start(checkpoints: Iterable[ReplayCheckpoint], timestamp_ms: int) -> ReplayStart:
+def find_replay_start(
+    checkpoints: Iterable[ReplayCheckpoint], timestamp_ms: int
+) -> ReplayStartPosition:
     """Return the application's position at ``timestamp_ms``, or up to 30 seconds earlier."""
     offsets, tables = dict[Partition, int](), dict[Partition, int]()
     reached: dict[TaskId, Mapping[frozenset[str], int]] = {}
@@ -170,7 +176,9 @@ def find_replay_start(checkpoints: Iterable[ReplayCheckpoint], timestamp_ms: int
             offsets.update(checkpoint.offsets)
             tables.update(checkpoint.tables)
             reached.update(checkpoint.reached)
-    return ReplayStart(min(recorded_ms.values(), default=timestamp_ms), offsets, tables, reached)
+    return ReplayStartPosition(
+        min(recorded_ms.values(), default=timestamp_ms), offsets, tables, reached
+    )
 
 
 def _time_sort_key(timed: ReplayCheckpoint | ReplayStep) -> int:
@@ -178,7 +186,7 @@ def _time_sort_key(timed: ReplayCheckpoint | ReplayStep) -> int:
 
 
 def plan_replay_steps(
-    checkpoints: Iterable[ReplayCheckpoint], start: ReplayStart, until_ms: int
+    checkpoints: Iterable[ReplayCheckpoint], start: ReplayStartPosition, until_ms: int
 ) -> Iterator[ReplayStep]:
     """Yield the replay steps from ``start`` to ``until_ms`` in time order.
 
@@ -229,10 +237,10 @@ def encode_reset_checkpoint(at_ms: int) -> bytes:
 def latest_compatible_checkpoints(
     checkpoints: Sequence[ReplayCheckpoint],
 ) -> Sequence[ReplayCheckpoint]:
-    """Return the trailing checkpoints that have the same code and topics as the newest one.
+    """Return the most recent checkpoints that share the same code and topics.
 
-    A reset ends the sequence. It shows as a checkpoint without ``program``
-    (`encode_reset_checkpoint`), or as an offset that moves backwards.
+    Checkpoints from before an application reset are left out. A reset is recognized by a checkpoint
+    without ``program`` (`encode_reset_checkpoint`), or by an offset that moves backwards.
     """
     found = sorted(checkpoints, key=_time_sort_key, reverse=True)
     topics, later = dict[str, tuple[str, int]](), dict[Partition, int]()
@@ -265,10 +273,10 @@ def find_time_of_offset(
 def find_checkpoint_gap_range(
     checkpoints: Iterable[ReplayCheckpoint], from_ms: int, until_ms: int
 ) -> tuple[int, int] | None:
-    """Return the time range in which the checkpoints of a period lack recorded epochs.
+    """Return the time range that contains all gaps in a period's checkpoints.
 
-    The range reaches from the start of the first gap to the end of the last gap. Return None if the
-    period has no gap.
+    A gap is a time for which no epochs were recorded. The range runs from the start of the first
+    gap to the end of the last gap. Return None if the period has no gap.
     """
     last: dict[Partition, ReplayCheckpoint] = {}
     gaps: list[tuple[int, int]] = []

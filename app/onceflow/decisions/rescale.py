@@ -57,16 +57,17 @@ class RescaledTopic:
         return is_same_topic(self.topic_id, topic_id) and self.count == partition_count
 
     def resolve_correct_partition(self, number: int, chosen: int) -> int:
-        """Return the correct partition of a record that is in ``number`` but hashes to ``chosen``.
+        """Return the partition in which a record belongs after the rescale.
 
-        The record is misrouted only if an earlier partition count explains its position. Otherwise
-        the producer chose the partition explicitly.
+        The record is in partition ``number``, and its key hashes to partition ``chosen``. If a
+        producer with an earlier partition count would have put the record in ``number``, return
+        ``chosen``. Otherwise the producer picked the partition explicitly, so return ``number``.
         """
         is_misrouted = number < self.before and chosen % self.first == number % self.first
         return chosen if is_misrouted else number
 
 
-class CopyProgress(NamedTuple):
+class PartitionCopyProgress(NamedTuple):
     """The progress of copying one partition's records to their new partitions.
 
     Fields:
@@ -100,14 +101,17 @@ class RescaleState:
     since_ms: int
     topics: Mapping[str, RescaledTopic]
     forms: Mapping[str, str] = field(default_factory=dict[str, str])
-    copied: Mapping[Partition, CopyProgress] = field(default_factory=dict[Partition, CopyProgress])
+    copied: Mapping[Partition, PartitionCopyProgress] = field(
+        default_factory=dict[Partition, PartitionCopyProgress]
+    )
     earlier: Mapping[str, RescaledTopic] = field(default_factory=dict[str, RescaledTopic])
     owners: Sequence[str] = ()
 
     @property
-    def active_counts(self) -> dict[str, int]:
-        """The old partition counts, which workers keep using in the ``SETTLING`` stage. Empty in
-        all other stages.
+    def old_partition_counts_in_use(self) -> dict[str, int]:
+        """The old partition count of each topic, while workers still use that count.
+
+        The result is empty unless the stage is ``SETTLING``.
         """
         is_settling = self.stage is RescaleStage.SETTLING
         return {name: each.before for name, each in self.topics.items() if is_settling}
@@ -119,7 +123,9 @@ class RescaleState:
             {**self.earlier, **self.topics} if self.stage is RescaleStage.DONE else {**self.earlier}
         )
 
-    def with_copy_progress(self, partition: Partition, copied: CopyProgress) -> RescaleState:
+    def with_copy_progress(
+        self, partition: Partition, copied: PartitionCopyProgress
+    ) -> RescaleState:
         """Return a copy with a partition's progress updated."""
         before = self.copied.get(partition)
         invariant(
@@ -132,7 +138,7 @@ class RescaleState:
         return replace(self, copied={**self.copied, partition: copied})
 
     def with_entries_moved_back(self, partition: Partition) -> RescaleState:
-        """Return a copy that records that a partition's entries have been moved back.
+        """Return a new state in which one partition's entries are marked as moved back.
 
         Copies of the entries may still remain in the new partitions.
         """
@@ -147,7 +153,10 @@ class RescaleState:
         return replace(self, copied=copied)
 
     def is_fully_copied(self, partition: Partition) -> bool:
-        """Return whether a partition is fully copied, so its moved entries may be deleted."""
+        """Return whether all of a partition's entries were copied to their new partitions.
+
+        If so, the entries that moved may be deleted from the old partition.
+        """
         at = self.copied[partition]
         return at.position >= at.end
 
@@ -156,7 +165,7 @@ _NOTHING_COPIED: Final = -1
 """A copy position below every end offset, so that no record counts as copied."""
 
 
-def split_target_partitions(number: int, before: int, count: int) -> range:
+def list_new_partitions_for_split(number: int, before: int, count: int) -> range:
     """Return the new partitions that receive keys from an old partition."""
     return range(number + before, count, before)
 
@@ -216,13 +225,15 @@ def check_rescale_factor(topic: str, before: int, count: int, present: int) -> N
 
 
 _CERTAINTY_LOG_ODDS: Final = log(1e6)
-"""The threshold for concluding that a table is partitioned by key, as log odds. The chance of a
-coincidence must be at most one in a million.
+"""How much evidence is needed to conclude that a table is partitioned by key.
+
+The value is in log odds. The chance that all checked keys are in the right partition by coincidence
+must be at most one in a million.
 """
 
 
-class KeyPlacementCheck:
-    """Checks whether a table's entries are in the partitions that their record keys hash to.
+class KeyPartitioningChecker:
+    """Checks that each table entry is stored in the partition that its key hashes to.
 
     The record key is either the entry's JSON key or the string that it decodes to. Which of these
     ``forms`` a table uses is unknown at first. A form is eliminated as soon as it maps an entry to
@@ -242,7 +253,7 @@ class KeyPlacementCheck:
 
     @property
     def forms(self) -> list[str]:
-        """The key forms that are consistent with all entries checked so far."""
+        """The record key encodings that fit all table entries checked so far."""
         return [each for each in self._forms if each not in self.counterexamples]
 
     def check_key_partitions(
@@ -259,13 +270,13 @@ class KeyPlacementCheck:
         self.counterexamples[form] = number, keys[at]
 
     @property
-    def is_certain(self) -> bool:
+    def has_checked_enough_keys(self) -> bool:
         """Whether enough keys were checked to rule out a coincidence."""
         return not self._seen or len(self._seen) * log(self._before) >= _CERTAINTY_LOG_ODDS
 
 
 _KEYS_COUNTED: Final = 64
-"""The number of distinct keys after which `KeyPlacementCheck` stops counting. Even with two
+"""The number of distinct keys after which `KeyPartitioningChecker` stops counting. Even with two
 partitions, 20 keys rule out a coincidence.
 """
 

@@ -18,21 +18,22 @@ from typing import Generic, NamedTuple, TypeVar
 ItemT = TypeVar("ItemT", bound="Hashable")
 
 CHECK_GAP_S_MAX = 5.0
-"""The maximum time that one check adds to an item's waiting time.
+"""The most waiting time that is counted between two consecutive stall checks.
 
 The cap prevents a suspended or CPU-starved process from being reported as stalled.
 """
 
 SLACK_S = 60.0
-"""The margin that the stall timeout adds to the time for retries.
+"""The safety margin in the stall timeout, on top of the time that retries may take.
 
 The margin is ample. By default, epochs last 100 ms and retry delays are at most 5 s. A new leader
 or coordinator is found within 30 s.
 """
 
 TRIES_MAX = 10
-"""The most retries that the stall timeout allows for. A record that is retried more often may be
-reported as stalled.
+"""The largest number of retries that is used to compute the stall timeout.
+
+A record that is retried more often may be reported as stalled.
 """
 
 EXIT_FACTOR = 5
@@ -42,17 +43,17 @@ process, and lets the transactions of dead workers time out.
 
 
 class WaitCause(Enum):
-    """The cause of a wait, as far as it is known."""
+    """The reason why pending work is making no progress, as far as it is known."""
 
     UNKNOWN = auto()
     """The cause is unknown, so a restart may help."""
     EXTERNAL = auto()
     """An unresponsive broker or sink, or configured retries. A restart would not help."""
     AGENT = auto()
-    """An agent collects records, or waits for its async calls, by design."""
+    """The wait is intended: an agent is collecting a batch, or awaiting its async calls."""
 
 
-class WaitState(NamedTuple):
+class WaitingItemStatus(NamedTuple):
     """The position of a waiting item, and the cause of the wait.
 
     Fields:
@@ -74,7 +75,10 @@ class StalledItem(NamedTuple, Generic[ItemT]):
 
 @dataclass(slots=True)
 class _StallTimer:
-    """The time that an item has spent at its position, in total and without a known cause."""
+    """Measures how long a waiting item has made no progress.
+
+    ``stalled_s`` is the total time. ``unexplained_s`` is the part that has no known cause.
+    """
 
     position: object
     stalled_s: float = 0.0
@@ -82,24 +86,24 @@ class _StallTimer:
 
 
 def compute_stall_timeout_s(record_bound_s: float, retries_max: int) -> float:
-    """Return how long an item may wait before it counts as stalled.
+    """Return how long pending work may wait before it counts as stalled.
 
-    A record that hits the processing timeout on every attempt exhausts its retries within this
-    time, including the epoch in which it first fails and the one in which its failure action is
-    applied.
+    The timeout is long enough for a record to exceed the processing timeout on every attempt. It
+    also covers two more epochs: the epoch of the first failure, and the epoch in which the error
+    policy handles the record.
     """
     return SLACK_S + record_bound_s * (min(retries_max, TRIES_MAX) + 2)
 
 
 class StallDetector(Generic[ItemT]):
-    """Tracks how long each waiting item has been at its position."""
+    """Detects stalls by tracking how long each piece of pending work has not advanced."""
 
     def __init__(self) -> None:
         self._timers: dict[ItemT, _StallTimer] = {}
         self._checked_s: float | None = None
 
     def check_for_stall(
-        self, now_s: float, waiting: Mapping[ItemT, WaitState], timeout_s: float
+        self, now_s: float, waiting: Mapping[ItemT, WaitingItemStatus], timeout_s: float
     ) -> StalledItem[ItemT] | None:
         """Update the timers, and return the worst item that exceeds the timeout, or None."""
         passed_s = 0.0 if self._checked_s is None else min(now_s - self._checked_s, CHECK_GAP_S_MAX)

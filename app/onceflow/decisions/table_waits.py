@@ -1,5 +1,6 @@
-"""Decides when records that wait for tables are delivered:
-``@app.agent(orders, after=[prices], wait=5)``.
+"""Decides when a record that waits for a table may be delivered to its agent.
+
+An agent requests this with ``@app.agent(orders, after=[prices], wait=5)``.
 
 A table is ready for a record once it has read changes up to the record's time, or every change that
 existed when the record arrived. A record whose wait has timed out is delivered anyway. But it
@@ -19,7 +20,7 @@ from onceflow.errors import ConfigError
 
 
 class TableReadProgress(NamedTuple):
-    """The progress of a materialized table in one partition of its topic.
+    """How far a materialized table has read one partition of its source topic.
 
     Fields:
         has_all: whether the table has read all changes that existed when the records arrived.

@@ -16,7 +16,7 @@ from onceflow.errors import DataAtRisk
 from onceflow.ids import is_same_topic
 
 
-class KnownTopic(NamedTuple):
+class RecordedTopicIdentity(NamedTuple):
     """The recorded id and partition count of a topic."""
 
     topic_id: str
@@ -25,12 +25,12 @@ class KnownTopic(NamedTuple):
 
 def find_unsafe_topic_change(
     app_id: str,
-    known: Mapping[str, KnownTopic],
-    present: Mapping[str, KnownTopic],
+    known: Mapping[str, RecordedTopicIdentity],
+    present: Mapping[str, RecordedTopicIdentity],
     changelogs: Collection[str],
     rescaled: Mapping[str, RescaledTopic],
 ) -> DataAtRisk | None:
-    """Return the error for an application whose topics have changed, or None.
+    """Return an error if a topic changed in an unsafe way since the last run, or None.
 
     Args:
         app_id: the application id.

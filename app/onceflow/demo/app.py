@@ -63,7 +63,10 @@ class Flight(faust.Record, include_metadata=False):
 
     id: int
     hour: int
-    """The scheduled departure in hours since 1970 UTC; with the airport, the weather key."""
+    """The scheduled departure, in hours since 1970 UTC.
+
+    The airport and this hour form the key under which the weather is looked up.
+    """
     origin: str
     carrier: str
     distance: int
@@ -117,7 +120,7 @@ class Report(faust.Record, include_metadata=False):
 
 
 class Window(faust.Record, include_metadata=False):
-    """The delays of one route and weather condition in a window, emitted when it closes."""
+    """The output record for a closed window: the delays of a route in one kind of weather."""
 
     name: str
     start: int
@@ -184,7 +187,10 @@ def classify_weather(seen: Weather) -> str:
 
 
 def route_of(key: str) -> str:
-    """Return the input key that a ``by-weather`` key belongs to, for ``onceflow rescale``."""
+    """Return the route in a key of the ``by-weather`` table.
+
+    The route is the key of the input records. ``onceflow rescale`` needs it to move the entry.
+    """
     return key.partition(" ")[0]
 
 

@@ -18,17 +18,20 @@ from typing import Any, cast
 
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress
 from onceflow.demo.names import PARTITIONS, REPORTS, changelog_topic_name
-from onceflow.demo.verify import read_committed_runs
+from onceflow.demo.verify import read_committed_record_batches
 from onceflow.engine.clients.upgrade_role import ShadowProducer
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.idempotent_producer import PlainProducer
+from onceflow.kafka.idempotent_producer import NonTransactionalProducer
 
 FAULT_VARIABLE = "ONCEFLOW_DEMO_BREAK"
 """The environment variable that selects the `InjectedFault` of a worker process."""
 
 _FAULT_INTERVAL = 1_000
-"""One in this many flights is dropped or duplicated: rare errors are hard to notice."""
+"""The distance, in flights, between two flights that are dropped or duplicated.
+
+The fault is rare on purpose, because rare errors are the hardest to notice.
+"""
 
 _STALE_ROWS = 3
 _DAY_MS = 24 * 3_600_000
@@ -50,16 +53,16 @@ _COPIES = {InjectedFault.DROP: 0, InjectedFault.DOUBLE: 2}
 """The number of times that an affected flight reaches the application, per fault."""
 
 
-def break_agent(agent: Any, fault: InjectedFault) -> None:
+def inject_record_fault_into_agent(agent: Any, fault: InjectedFault) -> None:
     """Wrap an agent so that some of its input flights are dropped or duplicated."""
     copies = _COPIES[fault]
     work = cast("Callable[[Any], AsyncIterator[Any]]", agent.fun)
 
-    async def broken(flights: Any) -> AsyncIterator[Any]:
+    async def faulty_agent(flights: Any) -> AsyncIterator[Any]:
         async for row in work(_drop_or_duplicate_flights(flights, copies)):
             yield row
 
-    agent.fun = broken
+    agent.fun = faulty_agent
 
 
 async def _drop_or_duplicate_flights(flights: Any, copies: int) -> AsyncIterator[Any]:
@@ -69,14 +72,14 @@ async def _drop_or_duplicate_flights(flights: Any, copies: int) -> AsyncIterator
 
 
 async def write_stale_rows(config: ClientConfig) -> int:
-    """Write outdated values to the ``aircraft`` changelog, as an unfenced zombie would.
+    """Write outdated values to the ``aircraft`` changelog, as a zombie worker would.
 
     Returns:
         Number of stale rows.
     """
     loop = asyncio.get_running_loop()
     stale = await loop.run_in_executor(None, _find_outdated_rows, config)
-    producer = PlainProducer(config)
+    producer = NonTransactionalProducer(config)
     try:
         for (partition, key), value in stale.items():
             await producer.send(partition.topic, value, key, partition.number)
@@ -88,7 +91,7 @@ async def write_stale_rows(config: ClientConfig) -> int:
 def _find_outdated_rows(config: ClientConfig) -> dict[tuple[Partition, bytes], bytes]:
     first: dict[tuple[Partition, bytes], bytes] = {}
     last: dict[tuple[Partition, bytes], bytes] = {}
-    for run in read_committed_runs(config, changelog_topic_name("aircraft")):
+    for run in read_committed_record_batches(config, changelog_topic_name("aircraft")):
         for key, value in zip(run.keys, run.values, strict=True):
             if key is not None and value is not None:
                 first.setdefault((run.partition, key), value)
@@ -104,11 +107,11 @@ def misplace() -> None:
     )  # the same module object that the command uses
     right = rows.partitions_for
 
-    def wrong(keys: Iterable[bytes], count: int) -> list[int]:
+    def choose_wrong_partitions(keys: Iterable[bytes], count: int) -> list[int]:
         found = right(keys, count)
         return [each if each < PARTITIONS else each % PARTITIONS + PARTITIONS for each in found]
 
-    rows.partitions_for = wrong
+    rows.partitions_for = choose_wrong_partitions
 
 
 def emit_in_shadow_mode() -> None:
@@ -134,11 +137,11 @@ def forget_emitted_windows() -> None:
     closed: Any = WindowClosingProgress
     right = WindowClosingProgress.watermark_limit_ms
 
-    def earlier(self: Any, *arguments: Any) -> int | None:
+    def limit_one_day_earlier(self: Any, *arguments: Any) -> int | None:
         bound_ms = right(self, *arguments)
         return None if bound_ms is None else bound_ms - _DAY_MS
 
-    closed.watermark_limit_ms = earlier
+    closed.watermark_limit_ms = limit_one_day_earlier
 
 
 def skip_copied_records() -> None:
@@ -149,13 +152,13 @@ def skip_copied_records() -> None:
     copies: Any = import_module("onceflow.engine.tasks.upgrade_table_copies")
     right, skipped = copies._build_sealed_rows, list[Any]()  # noqa: SLF001 - the fault is injected here
 
-    def incomplete(copy: Any, runs: list[Any]) -> Any:
+    def copy_without_first_records(copy: Any, runs: list[Any]) -> Any:
         if copy.table == "hourly" and not skipped:
             skipped.extend(runs)
             runs = []
         return right(copy, runs)
 
-    copies._build_sealed_rows = incomplete  # noqa: SLF001 - the fault is injected here
+    copies._build_sealed_rows = copy_without_first_records  # noqa: SLF001 - the fault is injected here
 
 
 _ENGINE_FAULTS: dict[InjectedFault, Callable[[], None]] = {
@@ -175,6 +178,6 @@ def __getattr__(name: str) -> Any:
         _ENGINE_FAULTS[fault]()
     else:
         for agent in (ordinary.delays_per_hour, ordinary.delays_by_weather):
-            break_agent(agent, fault)
+            inject_record_fault_into_agent(agent, fault)
     globals()["app"] = ordinary.app
     return ordinary.app

@@ -36,7 +36,7 @@ from onceflow.errors import ConfigError
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.errors import ProducerFull
-from onceflow.kafka.idempotent_producer import DeliveryReport, PlainProducer
+from onceflow.kafka.idempotent_producer import DeliveryReport, NonTransactionalProducer
 from onceflow.kafka.partitioner import partition_for
 
 DISORDER_MEAN_S = 600.0
@@ -163,11 +163,11 @@ def sort_for_publishing(flights: Iterable[FlightRow], seed: int) -> list[FlightR
     """Sort flights by event time plus a random delay that depends only on the seed."""
     source = random.Random(seed)  # noqa: S311 - disorder, not secrets
 
-    def published_s(flight: FlightRow) -> float:
+    def simulated_publish_time_s(flight: FlightRow) -> float:
         delay_s = source.expovariate(1 / DISORDER_MEAN_S)
         return flight.scheduled_s + min(delay_s, DISORDER_S_MAX)
 
-    return sorted(flights, key=published_s)
+    return sorted(flights, key=simulated_publish_time_s)
 
 
 def _parse_flight(number: int, row: dict[str, str]) -> FlightRow:
@@ -207,7 +207,10 @@ _FLUSH_S = 60.0
 """Timeout for the last acknowledgements; they take milliseconds."""
 
 _FULL_PAUSE_S = 0.05
-"""The backoff when the producer's queue is full; it drains within tenths of a second."""
+"""The time to wait when the producer's queue is full.
+
+The queue drains within tenths of a second.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -324,7 +327,7 @@ async def _publish_records(
     rate: int | None = None,
     stale_partition_count: int | None = None,
 ) -> None:
-    producer = PlainProducer(config)
+    producer = NonTransactionalProducer(config)
     batch_size = _BATCH_RECORDS if rate is None else max(1, round(rate * _TICK_S))
     began_s = time.monotonic()
     waiting: list[asyncio.Future[DeliveryReport]] = []
@@ -348,7 +351,7 @@ async def _publish_records(
 
 
 async def _send_with_backpressure(
-    producer: PlainProducer, topic: str, record: Record, partition: int | None
+    producer: NonTransactionalProducer, topic: str, record: Record, partition: int | None
 ) -> asyncio.Future[DeliveryReport]:
     while True:
         try:

@@ -79,17 +79,21 @@ class WorkerKillController:
             await self.poll_progress()
 
     async def wait_until_drained(self) -> None:
-        """Wait until all flights and repartitioned records are processed. See ``wait_until``."""
+        """Wait until all flights and repartitioned records have been processed.
+
+        This raises the same errors as ``wait``.
+        """
         await self.poll_progress()
         while await run_in_thread(self.monitor.has_unprocessed_records):
             await asyncio.sleep(POLL_INTERVAL_S)
             await self.poll_progress()
 
     async def start_workers(self, kills: int, flights: int) -> None:
-        """Start the workers; the first one crashes between a sink's prepare and the Kafka commit.
+        """Start the workers, and make the first worker crash during a two-phase commit.
 
-        A coordinator node is killed too. With few flights the crash point may not be reached: once
-        ``flights`` are processed, the worker is killed like any other.
+        The crash comes after a sink has prepared and before Kafka commits. A coordinator node is
+        killed too. A short run may never reach the crash point. In that case the worker is killed
+        with SIGKILL once ``flights`` flights have been processed.
 
         Args:
             kills: the number of worker kills planned for the run.
@@ -161,7 +165,12 @@ class WorkerKillController:
         self.display.report(f"all partitions resumed after {recovery_s:.1f} s")
 
     async def poll_progress(self) -> None:
-        """Read the offsets once and check the processes. Raises like ``wait_until``."""
+        """Read the committed offsets once, and check that the processes are still running.
+
+        Raises:
+            Unreachable: nothing was committed for too long.
+            DemoProcessExited: a process exited without being killed.
+        """
         processes, monitor = self.processes, self.monitor
         supervisors = processes.former, processes.heir, processes.workers
         for each in self._polled_monitors:

@@ -52,9 +52,10 @@ def sink_name_for_schema(schema: str) -> str:
 
 
 def repartition_topic_name(app_id: str) -> str:
-    """Return Faust's name for the ``group_by`` topic: agent, topic, name of the grouping.
+    """Return the name of the demo's repartition topic, which ``group_by`` creates.
 
-    In an upgraded version, the name is prefixed with the application id.
+    Faust builds the name from the agent, the source topic and the name of the grouping. After the
+    upgrade, the name is prefixed with the application id.
     """
     name = "aircraft-totals-flights-tail-repartition"
     return name if app_id == OLD_APP_ID else f"{app_id}-{name}"
@@ -71,6 +72,8 @@ def list_partitions(topic: str, count: int = PARTITIONS) -> list[Partition]:
 
 
 TOPIC_CONFIG = {"retention.ms": "-1", "segment.ms": str(400 * 24 * 3_600_000)}
-"""The config of every demo topic. The records have timestamps from 2013, so with the defaults Kafka
-would delete them within minutes and roll a segment per week of event time.
+"""The Kafka config of every demo topic: unlimited retention and long segments.
+
+The records have timestamps from 2013. With the default config, Kafka would delete them within
+minutes, and would start a new segment for each week of event time.
 """

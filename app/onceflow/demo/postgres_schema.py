@@ -25,7 +25,7 @@ from onceflow.demo.names import (
     sink_name_for_schema,
 )
 from onceflow.errors import ConfigError, OnceflowError, Unreachable
-from onceflow.observe.redaction import redact_quotations
+from onceflow.observe.redaction import redact_quoted_text
 
 if TYPE_CHECKING:
     from onceflow.demo.expected_results import Row
@@ -50,7 +50,10 @@ _PREPARED_MIN = 8
 _CONNECT_S = 5
 _STATEMENT_MS = 60_000
 _LOCK_MS = 10_000
-"""The lock timeout. A lock that is held for longer belongs to a prepared transaction."""
+"""The PostgreSQL lock timeout.
+
+Only a prepared transaction holds a lock for longer than this.
+"""
 
 
 class PostgresServerUnusable(OnceflowError):  # noqa: N818 - as all of our errors
@@ -58,7 +61,7 @@ class PostgresServerUnusable(OnceflowError):  # noqa: N818 - as all of our error
 
 
 @dataclass(frozen=True, slots=True)
-class DemoSchema:
+class DemoPostgresSchema:
     """A PostgreSQL schema that belongs to one demo run.
 
     Fields:
@@ -89,7 +92,7 @@ class DemoSchema:
             Unreachable: the request failed.
         """
         with self._connect() as connection:
-            connection.execute(sql.SQL("CREATE SCHEMA {}").format(self._schema))
+            connection.execute(sql.SQL("CREATE SCHEMA {}").format(self._schema_identifier))
 
     def read_hourly_rows(self) -> dict[tuple[str, int], Row]:
         """Return the statistics, keyed by route and hour. Blocks.
@@ -99,7 +102,7 @@ class DemoSchema:
         """
         columns = sql.SQL(", ").join(map(sql.Identifier, HOURLY_COLUMNS))
         query = sql.SQL("SELECT {} FROM {}.{}").format(
-            columns, self._schema, sql.Identifier(HOURLY_TABLE)
+            columns, self._schema_identifier, sql.Identifier(HOURLY_TABLE)
         )
         with self._connect() as connection:
             found = connection.execute(query).fetchall()
@@ -120,7 +123,9 @@ class DemoSchema:
             with self._connect() as connection:
                 for gid in self._query_prepared_gids(connection):
                     connection.execute(sql.SQL("ROLLBACK PREPARED {}").format(sql.Literal(gid)))
-                connection.execute(sql.SQL("DROP SCHEMA IF EXISTS {} CASCADE").format(self._schema))
+                connection.execute(
+                    sql.SQL("DROP SCHEMA IF EXISTS {} CASCADE").format(self._schema_identifier)
+                )
         except Unreachable as error:
             report(f"{error}. Drop the schema manually: DROP SCHEMA {self.schema} CASCADE")
         else:
@@ -152,7 +157,7 @@ class DemoSchema:
             )
 
     @property
-    def _schema(self) -> sql.Identifier:
+    def _schema_identifier(self) -> sql.Identifier:
         return sql.Identifier(self.schema)
 
     def _query_prepared_gids(self, connection: psycopg.Connection[tuple[Any, ...]]) -> list[str]:
@@ -184,12 +189,14 @@ class DemoSchema:
 class Found:
     """The schema chosen for the statistics (None for SQLite), and a description of the choice."""
 
-    place: DemoSchema | None
+    place: DemoPostgresSchema | None
     why: str
 
 
 def choose_statistics_database(setting: str | None) -> Found:
-    """Choose PostgreSQL or SQLite for the statistics, as the setting requests. Changes nothing.
+    """Choose whether the demo writes its statistics to PostgreSQL or to SQLite.
+
+    This function creates nothing in either database.
 
     Args:
         setting: value of ``ONCEFLOW_DEMO_POSTGRES``: a dsn, ``local``, ``off``, or None to take the
@@ -203,9 +210,9 @@ def choose_statistics_database(setting: str | None) -> Found:
     schema = f"onceflow_demo_{secrets.token_hex(4)}"
     try:
         if setting in (None, "", LOCAL):
-            demo_schema = DemoSchema(_find_local_dsn(), schema)
+            demo_schema = DemoPostgresSchema(_find_local_dsn(), schema)
         else:
-            demo_schema = DemoSchema(_validate_dsn(setting), schema)
+            demo_schema = DemoPostgresSchema(_validate_dsn(setting), schema)
         demo_schema.check_server()
     except PostgresServerUnusable as unfit:
         if not setting:
@@ -231,7 +238,7 @@ def _validate_dsn(dsn: str) -> str:
         conninfo.conninfo_to_dict(dsn)
     except psycopg.ProgrammingError as error:
         raise PostgresServerUnusable(
-            f"the connection string is invalid ({redact_quotations(_format_error(error))})"
+            f"the connection string is invalid ({redact_quoted_text(_format_error(error))})"
         ) from None
     return dsn
 

@@ -1,4 +1,4 @@
-"""Watches a run from outside, by the offsets that its group has committed, and shows its progress.
+"""Monitors a demo run through its committed offsets, and displays its progress.
 
 Each poll reads the group's committed offsets with their markers. A commit of any worker moves them;
 the marker names the incarnation that committed and its epoch, so the highest epoch of each
@@ -30,7 +30,7 @@ from rich.progress import (
 from rich.table import Table
 from rich.text import Text
 
-from onceflow.decisions.commit.marker import CommittedOffset, ReleaseState, parse_marker
+from onceflow.decisions.commit.marker import CommittedOffset, PartitionReleaseState, parse_marker
 from onceflow.demo.names import (
     APP_ID,
     FLIGHTS,
@@ -44,7 +44,7 @@ from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import ChangelogReader
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import CommittedOffsetReader, OffsetStability
+from onceflow.kafka.offsets import CommittedOffsetReader, OffsetReadConsistency
 from onceflow.safe_text import escape_controls
 
 _LINES = 10
@@ -113,12 +113,12 @@ _NO_OFFSET = CommittedOffset(None, None)
 
 
 @dataclass(slots=True)
-class WorkerKill:
+class WorkerKillRecord:
     """One kill of a worker, and the recovery from it.
 
     Fields:
         at_s: the monotonic time of the kill.
-        incarnation: the incarnation that was killed.
+        incarnation: the id of the worker instance that was killed.
         stood: the committed offsets at the time of the kill.
         recovery_s: the time until all partitions resumed; None while recovering.
     """
@@ -156,7 +156,7 @@ class ProgressMonitor:
     commit_epochs: dict[Incarnation, CommitEpoch] = field(
         default_factory=dict["Incarnation", "CommitEpoch"]
     )
-    kills: list[WorkerKill] = field(default_factory=list[WorkerKill])
+    kills: list[WorkerKillRecord] = field(default_factory=list[WorkerKillRecord])
     most_per_s: float = 0.0
     _measured: tuple[float, int] = (0.0, 0)
     _offsets: CommittedOffsetReader = field(init=False)
@@ -180,7 +180,9 @@ class ProgressMonitor:
         )
         self.counts = {name: topic.partition_count for name, topic in topics.items()}
         partitions = [each for topic in topics for each in self._list_partitions(topic)]
-        found = await self._offsets.fetch_committed(self.app_id, partitions, OffsetStability.LATEST)
+        found = await self._offsets.fetch_committed(
+            self.app_id, partitions, OffsetReadConsistency.LATEST
+        )
         for partition, row in found.items():
             marker = parse_marker(row.metadata)
             self.committed[partition] = CommittedOffset(Offset(row.offset or 0), marker)
@@ -197,7 +199,7 @@ class ProgressMonitor:
 
     @property
     def commits(self) -> int:
-        """The number of commits observed in all incarnations."""
+        """The number of commits observed so far, summed over all worker instances."""
         return sum(self.commit_epochs.values())
 
     @property
@@ -218,10 +220,11 @@ class ProgressMonitor:
         )
 
     def has_read_old_partitions(self, stopped: frozenset[str] = frozenset()) -> bool:
-        """Return whether all flights in the original partitions are committed.
+        """Return whether all flights in the partitions from before the rescale are committed.
 
-        Running workers must also own these partitions, so that they hand them over when they stop.
-        ``stopped`` lists incarnations that are no longer running.
+        The result is also False unless running workers own all of these partitions. The rescale
+        needs the owners to hand the partitions over when they stop. ``stopped`` lists incarnations
+        that are no longer running.
         """
         old = list_partitions(FLIGHTS)
         markers = [self.committed.get(each, _NO_OFFSET).marker for each in old]
@@ -229,24 +232,24 @@ class ProgressMonitor:
             self._get_committed_offset(each) >= self.ends.get(each, 0) for each in old
         ) and all(
             each is not None
-            and each.released is ReleaseState.HELD
+            and each.released is PartitionReleaseState.HELD
             and each.incarnation not in stopped
             for each in markers
         )
 
     @property
     def owners(self) -> frozenset[str]:
-        """The incarnations that own at least one partition."""
+        """The ids of the worker instances that own at least one partition."""
         return frozenset(at.marker.incarnation for at in self.committed.values() if at.marker)
 
     def record_kill(self, at_s: float, incarnation: str) -> None:
-        """Record that an incarnation was killed at ``at_s`` (monotonic)."""
+        """Record that a worker instance was killed at the monotonic time ``at_s``."""
         stood = {
             each: self._get_committed_offset(each)
             for each in self._list_partitions(FLIGHTS)
             if self.committed.get(each, _NO_OFFSET).marker  # nobody reads the others yet
         }
-        self.kills.append(WorkerKill(at_s, incarnation, stood))
+        self.kills.append(WorkerKillRecord(at_s, incarnation, stood))
 
     def is_recovering(self) -> bool:
         """Return whether a killed worker's partitions have not resumed yet."""

@@ -52,7 +52,7 @@ from onceflow.demo.names import (
     WINDOWS,
     list_partitions,
 )
-from onceflow.demo.postgres_schema import DemoSchema, choose_statistics_database
+from onceflow.demo.postgres_schema import DemoPostgresSchema, choose_statistics_database
 from onceflow.demo.progress_display import ProgressDisplay, ProgressMonitor
 from onceflow.demo.upgrade_and_rescale import UpgradeAndRescaleDriver
 from onceflow.demo.verify import VerificationResult, verify_results
@@ -72,18 +72,21 @@ QUICK_FLIGHTS = 27_004
 """The number of flights in a quick run: all flights of January."""
 
 _OLD_VERSION_DIVISOR = 16
-"""One in this many flights is published before or during the upgrade."""
+"""Sets the share of flights that is published by the end of the upgrade.
+
+The share is the total number of flights divided by this number.
+"""
 
 _OLD_VERSION_FLIGHTS_MIN = 1_200
-"""The least number of flights to publish by the end of the upgrade.
+"""The minimum number of flights that are published by the end of the upgrade.
 
-This lets the old version close some windows even in a short run. The minimum is reduced to half of
-all flights if there are too few.
+The minimum lets the old version close some windows even in a short run. It is capped at half of all
+flights.
 """
 
 
 @dataclass(frozen=True, slots=True)
-class DemoPlan:
+class DemoRunOptions:
     """The options of a demo run.
 
     Fields:
@@ -102,8 +105,8 @@ class DemoPlan:
     seed: int = 2013
     partitions: int = 8
 
-    def to_quick_plan(self) -> DemoPlan:
-        """Return a quick version of this plan: fewer flights and kills, and no rescale."""
+    def to_quick_plan(self) -> DemoRunOptions:
+        """Return the options for a quick run: fewer flights and kills, and no rescale."""
         flights = min(self.flights or QUICK_FLIGHTS, QUICK_FLIGHTS)
         return replace(self, flights=flights, kills=min(self.kills, 2), partitions=PARTITIONS)
 
@@ -147,7 +150,7 @@ class DemoRunResult:
         )
 
 
-def run_demo(plan: DemoPlan) -> DemoRunResult:
+def run_demo(plan: DemoRunOptions) -> DemoRunResult:
     """Run the demo, showing its progress on standard error.
 
     Raises:
@@ -198,7 +201,7 @@ class _SinkTargets:
     """The sinks' destinations: a directory, and a PostgreSQL schema if there is a server."""
 
     directory: Path
-    place: DemoSchema | None
+    place: DemoPostgresSchema | None
 
     def environ(self) -> dict[str, str]:
         """Return the environment variables that point the workers at these destinations."""
@@ -216,7 +219,7 @@ class _SinkTargets:
 class _DemoRun:
     def __init__(
         self,
-        plan: DemoPlan,
+        plan: DemoRunOptions,
         config: ClientConfig,
         display: ProgressDisplay,
         processes: DemoProcesses,

@@ -34,7 +34,7 @@ _MOVING = "moving the rows of"
 """Text that ``onceflow rescale`` prints when it starts to move a table's state."""
 
 _STILL_MEMBERS = "members are in the group"
-"""Text in the error of ``onceflow rescale`` when the consumer group is not empty.
+"""Text in the error that ``onceflow rescale`` prints if the group still has members.
 
 A killed worker stays in the group until its session expires.
 """
@@ -42,16 +42,20 @@ A killed worker stays in the group until its session expires.
 _START_WORKERS = re.compile("start (the workers|a worker)")
 """Matches the message in which ``onceflow rescale`` asks for workers to be started.
 
-The workers may still have to read the old partitions, or to hand them over. They may also have to
-report the outcome of a sink transaction that the coordinator missed during an election.
+The command needs workers for one of three reasons:
+
+- The old partitions still have unread records.
+- The old partitions have not been handed over.
+- The coordinator missed the outcome of a sink transaction during a leader election.
 """
 
 _TENTHS = 1, 2, 9
-"""The points at which the demo's rescale changes phase, in tenths of the flights.
+"""The boundaries between the four phases of the rescale, in tenths of the flights.
 
-Up to the first point, flights are published with the old partition count. Up to the second, they
-use the new count, but the state has not moved yet. Up to the third, they are published after the
-state has moved. The remaining flights come from a producer that still uses the old count.
+1. Flights are published with the old partition count.
+2. Flights are published with the new count, but the state has not moved yet.
+3. Flights are published after the state has moved.
+4. The remaining flights come from a producer that still uses the old count.
 
 The first two phases are short. Until the state moves, Kafka assigns all old partitions to the first
 workers.
@@ -186,12 +190,13 @@ class UpgradeAndRescaleDriver:
         )
         await self._run_rescale_command(kills=0)
 
-        async def publish() -> None:
+        async def publish_flights_before_move() -> None:
             await publish_flights(config, flights[:early], stale_partition_count=PARTITIONS)
             await publish_flights(config, flights[early:moving])
 
         await asyncio.gather(
-            publish(), controller.start_workers(self._kills, monitor.flights_done + early)
+            publish_flights_before_move(),
+            controller.start_workers(self._kills, monitor.flights_done + early),
         )
         await self._move_state()
         report("state is redistributed; one producer still uses the old partition count")

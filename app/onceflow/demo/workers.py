@@ -1,4 +1,4 @@
-"""The demo's processes: started as a user would start them, and killed as in a crash.
+"""Starts the demo's processes as a user would, and kills them to simulate crashes.
 
 Workers run ``onceflow worker --processes``, and coordinator nodes run ``onceflow meta serve``. Each
 command runs under a guard process, so that it exits with the demo even if the demo is killed.
@@ -28,7 +28,7 @@ STOP_S = 40.0
 """The graceful shutdown timeout: a worker's transaction timeout plus a margin."""
 
 _START_S = 30.0
-"""The timeout for the guard to start its process, which normally takes 0.1 s."""
+"""How long to wait for a wrapper process to start its child, normally 0.1 s."""
 
 _KILL_S = 10.0
 """The timeout for a killed process to exit."""
@@ -151,7 +151,7 @@ class SupervisedWorkers(DemoProcess):
     """The position in the log at which the current supervisor's output begins."""
 
     def start(self, **environ: str) -> None:
-        """See ``DemoProcess.start``."""
+        """Start the supervisor process, and remember where its output begins in the log."""
         self._log_start = len(self.read_log())
         super().start(**environ)
 
@@ -165,7 +165,7 @@ class SupervisedWorkers(DemoProcess):
         return int(re.findall(rf"worker {number} started, process (\d+)", self.read_log())[-1])
 
     def find_incarnation(self, number: int) -> str:
-        """Return a worker's latest incarnation id, or "" if it has none yet."""
+        """Return the instance id of a worker's latest start, or "" if it has none yet."""
         lines = self.read_log()[self._log_start :].splitlines()
         found = ""
         for line in lines:
@@ -243,7 +243,10 @@ class DemoProcesses:
 
 @dataclass(frozen=True, slots=True)
 class DemoProcessOptions:
-    """The new version's number of workers and partitions, and the fault to inject."""
+    """The options for the demo's processes: worker count, partition count and fault.
+
+    The two counts apply to the new version of the application.
+    """
 
     workers: int
     partitions: int

@@ -60,7 +60,10 @@ MISDIRECTED = (
 _PORT = re.compile(r":\d*$")
 
 _CONTAINER_NAMES = frozenset({"host.docker.internal", "host.containers.internal"})
-"""The names by which containers reach their host. Nobody can register .internal names."""
+"""The host names by which containers reach their host machine.
+
+These names are safe to accept, because nobody can register a name under ``.internal``.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,12 +160,12 @@ class HttpSecurity:
             ) from error
         return context
 
-    def _token_for(self, path: str) -> str:
+    def _get_required_token(self, path: str) -> str:
         return self.rows_token if path.startswith(QUERY_PATH) else self.token
 
     def is_authorized(self, path: str, authorization: str) -> bool:
         """Return whether a request has the token that its path requires, if any."""
-        token = self._token_for(path)
+        token = self._get_required_token(path)
         if not token or path in OPEN_PATHS:
             return True
         presented = parse_auth_token(authorization).encode("utf-8", "surrogateescape")
@@ -171,11 +174,15 @@ class HttpSecurity:
     def is_dns_rebinding_suspected(self, address: str, host: str, path: str = "/") -> bool:
         """Return whether a request may be a DNS rebinding attack by a website.
 
-        A browser lets a site read responses served under the site's own name. The check is skipped
-        if a token is required, which no site knows, and beyond loopback, where any name may be
-        legitimate.
+        A browser lets a website read any response that is served under the website's own host name.
+        The check is skipped if a token is required, because no website knows the token. It is also
+        skipped for non-loopback addresses, where any host name may be legitimate.
         """
-        return is_loopback(address) and not self._token_for(path) and not is_local_host_header(host)
+        return (
+            is_loopback(address)
+            and not self._get_required_token(path)
+            and not is_local_host_header(host)
+        )
 
 
 def parse_auth_token(authorization: str) -> str:

@@ -1,7 +1,8 @@
-"""The HTTP form of interactive queries, and the client that sends them to workers.
+"""The HTTP format of interactive queries, and the client that sends them to workers.
 
-A worker forwards a query in the same form in which a client sends it, adding the partitions and the
-owner's incarnation. The latter also keeps the owner from forwarding it again.
+A worker forwards a query in the same format that clients use. It adds the partitions to read, and
+the id of the worker instance that owns them (the *incarnation*). A query that has this id is never
+forwarded again.
 """
 
 from __future__ import annotations

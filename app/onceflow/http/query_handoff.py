@@ -34,9 +34,9 @@ class EventLoopHandoffQueue(Generic[T]):
         self._waiting.append(item)
         if not self._is_awake and not self._loop.is_closed():
             self._is_awake = True
-            self._loop.call_soon_threadsafe(self._drain)
+            self._loop.call_soon_threadsafe(self._deliver_queued_items)
 
-    def _drain(self) -> None:
+    def _deliver_queued_items(self) -> None:
         self._is_awake = (
             False  # Items put from now on may be missed here, so they wake the loop again.
         )
@@ -45,10 +45,10 @@ class EventLoopHandoffQueue(Generic[T]):
                 self._take(self._waiting.popleft())
         finally:  # A failing item must not block the others.
             if self._waiting:
-                self._loop.call_soon(self._drain)
+                self._loop.call_soon(self._deliver_queued_items)
 
 
-class QueryEndpoint(NamedTuple):
+class WorkerQueryReceiver(NamedTuple):
     """A worker's event loop, and the function that accepts queries on it."""
 
     loop: asyncio.AbstractEventLoop

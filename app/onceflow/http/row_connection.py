@@ -93,19 +93,21 @@ def _build_response_head(status: int, now_s: int) -> str:
 
 
 @dataclass(slots=True, eq=False)
-class LookupService:
-    """The state shared by the fast-path connections of one event loop.
+class FastLookupConnectionManager:
+    """Serves the single-key lookup connections of one event loop, in batches.
 
     Attributes:
-        loop: serves the connections.
+        loop: the event loop that serves the connections.
         submit: submits a query for execution.
         send_back: returns a finished query to this loop.
         is_authorized: checks the value of an ``Authorization`` header.
-        web_server: creates the protocol for all other requests; None if that runs on another loop.
-        other: the service to which connections move: the worker loop's for lookups, the web server
-            loop's for everything else.
+        web_server: creates the protocol for all other requests; None if the web server runs on
+            another loop.
+        other: the manager on the other event loop. A connection moves to the worker's loop for
+            lookups, and to the web server's loop for any other request.
         open: the connections that are served here, the oldest first.
-        _waiting, _served: the connections with unprocessed data, and those of the last batch.
+        _waiting: the connections with unprocessed data.
+        _served: the connections of the last batch.
         _is_gathering: whether a batch is being collected.
         _responses: responses that are not sent yet.
     """
@@ -115,7 +117,7 @@ class LookupService:
     send_back: Callable[[PendingQuery], None]
     is_authorized: Callable[[str], bool]
     web_server: Callable[[], StreamCallbacks] | None = None
-    other: LookupService | None = None
+    other: FastLookupConnectionManager | None = None
     open: dict[asyncio.Transport, None] = field(default_factory=dict)
     _arriving: set[asyncio.Task[Any]] = field(default_factory=set)
     _waiting: list[LookupConnection] = field(default_factory=list)
@@ -124,11 +126,11 @@ class LookupService:
     _responses: list[tuple[asyncio.Transport, bytes]] = field(default_factory=list)
 
     def schedule_connection(self, connection: LookupConnection) -> None:
-        """Schedule a connection with new data for the next batch. Serve it immediately if no other
-        connection is active.
+        """Schedule a connection that has new data to be served in the next batch.
 
-        Queries served back to back take a third of the CPU time that they take between an agent's
-        records, because the CPU caches stay warm.
+        If no other connection is active, the connection is served immediately. Batching keeps the
+        CPU caches warm. A query in a batch takes a third of the CPU time of a query that is served
+        between two input records.
         """
         self._waiting.append(connection)
         if not self._is_gathering:
@@ -174,7 +176,7 @@ class LookupService:
 class LookupConnection(StreamCallbacks):
     """A connection that has carried only single-key lookups so far."""
 
-    def __init__(self, service: LookupService, data: bytes = b"") -> None:
+    def __init__(self, service: FastLookupConnectionManager, data: bytes = b"") -> None:
         """Serve a connection; ``data`` has already been read from it."""
         self._service = service
         self._transport: asyncio.Transport
@@ -240,7 +242,7 @@ class LookupConnection(StreamCallbacks):
         if found is None or len(data) > HTTP_LINE_BYTES_MAX:
             return None
         if headers != self._headers:
-            if not self._accepts_headers(headers):
+            if not self._are_headers_valid_for_fast_path(headers):
                 return None
             self._headers = headers
         table, key, query = found.groups("")
@@ -252,7 +254,7 @@ class LookupConnection(StreamCallbacks):
         except (Unanswered, UnicodeDecodeError):
             return None
 
-    def _accepts_headers(self, headers: bytes) -> bool:
+    def _are_headers_valid_for_fast_path(self, headers: bytes) -> bool:
         """Return whether the headers are complete, authorized, and announce no body."""
         *lines, behind, rest = headers.split(b"\r\n")
         found = [_HEADER.fullmatch(line) for line in lines]
@@ -285,7 +287,7 @@ class LookupConnection(StreamCallbacks):
         self._transport.resume_reading()
         web_server.data_received(data)
 
-    def _move_to_loop(self, service: LookupService, data: bytes) -> None:
+    def _move_to_loop(self, service: FastLookupConnectionManager, data: bytes) -> None:
         """Move the connection to another service's event loop."""
         if self._transport.get_write_buffer_size():  # The client is not reading; it can reconnect.
             self._transport.close()

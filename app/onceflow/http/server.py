@@ -42,14 +42,14 @@ from onceflow.http.query_api import StateQuery
 from onceflow.http.query_handoff import (
     EventLoopHandoffQueue,
     PendingQuery,
-    QueryEndpoint,
     QueryOutcome,
+    WorkerQueryReceiver,
 )
 from onceflow.http.row_connection import (
     LOOP_BUSY_ERROR,
     SECURITY_HEADERS,
+    FastLookupConnectionManager,
     LookupConnection,
-    LookupService,
     build_json_response_headers,
     encode_http_reply,
 )
@@ -79,14 +79,14 @@ _own_ports: set[int] = set()
 """Ports on which this process listens: each application in it needs one."""
 
 _ACCEPT_PASSES = 3
-"""How many event loop iterations to wait before the server is closed. A newly accepted connection
-can be closed only after that many.
+"""How many event loop iterations to wait before closing the server.
 
-A server that is closed earlier leaves the connection's socket open (CPython 3.11).
+asyncio needs this many iterations to set up a newly accepted connection. If the server is closed
+earlier, the connection's socket stays open (CPython 3.11).
 """
 
 
-class AddressOrigin(StrEnum):
+class ListenAddressOrigin(StrEnum):
     """Whether a listen address is the default or was configured. Only the default address may fall
     back to another port.
     """
@@ -101,10 +101,10 @@ class HttpAddress:
 
     host: str = DEFAULT_HOST
     port: int = DEFAULT_PORT
-    origin: AddressOrigin = AddressOrigin.DEFAULT
+    origin: ListenAddressOrigin = ListenAddressOrigin.DEFAULT
 
     @classmethod
-    def parse(cls, text: str, origin: AddressOrigin) -> Self:
+    def parse(cls, text: str, origin: ListenAddressOrigin) -> Self:
         """Read ``host:port``, ``[v6-address]:port``, ``:port`` or ``port``."""
         host, colon, number = text.strip().rpartition(":")
         host = host.removeprefix("[").removesuffix("]")
@@ -154,7 +154,7 @@ class HttpDataSources:
     metrics: MetricsSource
     health: HealthSource
     board: StatusSource
-    rows: QueryEndpoint | None = None
+    rows: WorkerQueryReceiver | None = None
     """Serves interactive queries."""
     measure: Callable[[], Future[None]] | None = None
     """Refreshes the metrics and status for a request. Refreshing them continuously would cost too
@@ -175,7 +175,7 @@ class HttpServer:
         self._context: ssl.SSLContext | None = None
         self._runner = self._create_runner()
         self._serving: _RunningServer | None = None
-        self._lookups: LookupService | None = None
+        self._lookups: FastLookupConnectionManager | None = None
         self._port = address.port
 
     @property
@@ -259,7 +259,7 @@ class HttpServer:
         app.router.add_get("/health/live", self._handle_liveness)
         app.router.add_get("/health/ready", self._handle_readiness)
         if isinstance(self._sources.health, WorkerHealth):
-            app.router.add_get("/health/active", self._handle_active_probe)
+            app.router.add_get("/health/active", self._handle_active_version_probe)
         app.router.add_get(QUERY_PATH + "{table}", self._handle_state_query)
         app.router.add_get(QUERY_PATH + "{table}/{key:(?s:.*)}", self._handle_state_query)
         return web.AppRunner(
@@ -281,9 +281,11 @@ class HttpServer:
             back = EventLoopHandoffQueue(loop, PendingQuery.deliver).put
             is_authorized = partial(self._security.is_authorized, QUERY_PATH)
             submit = EventLoopHandoffQueue(worker.loop, worker.take).put
-            self._lookups = LookupService(loop, submit, back, is_authorized, create_protocol)
+            self._lookups = FastLookupConnectionManager(
+                loop, submit, back, is_authorized, create_protocol
+            )
             if self._context is None:
-                here = LookupService(
+                here = FastLookupConnectionManager(
                     worker.loop,
                     worker.take,
                     PendingQuery.deliver,
@@ -331,7 +333,10 @@ class HttpServer:
         return response
 
     async def _refresh_measurements(self) -> None:
-        """Make the worker refresh its measurements. If its loop is stuck, old ones are served."""
+        """Ask the worker to refresh its metrics and status.
+
+        If the worker's event loop is stuck, stop waiting, so that the previous values are served.
+        """
         if self._sources.measure is not None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(limits.PAGE_STALE_S):
@@ -375,7 +380,7 @@ class HttpServer:
     async def _handle_readiness(self, _: web.Request) -> web.Response:
         return _build_health_response(self._sources.health.check_readiness())
 
-    async def _handle_active_probe(self, _: web.Request) -> web.Response:
+    async def _handle_active_version_probe(self, _: web.Request) -> web.Response:
         return _build_health_response(cast("WorkerHealth", self._sources.health).active())
 
 
@@ -385,7 +390,7 @@ _QUERIES_DISABLED = (
 )
 
 
-async def _execute_query(query: StateQuery, service: LookupService) -> QueryOutcome:
+async def _execute_query(query: StateQuery, service: FastLookupConnectionManager) -> QueryOutcome:
     responded = asyncio.Event()
     pending = PendingQuery(query, lambda _: responded.set(), service.send_back)
     service.submit(pending)
@@ -400,8 +405,8 @@ async def _execute_query(query: StateQuery, service: LookupService) -> QueryOutc
 class _ConnectionLimitingSocket(socket.socket):
     """A listening socket that closes its oldest connection when it has too many.
 
-    So health probes succeed even if other clients hold connections without sending requests or
-    reading responses. Connections that are still in the TLS handshake count too.
+    Health probes therefore succeed even if other clients hold connections without sending requests
+    or reading responses. Connections that are still in the TLS handshake count too.
     """
 
     def __init__(self, bound: socket.socket) -> None:
@@ -433,10 +438,12 @@ def _build_json_response(status: HTTPStatus, document: object) -> web.Response:
 
 
 def _open_listener(address: HttpAddress) -> _ConnectionLimitingSocket:
-    """Open a listening socket on an address. If the port is taken, try the next ports, but only for
-    the default address or a port that this process itself uses.
+    """Open a listening socket on an address.
+
+    If the port is in use, the following ports are tried in two cases: the address is the default,
+    or this process itself uses the port.
     """
-    is_fixed = address.origin is AddressOrigin.EXPLICIT and address.port not in _own_ports
+    is_fixed = address.origin is ListenAddressOrigin.EXPLICIT and address.port not in _own_ports
     may_move = address.port != 0 and not is_fixed
     last = min(address.port + limits.HTTP_PORTS_TRIED_MAX, _PORT_MAX) if may_move else address.port
     port = address.port

@@ -1,12 +1,13 @@
 """Renders the status of a worker or coordinator node as a self-contained HTML page.
 
-The page begins with a verdict: either all is well, or it names the problems and their remedies.
+The page begins with a summary (the *verdict*). The summary either says that all is well, or lists
+the problems and their remedies.
 
-The styles and the refresh script are inline, and the content security policy allows only these two,
-by their digests. The template engine escapes all values. Without the script the page reloads
+The styles and the refresh script are inline. The content security policy allows only these two, by
+their digests. The template engine escapes all values. If the script cannot run, the page reloads
 itself.
 
-The only module that imports jinja2.
+This is the only module that imports jinja2.
 """
 
 from __future__ import annotations
@@ -85,13 +86,13 @@ _ROLE_HEADLINES: Final[dict[str | None, str]] = {
     "draining": "Draining: this version finishes its records for the cutover",
     "inactive": "Inactive: this version emits no output, and is kept for a rollback",
 }
-"""The headline of a worker without problems, if its version is not the active one."""
+"""The page headlines for a healthy worker that is not the active version of an upgrade."""
 
 _NO_COMMIT_S = 60.0
 """How long records may wait without a commit before the page reports a problem."""
 
 _AGENTS_NAMED_MAX = 3
-"""The number of failing agents listed in the verdict; the dead-letter section lists all."""
+"""How many failing agents the page summary names. The dead-letter section lists all."""
 
 
 class ProblemSeverity(StrEnum):
@@ -112,7 +113,7 @@ class StatusProblem:
 
 
 @dataclass(frozen=True, slots=True)
-class PageVerdict:
+class StatusPageSummary:
     """The page's headline and all problems, the most severe first."""
 
     level: ProblemSeverity
@@ -120,7 +121,9 @@ class PageVerdict:
     problems: tuple[StatusProblem, ...]
 
 
-def build_page_verdict(document: WorkerStatusDocument | NodeStatusDocument) -> PageVerdict:
+def build_status_page_summary(
+    document: WorkerStatusDocument | NodeStatusDocument,
+) -> StatusPageSummary:
     if isinstance(document, WorkerStatusDocument):
         problems = sorted(
             _find_worker_problems(document), key=lambda each: each.level is not ProblemSeverity.BAD
@@ -128,11 +131,12 @@ def build_page_verdict(document: WorkerStatusDocument | NodeStatusDocument) -> P
         good = _ROLE_HEADLINES.get(document.role, "Running: everything is committed exactly once")
     else:
         problems = sorted(
-            _find_node_problems(document), key=lambda each: each.level is not ProblemSeverity.BAD
+            _find_coordinator_node_problems(document),
+            key=lambda each: each.level is not ProblemSeverity.BAD,
         )
         good = "Running: this node is up to date"
     if not problems:
-        return PageVerdict(ProblemSeverity.GOOD, good, ())
+        return StatusPageSummary(ProblemSeverity.GOOD, good, ())
     level = problems[0].level
     headline = (
         "Something needs attention" if level is ProblemSeverity.BAD else "Running, with warnings"
@@ -143,7 +147,7 @@ def build_page_verdict(document: WorkerStatusDocument | NodeStatusDocument) -> P
         and document.state == "starting"
     ):
         headline = "Starting"
-    return PageVerdict(level, headline, tuple(problems))
+    return StatusPageSummary(level, headline, tuple(problems))
 
 
 def _find_worker_problems(document: WorkerStatusDocument) -> Iterator[StatusProblem]:
@@ -233,7 +237,7 @@ def _pluralize(count: int, what: str) -> str:
     return f"{count:,} {what}" if count == 1 else f"{count:,} {what}s"
 
 
-def _find_node_problems(document: NodeStatusDocument) -> Iterator[StatusProblem]:
+def _find_coordinator_node_problems(document: NodeStatusDocument) -> Iterator[StatusProblem]:
     for reason in document.reasons:
         yield StatusProblem(ProblemSeverity.BAD, reason.replace("_", " "), _NODE_ADVICE[reason])
     member = document.member
@@ -283,7 +287,7 @@ def render_status_page(document: WorkerStatusDocument | NodeStatusDocument) -> s
     template = _get_jinja_environment().get_template("worker.html" if is_worker else "member.html")
     return template.render(
         it=document,
-        verdict=build_page_verdict(document),
+        verdict=build_status_page_summary(document),
         **(
             _build_plots_and_diagrams(document)
             if isinstance(document, WorkerStatusDocument)
@@ -332,7 +336,7 @@ def _get_jinja_environment() -> Environment:
         loader=FunctionLoader(_read_asset),
         autoescape=select_autoescape(["html"]),
         undefined=StrictUndefined,
-        finalize=_sanitize_value,
+        finalize=_sanitize_for_html,
         trim_blocks=True,
         lstrip_blocks=True,
     )
@@ -349,7 +353,7 @@ def _get_jinja_environment() -> Environment:
     return environment
 
 
-def _sanitize_value(value: object) -> object:
+def _sanitize_for_html(value: object) -> object:
     """Make a string safe to display in HTML; return markup and other values unchanged."""
     return escape_controls(value) if type(value) is str else value
 

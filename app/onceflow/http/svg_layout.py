@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple
 
-from onceflow.observe.status_snapshot import TREND_S, DiagramNode, NodeKind, TopologyDiagram
+from onceflow.observe.status_snapshot import TREND_S, DiagramNode, DiagramNodeKind, TopologyDiagram
 
 WIDTH, HEIGHT = 600, 60
 
@@ -128,8 +128,12 @@ def layout_topology(topology: TopologyDiagram, direction: FlowDirection) -> Topo
 
 
 def _get_node_label(node: DiagramNode) -> str:
-    """Return a node's display name; for an agent, without its module."""
-    return node.name.rpartition(".")[2] if node.kind is NodeKind.AGENT else node.label or node.name
+    """Return a node's display name. An agent's name is shown without its module."""
+    return (
+        node.name.rpartition(".")[2]
+        if node.kind is DiagramNodeKind.AGENT
+        else node.label or node.name
+    )
 
 
 def _truncate_middle(text: str, characters: int) -> str:
@@ -145,9 +149,11 @@ def _assign_layers(topology: TopologyDiagram) -> list[list[DiagramNode]]:
     forward = _drop_cycle_edges(topology)
     depths: dict[str, int] = {}
 
-    def depth(node_id: str) -> int:
+    def get_node_depth(node_id: str) -> int:
         if node_id not in depths:
-            depths[node_id] = max((depth(each) + 1 for each in sources[node_id]), default=0)
+            depths[node_id] = max(
+                (get_node_depth(each) + 1 for each in sources[node_id]), default=0
+            )
         return depths[node_id]
 
     sources: dict[str, list[str]] = {node.id: [] for node in topology.nodes}
@@ -155,7 +161,7 @@ def _assign_layers(topology: TopologyDiagram) -> list[list[DiagramNode]]:
         sources[target].append(source)
     layers: dict[int, list[DiagramNode]] = {}
     for node in topology.nodes:
-        layers.setdefault(depth(node.id), []).append(node)
+        layers.setdefault(get_node_depth(node.id), []).append(node)
     ordered = [layers[number] for number in sorted(layers)]
     _reduce_crossings(ordered, forward)
     return ordered
@@ -203,13 +209,13 @@ def _reduce_crossings(layers: list[list[DiagramNode]], edges: Iterable[tuple[str
 def _build_barycenter_key(
     near: dict[str, list[str]], places: dict[str, int]
 ) -> Callable[[DiagramNode], float]:
-    def mean(node: DiagramNode) -> float:
+    def mean_neighbour_position(node: DiagramNode) -> float:
         neighbours = near.get(node.id)
         if not neighbours:
             return float(places[node.id])
         return sum(places[each] for each in neighbours) / len(neighbours)
 
-    return mean
+    return mean_neighbour_position
 
 
 def _wrap_layers_for_narrow_screen(layers: list[list[DiagramNode]]) -> list[list[DiagramNode]]:
@@ -253,7 +259,7 @@ def _route_edge(
         passed = [box for box in boxes if source.end <= box.start and box.end <= target.start]
         if not passed:
             return _build_curve((source.end, source.middle), (target.start - _TIP, target.middle))
-        lane = _find_free_lane(passed, source.middle, target.middle)
+        lane = _find_edge_path_around_boxes(passed, source.middle, target.middle)
         first, last = min(box.start for box in passed), max(box.end for box in passed)
         into = _build_curve((last, lane), (target.start - _TIP, target.middle))
         return [
@@ -263,7 +269,7 @@ def _route_edge(
         ]
     # Back to the beginning of a cycle: out of the box, beside all boxes, and in from the front.
     passed = [box for box in boxes if target.start <= box.start <= source.start]
-    lane = _find_free_lane(passed, source.middle, target.middle)
+    lane = _find_edge_path_around_boxes(passed, source.middle, target.middle)
     out, front = source.end + 2 * _CLEARANCE, target.start - 2 * _CLEARANCE
     return [
         (source.end, source.middle),
@@ -278,8 +284,8 @@ def _build_curve(start: tuple[float, float], end: tuple[float, float]) -> list[t
     return [start, (half, start[1]), (half, end[1]), end]
 
 
-def _find_free_lane(passed: list[_BoxExtent], start: int, end: int) -> int:
-    """Return the coordinate along which an edge passes these boxes with the shortest detour."""
+def _find_edge_path_around_boxes(passed: list[_BoxExtent], start: int, end: int) -> int:
+    """Return the coordinate at which an edge can pass these boxes with the least detour."""
     beside = [at for box in passed for at in (box.low - _CLEARANCE, box.high + _CLEARANCE)]
     free = [
         at

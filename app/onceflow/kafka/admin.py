@@ -1,11 +1,10 @@
 """Admin requests with timeouts: topics, configs, log offsets and consumer groups.
 
-Decides how administrative requests wait and what their failures mean. librdkafka's administration
-calls block or return futures of its own; they run on a few threads here, so that the event loop
-never blocks.
+librdkafka's admin calls either block or return their own kind of future. This module runs them on a
+few threads, so that the event loop never blocks. It also applies timeouts and classifies failures.
 
-A group that does not exist is a group without members, and no error. Describing a group joins
-nothing and changes nothing.
+A consumer group that does not exist is treated as a group without members, not as an error.
+Describing a group neither joins nor changes the group.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ from onceflow.kafka.blocking_requests import (
     CONSUMER_OFFSETS_TOPIC,
     EARLIEST,
     LATEST,
-    LogOffsets,
+    LogStartAndEndOffsets,
     SharedAdminClient,
     TopicDescription,
     describe_topics,
@@ -47,7 +46,7 @@ from onceflow.kafka.blocking_requests import (
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.errors import ConnectionMonitor
 
-__all__ = ["KafkaAdmin", "LogOffsets", "TopicDescription"]
+__all__ = ["KafkaAdmin", "LogStartAndEndOffsets", "TopicDescription"]
 
 T = TypeVar("T")
 
@@ -101,7 +100,7 @@ class KafkaAdmin:
 
     @property
     def unresponsive_s(self) -> float:
-        """The seconds for which requests have gone without any response."""
+        """How many seconds the brokers have left all admin requests unanswered."""
         return (
             0.0 if self._unanswered_since_s is None else env.monotonic() - self._unanswered_since_s
         )
@@ -316,7 +315,7 @@ class KafkaAdmin:
 
     async def fetch_watermarks(
         self, partitions: Iterable[Partition]
-    ) -> dict[Partition, LogOffsets]:
+    ) -> dict[Partition, LogStartAndEndOffsets]:
         """Return the log start offset and high watermark of each partition."""
         wanted = sorted(partitions)
         return await self.run_request(
@@ -375,14 +374,14 @@ class KafkaAdmin:
 
 
 async def prefetch_metadata(admin: KafkaAdmin, names: Iterable[str]) -> None:
-    """Fill the cache of ``admin`` with the cluster id, these topics and their configs.
+    """Fetch the cluster id, these topics and their configs into the cache of ``admin``.
 
-    This takes one round trip. Denied items are left out, so that the request that needs them is
-    sent later and reports the error.
+    This takes one round trip. An item that the ACLs deny is not cached. The code that needs the
+    item later sends its own request, which reports the error.
     """
     cache, wanted = MetadataCache(), sorted(set(names))
 
-    def fill(client: Any, timeout_s: float) -> None:
+    def fill_cache(client: Any, timeout_s: float) -> None:
         resources = [ConfigResource(ResourceType.TOPIC, name) for name in wanted]
         futures = client.describe_configs(resources, request_timeout=timeout_s)
         cache.topics = dict.fromkeys(wanted) | describe_topics(client, wanted, timeout_s)
@@ -393,11 +392,11 @@ async def prefetch_metadata(admin: KafkaAdmin, names: Iterable[str]) -> None:
                     n: e.value for n, e in entries if e.value is not None
                 }
 
-    async def describe() -> None:
+    async def fetch_topics_and_configs() -> None:
         with suppress(ConfigError):
-            await admin.run_request("describe topics", fill)
+            await admin.run_request("describe topics", fill_cache)
 
-    cache.cluster_id, _ = await asyncio.gather(admin.fetch_cluster_id(), describe())
+    cache.cluster_id, _ = await asyncio.gather(admin.fetch_cluster_id(), fetch_topics_and_configs())
     cache.expires_s = env.monotonic() + _CACHED_S
     admin.cache = cache
 
@@ -416,13 +415,13 @@ async def set_topic_configs(admin: KafkaAdmin, wanted: Mapping[str, Mapping[str,
         for topic, config in wanted.items()
     ]
 
-    def change(client: Any, timeout_s: float) -> None:
+    def alter_configs(client: Any, timeout_s: float) -> None:
         futures = client.incremental_alter_configs(resources, request_timeout=timeout_s)
         for future in futures.values():
             client.await_result(future, timeout_s)
 
     admin.cache.configs.clear()
-    await admin.run_request("alter configs", change)
+    await admin.run_request("alter configs", alter_configs)
 
 
 ABSENT = "absent"
@@ -457,7 +456,7 @@ class ConsumerGroupInfo:
 
 
 _NEVER_S = 3600
-"""A request timeout that must never expire: the longest that librdkafka accepts.
+"""The longest request timeout that librdkafka accepts, for requests that must not expire.
 
 librdkafka aborts the process if it finds a group coordinator after the request has timed out. That
 can happen after a broker pause (seen with 2.16).
@@ -476,7 +475,7 @@ async def describe_group(
 async def delete_group(admin: KafkaAdmin, name: str) -> None:
     """Delete a consumer group and its offsets; do nothing if it does not exist."""
 
-    def delete(client: Any, timeout_s: float) -> None:
+    def send_delete_request(client: Any, timeout_s: float) -> None:
         futures = client.delete_consumer_groups([name], request_timeout=_NEVER_S)
         try:
             client.await_result(futures[name], timeout_s)
@@ -489,7 +488,7 @@ async def delete_group(admin: KafkaAdmin, name: str) -> None:
             if error.args[0].code() != KafkaError.GROUP_ID_NOT_FOUND:
                 raise
 
-    await admin.run_request(f"delete group {name}", delete)
+    await admin.run_request(f"delete group {name}", send_delete_request)
 
 
 def _describe_group(client: Any, name: str, timeout_s: float) -> ConsumerGroupInfo:

@@ -14,7 +14,7 @@ from aiokafka.abc import AbstractTokenProvider  # pyright: ignore[reportMissingT
 
 from onceflow.errors import ConfigError
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.oauth_tokens import TokenCache
+from onceflow.kafka.oauth_tokens import OAuthTokenCache
 
 _UNSUPPORTED: Final = ("ssl.keystore.location", "ssl.engine.location")
 """Credentials that only librdkafka can load."""
@@ -113,7 +113,7 @@ def _open_pem_path(options: Mapping[str, str], prefix: str) -> Generator[str | N
 class _TokenProvider(AbstractTokenProvider):
     """Gives aiokafka the OAuth token that all clients of the process use."""
 
-    def __init__(self, tokens: TokenCache | None) -> None:
+    def __init__(self, tokens: OAuthTokenCache | None) -> None:
         if tokens is None:
             raise _unsupported_option_error("this source of OAuth tokens")
         self._tokens = tokens

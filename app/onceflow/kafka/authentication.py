@@ -1,9 +1,11 @@
 """The authentication state that the Kafka clients of a process share.
 
-Kafka reports a wrong password, a throttled login and an outage of its identity provider with the
-same error code. A rejected login therefore counts as a configuration error only while the
-credentials are unproven. Once they have worked, every failure is logged and retried: librdkafka
-reconnects with backoff by itself, and the requests that wait for it fail as `Unreachable`.
+Kafka uses the same error code for a wrong password, a throttled login and an outage of the identity
+provider. A rejected login therefore counts as a configuration error only if the credentials have
+not worked yet (they are *unproven*).
+
+Once the credentials have worked, every failure is logged and retried. librdkafka reconnects with
+backoff by itself. Requests that wait for the connection fail with `Unreachable`.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from confluent_kafka import KafkaError
 from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.kafka.errors import is_rejected_login
-from onceflow.kafka.oauth_tokens import OIDC_PREFIX, TokenCache, get_token_source
+from onceflow.kafka.oauth_tokens import OIDC_PREFIX, OAuthTokenCache, get_token_source
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.redaction import redact_text
@@ -32,7 +34,10 @@ LOG_INTERVAL_S = 30.0
 """The minimum interval between two log lines about the same kind of failure."""
 
 FAILURE_REPORTED_S = 45.0
-"""How long a failed login is reported; librdkafka repeats an error only every 30 s."""
+"""How long a failed login is still reported as the current problem.
+
+librdkafka repeats an error only every 30 s.
+"""
 
 _TEMPORARY = re.compile(
     r"too many connects|throttl|internal error"  # Amazon MSK with IAM
@@ -64,7 +69,9 @@ class AuthenticationState:
 
     def __init__(self, options: Mapping[str, Any]) -> None:
         source = get_token_source(options)
-        self.tokens = None if source is None else TokenCache(source, self._on_token_fetch_error)
+        self.tokens = (
+            None if source is None else OAuthTokenCache(source, self._on_token_fetch_error)
+        )
         self._is_proven = env.was_restarted
         self._has_lacked_token = False
         self._login_failure = "", -math.inf
@@ -84,12 +91,12 @@ class AuthenticationState:
         return f"a login failed {age_s:.0f} s ago: {reason}" if age_s < FAILURE_REPORTED_S else ""
 
     def configure_client(self, settings: dict[str, Any]) -> None:
-        """Make a new client take tokens from the cache and report its failed logins here.
+        """Configure a new client to use the shared token cache and to report failed logins.
 
-        Blocks while the first token is fetched.
+        This call blocks while the first token is fetched.
 
         Raises:
-            ConfigError: the credentials are unproven, and the token source is misconfigured.
+            ConfigError: the token source is misconfigured, and the credentials have never worked.
         """
         settings["error_cb"] = partial(self._on_client_error, settings.get("error_cb"))
         if self.tokens is None:
@@ -105,7 +112,7 @@ class AuthenticationState:
         if "oauth_cb" not in settings:
             for name in [name for name in settings if name.startswith((OIDC_PREFIX, "https."))]:
                 del settings[name]
-        settings["oauth_cb"] = self.tokens.lease_token
+        settings["oauth_cb"] = self.tokens.provide_token_to_client
 
     def _on_client_error(
         self, forward: Callable[[KafkaError], object] | None, error: KafkaError
@@ -127,19 +134,19 @@ class AuthenticationState:
         ):
             return error
         self._login_failure = redact_text(reason), env.monotonic()
-        if self._is_log_due(LogEvent.AUTHENTICATION_FAILED):
+        if self._should_log_now(LogEvent.AUTHENTICATION_FAILED):
             log.warning(LogEvent.AUTHENTICATION_FAILED, error=reason)
         if self.tokens is not None and is_rejected and not _TEMPORARY.search(reason):
             self.tokens.on_token_rejected()
         return KafkaError(KafkaError._RETRY, self.describe_failure())
 
     def _on_token_fetch_error(self, error: BaseException) -> None:
-        if self._is_log_due(LogEvent.TOKEN_REFRESH_FAILED):
+        if self._should_log_now(LogEvent.TOKEN_REFRESH_FAILED):
             log.warning(
                 LogEvent.TOKEN_REFRESH_FAILED, error=_describe_token_error(error), exc_info=error
             )
 
-    def _is_log_due(self, event: LogEvent) -> bool:
+    def _should_log_now(self, event: LogEvent) -> bool:
         now_s = env.monotonic()
         is_due = now_s - self._logged_s.get(event, -math.inf) >= LOG_INTERVAL_S
         if is_due:
@@ -154,8 +161,10 @@ def _describe_token_error(error: BaseException) -> str:
 _SECURITY_OPTIONS = ("https.", "oauth_cb", "sasl.", "security.", "ssl")
 
 _states: dict[object, tuple[AuthenticationState, Mapping[str, Any]]] = {}
-"""The authentication states by cluster and credentials. The options are stored too, to keep alive
-the objects whose ids are part of the key.
+"""The authentication states, by cluster and credentials.
+
+The key contains the ``id()`` of some option values. Each entry therefore also stores the options,
+to keep these objects alive.
 """
 
 # A child process has none of its parent's threads, which may hold a lock or be fetching a token.

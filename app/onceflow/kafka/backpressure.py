@@ -1,9 +1,9 @@
-"""Counts the records that the event loop has received but not finished, for backpressure.
+"""Counts the records that the event loop has received but not yet processed.
 
-Decides when the poll thread must stop fetching and when it may resume. Two threads share the
-counters without a lock: only the poll thread adds to *posted*, only the event loop adds to
-*finished*, and their difference is in flight. ``PollLimits`` has the poll thread's sizes and
-timeouts.
+The counts decide when the poll thread must stop fetching, and when it may resume. Two threads share
+the counters without a lock. Only the poll thread adds to *posted*, and only the event loop adds to
+*finished*. The difference is the number of records in flight. ``PollLimits`` holds the poll
+thread's size limits and timeouts.
 """
 
 from __future__ import annotations
@@ -18,9 +18,10 @@ from onceflow.ids import Partition
 class BackpressureState(Enum):
     """The backpressure state of the poll thread.
 
-    OPEN becomes HELD when too much is in flight, and HELD becomes PAUSED if that lasts. Both return
-    to OPEN at the low mark. While PAUSED, only partitions with many records in flight are paused;
-    the others are still read.
+    OPEN is the normal state. It changes to HELD when too many records are in flight. If HELD lasts
+    too long, it changes to PAUSED. In that state, the partitions with many records in flight are
+    paused, and the other partitions are still read. The state returns to OPEN when the records in
+    flight drop to half of the limit.
     """
 
     OPEN = "open"
@@ -45,7 +46,7 @@ class _RecordCounter:
         return self._by_partition.get(partition, (0, 0))
 
 
-class InFlightTracker:
+class InFlightRecordTracker:
     """Counts the fetched records and bytes that are not processed yet. Fetching stops at a limit
     (the high mark) and resumes at half of it (the low mark).
     """
@@ -76,21 +77,22 @@ class InFlightTracker:
         posted, finished = self._posted.get_counts(partition), self._finished.get_counts(partition)
         return posted[0] - finished[0], posted[1] - finished[1]
 
-    def is_partition_over_share(self, partition: Partition, partitions: int) -> bool:
+    def is_partition_congested(self, partition: Partition, partitions: int) -> bool:
         """Return whether a partition has so many records in flight that it should be paused.
 
-        The threshold is half of the partition's equal share of the limit. When the limit is
-        reached, such partitions together hold at least half of the records or bytes in flight.
+        The threshold is the limit divided by twice the number of partitions. When the limit is
+        reached, the partitions above this threshold hold at least half of the records or bytes in
+        flight.
         """
         records, size_bytes = self.get_in_flight(partition)
         return max(records / self._records_max, size_bytes / self._bytes_max) * partitions > 1 / 2
 
     def is_full(self) -> bool:
-        """Whether the high mark is reached."""
+        """Whether the records or bytes in flight have reached their limit."""
         return self.records >= self._records_max or self.size_bytes >= self._bytes_max
 
-    def is_below_low_mark(self) -> bool:
-        """Return whether both records and bytes are at or below half of their high mark."""
+    def is_below_resume_threshold(self) -> bool:
+        """Return whether both the records and the bytes in flight are at most half their limit."""
         return self.records * 2 <= self._records_max and self.size_bytes * 2 <= self._bytes_max
 
 

@@ -1,11 +1,12 @@
 """Blocking admin requests with timeouts, and the clients that send them.
 
-A request is retried during leader elections until it times out, unless the topic does not exist. A
-failure is raised as librdkafka raised it; `SharedAdminClient.run_request` classifies it.
+During a leader election, a request is retried until it times out. It is not retried if the topic
+does not exist. Failures are raised as librdkafka's own exceptions, which
+`SharedAdminClient.run_request` classifies.
 
-A client is closed explicitly, after its last use. A client that is merely dropped lives until the
-garbage collector runs. That may be on the client's own thread, where librdkafka aborts the process.
-And requests in progress in a dropped client may never complete.
+Always close a client explicitly after its last use. Otherwise the client lives until the garbage
+collector runs. If the collector runs on the client's own thread, librdkafka aborts the process.
+Requests in progress in an unreferenced client may also never complete.
 """
 
 from __future__ import annotations
@@ -45,16 +46,17 @@ from onceflow.kafka.errors import (
 T = TypeVar("T")
 
 _FIRST_STEP_S = 0.5
-"""The first timeout of a metadata request, doubled on each retry. A closed client is noticed
-between attempts.
+"""The timeout of the first attempt of a metadata request. It doubles with each retry.
+
+Between attempts, the request checks whether the client was closed.
 """
 
 
-class AbandonableAdminClient:
-    """An `AdminClient` that can be abandoned while other threads wait for its responses.
+class InterruptibleAdminClient:
+    """An `AdminClient` whose waiting callers can be interrupted from another thread.
 
-    It has all methods of `AdminClient`, without types. Leaving a ``with`` block destroys it; no
-    other thread may be using it then.
+    It has all methods of `AdminClient`, without type annotations. Leaving a ``with`` block destroys
+    the client. No other thread may be using the client at that point.
 
     Attributes:
         leaders: the id and the partition leaders of each topic, as `describe_topics` last saw them.
@@ -90,11 +92,13 @@ class AbandonableAdminClient:
         return result
 
     def metadata(self, topic: str | None, timeout_s: float) -> Any:
-        """Return the metadata of the cluster and of one topic, or of all if None. Blocks.
+        """Fetch the metadata of the cluster and of one topic. This call blocks.
 
-        ``describe_cluster()`` is avoided because it requests no topic. If such a response lists no
-        live broker, as when the only broker is fenced after a pause, librdkafka 2.16 aborts the
-        process.
+        If ``topic`` is None, all topics are fetched.
+
+        ``describe_cluster()`` is avoided because it requests no topic. librdkafka 2.16 aborts the
+        process if the response to such a request lists no live broker. That happens when the only
+        broker is fenced after a pause.
         """
         deadline, step_s = env.monotonic() + timeout_s, _FIRST_STEP_S
         topic_filter = {} if topic is None else {"topic": topic}
@@ -114,11 +118,11 @@ class AbandonableAdminClient:
 
 def create_admin_client(
     config: ClientConfig, connection: ConnectionMonitor
-) -> AbandonableAdminClient:
+) -> InterruptibleAdminClient:
     """Create an admin client that reports its errors to ``connection``."""
     with translate_kafka_errors("administration"):
         settings = build_admin_config(config, hooks=ClientHooks(on_error=connection))
-        return AbandonableAdminClient(settings, config.authentication.record_success)
+        return InterruptibleAdminClient(settings, config.authentication.record_success)
 
 
 class SharedAdminClient:
@@ -128,8 +132,8 @@ class SharedAdminClient:
         self._config = config
         self._connection = connection
         self._lock = env.lock()
-        self._users: Counter[AbandonableAdminClient] = Counter()
-        self._current: AbandonableAdminClient | None = create_admin_client(config, connection)
+        self._users: Counter[InterruptibleAdminClient] = Counter()
+        self._current: InterruptibleAdminClient | None = create_admin_client(config, connection)
 
     @property
     def is_closed(self) -> bool:
@@ -140,9 +144,11 @@ class SharedAdminClient:
     ) -> T:
         """Run a request until it succeeds or times out.
 
-        Each retry uses a new client, because an old one may hang. A client whose login was rejected
-        in an earlier call is replaced first: that rejection does not explain a failure of this
-        call, and librdkafka may not report the same error again.
+        Each retry uses a new client, because the old client may hang.
+
+        If the client's login was rejected in an earlier call, the client is replaced before the
+        first attempt. The old rejection must not be reported as the cause of a new failure, and
+        librdkafka may not report the same error twice.
         """
         deadline = env.monotonic() + timeout_s
         with self.borrow_client() as client:
@@ -185,7 +191,7 @@ class SharedAdminClient:
             raise auth_error from failure
 
     @contextmanager
-    def borrow_client(self) -> Generator[AbandonableAdminClient]:
+    def borrow_client(self) -> Generator[InterruptibleAdminClient]:
         """Provide the current admin client for the duration of a block. If the client is replaced
         meanwhile, its last user destroys it.
 
@@ -210,7 +216,7 @@ class SharedAdminClient:
                 with client:
                     pass
 
-    def replace_client(self, client: AbandonableAdminClient) -> None:
+    def replace_client(self, client: InterruptibleAdminClient) -> None:
         """Replace a client with a new one, unless another thread has already done so."""
         with self._lock:
             if client is self._current:
@@ -257,7 +263,7 @@ class TopicDescription:
     is_readable: bool = False
 
 
-class LogOffsets(NamedTuple):
+class LogStartAndEndOffsets(NamedTuple):
     """A partition's log start offset (``low``) and high watermark (``high``)."""
 
     low: int
@@ -314,7 +320,7 @@ def list_offsets(
     timeout_s: float,
     isolation: IsolationLevel = IsolationLevel.READ_UNCOMMITTED,
 ) -> dict[Partition, int]:
-    """Send a ListOffsets request; by default, open transactions count towards the end.
+    """Send a ListOffsetsQuery request; by default, open transactions count towards the end.
 
     With read_committed the latest offset is the last stable one, below every open transaction.
     """
@@ -324,14 +330,14 @@ def list_offsets(
 
 def list_watermarks(
     client: Any, partitions: Collection[Partition], timeout_s: float
-) -> dict[Partition, LogOffsets]:
+) -> dict[Partition, LogStartAndEndOffsets]:
     """Return the log start offsets and high watermarks of partitions, in one round trip."""
     requests = [dict.fromkeys(partitions, EARLIEST), dict.fromkeys(partitions, LATEST)]
     low, high = _list_offsets_with_retry(
         client, requests, timeout_s, IsolationLevel.READ_UNCOMMITTED
     )
     # The two answers are from slightly different moments.
-    return {p: LogOffsets(min(low[p], high[p]), high[p]) for p in partitions}
+    return {p: LogStartAndEndOffsets(min(low[p], high[p]), high[p]) for p in partitions}
 
 
 def _list_offsets_with_retry(
@@ -340,7 +346,7 @@ def _list_offsets_with_retry(
     timeout_s: float,
     isolation: IsolationLevel,
 ) -> list[dict[Partition, int]]:
-    """Send several ListOffsets requests for the same partitions, retrying if possible."""
+    """Send several ListOffsetsQuery requests for the same partitions, retrying if possible."""
     if not requests[0]:
         return [{} for _ in requests]
     deadline = env.monotonic() + timeout_s
@@ -348,7 +354,7 @@ def _list_offsets_with_retry(
         left_s = max(0.1, deadline - env.monotonic())
         try:
             sent = _send_list_offsets_to_leaders(client, requests, left_s, isolation)
-            return [_collect_offsets(client, futures, left_s) for futures in sent]
+            return [_collect_list_offsets_results(client, futures, left_s) for futures in sent]
         except KafkaException as error:
             if env.monotonic() + _RETRY_S > deadline or not _is_retriable(
                 client, error.args[0], requests[0], left_s
@@ -366,12 +372,15 @@ def _send_list_offsets_to_leaders(
     timeout_s: float,
     isolation: IsolationLevel,
 ) -> list[Any]:
-    """Send ListOffsets requests to the current leaders; return the futures of each request.
+    """Send ListOffsetsQuery requests to the current leaders, and return each request's futures.
 
-    librdkafka sends them to the leaders in its cache, however old that is. With an empty cache and
-    no connection, it may do nothing for three seconds. Describing the topics refreshes the cache.
-    If the leaders are known, the requests do not wait for that, but they are sent again if the
-    description shows a change: a deposed leader may still answer, with outdated offsets.
+    librdkafka sends the requests to the leaders in its metadata cache, however old that cache is.
+    With an empty cache and no connection, it may do nothing for three seconds. This function
+    therefore describes the topics, which refreshes the cache.
+
+    If the leaders are already known, the requests are sent without waiting for the refresh. They
+    are sent again if the leaders have changed, because a former leader may still respond with
+    outdated offsets.
     """
 
     def send() -> list[Any]:
@@ -392,7 +401,9 @@ def _send_list_offsets_to_leaders(
     return sent if sent is not None and is_unchanged else send()
 
 
-def _collect_offsets(client: Any, futures: Any, timeout_s: float) -> dict[Partition, int]:
+def _collect_list_offsets_results(
+    client: Any, futures: Any, timeout_s: float
+) -> dict[Partition, int]:
     found = {
         Partition(row.topic, row.partition): client.await_result(future, timeout_s).offset
         for row, future in futures.items()

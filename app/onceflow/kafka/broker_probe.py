@@ -1,10 +1,12 @@
 """Describes the brokers and their configs, and tests whether they accept a transaction.
 
-Missing ACLs are reported, not raised: settings that may not be described are None, and a topic that
-may not be described is *denied*. An operator needs a report of that, not an error.
+A missing ACL is reported in the result instead of raising an error, because an operator needs a
+complete report. Configs that the ACLs hide are None. A topic that the ACLs hide is marked as
+*denied*.
 
-A probe commits one real record to a topic that the caller provides. The only other trace is its
-transactional id, which the brokers expire after ``transactional.id.expiration.ms``.
+The transaction test (the *probe*) commits one real record to a topic that the caller provides. Its
+only other trace is its transactional id, which the brokers expire after
+``transactional.id.expiration.ms``.
 """
 
 from __future__ import annotations
@@ -53,8 +55,11 @@ class BrokerAddress(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class ClusterFacts:
-    """A cluster's id, its brokers, and one broker's configs (None if they may not be described)."""
+class ClusterInspectionResult:
+    """A cluster's id, its brokers, and the configs of one broker.
+
+    The configs are None if the ACLs do not allow describing them.
+    """
 
     cluster_id: str
     brokers: tuple[BrokerAddress, ...]
@@ -62,7 +67,7 @@ class ClusterFacts:
 
 
 @dataclass(frozen=True, slots=True)
-class TopicFacts:
+class TopicInspectionResult:
     """Describes an existing topic, or records that the ACLs deny describing it.
 
     Attributes:
@@ -84,11 +89,11 @@ class TopicFacts:
     has_id: bool = True
 
 
-async def examine_cluster(admin: KafkaAdmin) -> ClusterFacts:
+async def examine_cluster(admin: KafkaAdmin) -> ClusterInspectionResult:
     return await admin.run_request("describe the cluster", _describe_cluster)
 
 
-def _describe_cluster(client: Any, timeout_s: float) -> ClusterFacts:
+def _describe_cluster(client: Any, timeout_s: float) -> ClusterInspectionResult:
     found = client.metadata(CONSUMER_OFFSETS_TOPIC, timeout_s)
     brokers = tuple(
         sorted(
@@ -113,38 +118,44 @@ def _describe_cluster(client: Any, timeout_s: float) -> ClusterFacts:
         settings = None
     else:
         settings = {n: str(e.value) for n, e in entries.items() if e.value is not None}
-    return ClusterFacts(found.cluster_id or "", brokers, settings)
+    return ClusterInspectionResult(found.cluster_id or "", brokers, settings)
 
 
-async def examine_topics(admin: KafkaAdmin, names: frozenset[str]) -> dict[str, TopicFacts]:
+async def examine_topics(
+    admin: KafkaAdmin, names: frozenset[str]
+) -> dict[str, TopicInspectionResult]:
     """Describe topics; those that do not exist are left out."""
     return await admin.run_request(
         "describe topics", lambda c, s: _describe_topics(c, sorted(names), s)
     )
 
 
-def _describe_topics(client: Any, names: list[str], timeout_s: float) -> dict[str, TopicFacts]:
+def _describe_topics(
+    client: Any, names: list[str], timeout_s: float
+) -> dict[str, TopicInspectionResult]:
     if not names:
         return {}
     futures = client.describe_topics(
         TopicCollection(names), include_authorized_operations=True, request_timeout=timeout_s
     )
-    found: dict[str, TopicFacts] = {}
+    found: dict[str, TopicInspectionResult] = {}
     for name, future in futures.items():
         try:
-            found[name] = _build_topic_facts(name, client.await_result(future, timeout_s))
+            found[name] = _build_topic_inspection_result(
+                name, client.await_result(future, timeout_s)
+            )
         except KafkaException as error:
             code = error.args[0].code()
             if code in _DENIED:
-                found[name] = TopicFacts(name, is_denied=True)
+                found[name] = TopicInspectionResult(name, is_denied=True)
             elif code != KafkaError.UNKNOWN_TOPIC_OR_PART:
                 raise
     return found
 
 
-def _build_topic_facts(name: str, topic: Any) -> TopicFacts:
+def _build_topic_inspection_result(name: str, topic: Any) -> TopicInspectionResult:
     partitions: list[Any] = topic.partitions
-    return TopicFacts(
+    return TopicInspectionResult(
         name,
         is_denied=False,
         partition_count=len(partitions),
@@ -174,7 +185,7 @@ async def examine_topic_configs(admin: KafkaAdmin, name: str) -> Mapping[str, st
 
 
 async def find_uncreatable_topics(admin: KafkaAdmin, names: frozenset[str]) -> frozenset[str]:
-    """Return the topics that may not be created; validates without creating them."""
+    """Return the topics whose creation the brokers would deny. No topic is created."""
 
     def validate_creation(client: Any, seconds: float) -> frozenset[str]:
         wanted = [NewTopic(name, 1) for name in sorted(names)]

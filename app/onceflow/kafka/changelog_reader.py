@@ -1,17 +1,18 @@
 """Reads given partitions from given offsets to the high watermark, and optionally beyond.
 
-Decides when a restore has caught up: when the *position* of every partition has reached the high
-watermark that a read_uncommitted client saw at the start. Not the last stable offset, which an open
-transaction holds back, and not a last record, since control records and compaction leave none at
-the end. End-of-partition events give the position past offsets without a record.
+A restore has caught up when the consumer's *position* in every partition reaches the high
+watermark. That target is fetched at the start by a read_uncommitted client. The last stable offset
+would be wrong, because an open transaction holds it back. Waiting for a last record would not work
+either, because control records and compaction can leave no record at the end. End-of-partition
+events advance the position past offsets that have no record.
 
-Used on a worker thread for changelogs, and to tail topics (GlobalTables, replies). Commands read
-logs to their end, and ask how long the next record of a partition has been waiting. Only committed
-records at or above a position count as waiting; transaction markers and aborted records occupy
-offsets, but do not count.
+Workers use this module on a thread, to restore changelogs and to tail topics (global tables and
+replies). CLI commands use it to read logs to their end, and to find out how long the next record of
+a partition has been waiting. Only committed records count as waiting. Transaction markers and
+aborted records occupy offsets, but do not count.
 
-A new client needs six round trips for its first answer. Readers that follow one another therefore
-share their clients through a `ReaderPool`.
+A new client needs six round trips before its first response. Consecutive readers therefore share
+their clients through a `ReaderPool`.
 """
 
 from __future__ import annotations
@@ -27,7 +28,11 @@ from onceflow import limits
 from onceflow.environment import env
 from onceflow.errors import ConfigError, DataAtRisk, Unreachable
 from onceflow.ids import Partition
-from onceflow.kafka.blocking_requests import LogOffsets, SharedAdminClient, list_watermarks
+from onceflow.kafka.blocking_requests import (
+    LogStartAndEndOffsets,
+    SharedAdminClient,
+    list_watermarks,
+)
 from onceflow.kafka.configuration import ClientConfig, ClientHooks, Isolation, build_reader_config
 from onceflow.kafka.errors import ConnectionMonitor, classify_error, translate_kafka_errors
 from onceflow.kafka.records import (
@@ -50,10 +55,11 @@ _REUSED_SILENCE_S = 2.0
 """How long a reused consumer may make no progress before it is replaced by a new one."""
 
 
-class LogStartJump(NamedTuple):
-    """Records that reading began at the log start offset, because the requested offset was lower.
+class SkipToLogStart(NamedTuple):
+    """Reports that a reader started at the log start, later than the requested offset.
 
-    This is harmless in a compacted topic without deletion; in any other topic, records are missing.
+    This is harmless in a topic whose only cleanup policy is compaction. In any other topic, records
+    are missing.
     """
 
     partition: Partition
@@ -90,7 +96,7 @@ class ReaderPool:
     def open(
         self,
         positions: Mapping[Partition, int],
-        watermarks: Mapping[Partition, LogOffsets] | None = None,
+        watermarks: Mapping[Partition, LogStartAndEndOffsets] | None = None,
     ) -> ChangelogReader:
         """Return a reader. Blocks; arguments and errors are those of `ChangelogReader`."""
         return ChangelogReader(self.config, positions, pool=self, watermarks=watermarks)
@@ -102,9 +108,10 @@ class ReaderPool:
         return idle
 
     def warm_topic_metadata(self, consumer: Consumer, topics: Iterable[str]) -> None:
-        """Let a reused consumer look up the topics that it has not read before. Blocks.
+        """Make a reused consumer fetch the metadata of topics that are new to it.
 
-        A connected client would otherwise wait for librdkafka's next periodic scan of its topics.
+        This call blocks. Without it, a connected client would wait for librdkafka's next periodic
+        scan of its topics.
         """
         known = self._known[1] if self._known[0] is consumer else frozenset[str]()
         new = frozenset(topics) - known
@@ -124,7 +131,7 @@ class ReaderPool:
         consumer.close()
 
     def close(self) -> None:
-        """Close the idle consumer. Open readers close their own."""
+        """Close the idle consumer. Readers that are still open close their own consumers."""
         self._is_closed = True
         idle = self.acquire()
         if idle is not None:
@@ -143,19 +150,21 @@ def open_reader_pool(config: ClientConfig) -> Generator[ReaderPool]:
 
 
 class ChangelogReader:
-    """A reader of fixed partitions. Blocks; for one thread at a time.
+    """A blocking reader of a fixed set of partitions. Use it from one thread at a time.
 
-    The first `poll` takes the consumer. A reused one may have dead connections, or metadata from
-    before an outage or of a deleted topic. So at its first error, or when it makes no progress, a
-    new consumer continues at the same positions, and only the errors of that one are raised.
-    A consumer is also replaced after a `ConfigError`: librdkafka reports a missing ACL only once,
-    so a caller that retries would otherwise mistake a permanent denial for an idle partition.
+    The first `poll` acquires a consumer, which may be reused from the pool. A reused consumer may
+    have dead connections or outdated metadata. It is therefore replaced at its first error, or when
+    it makes no progress. The new consumer continues at the same positions, and only the new
+    consumer's errors are raised.
+
+    A consumer is also replaced after a `ConfigError`, because librdkafka reports a missing ACL only
+    once. A caller that retries would otherwise mistake a permanent denial for an idle partition.
 
     Args:
         config: shared settings.
         positions: where to start each partition: an offset, ``LOG_START`` or ``LOG_END``.
         isolation: whether records of open and aborted transactions are left out.
-        pool: provides the clients of a read_committed reader; by default it has its own.
+        pool: provides the clients of a read_committed reader. By default the reader creates them.
         watermarks: the partitions' log offsets, if the caller has just fetched them.
 
     Attributes:
@@ -175,14 +184,14 @@ class ChangelogReader:
         *,
         isolation: Isolation = "read_committed",
         pool: ReaderPool | None = None,
-        watermarks: Mapping[Partition, LogOffsets] | None = None,
+        watermarks: Mapping[Partition, LogStartAndEndOffsets] | None = None,
     ) -> None:
         self._config = config
         self._isolation: Isolation = isolation
         self._pool = pool if isolation == "read_committed" else None
         marks = self._fetch_watermarks([*positions]) if watermarks is None else watermarks
         self.high_watermarks = {partition: marks[partition].high for partition in positions}
-        self.jumps: list[LogStartJump] = []
+        self.jumps: list[SkipToLogStart] = []
         self._position = {
             p: self._resolve_start_offset(p, at, marks[p].low) for p, at in positions.items()
         }
@@ -192,8 +201,10 @@ class ChangelogReader:
         self._progress_s = 0.0
         self._assigned_again = 0
 
-    def _fetch_watermarks(self, partitions: list[Partition]) -> dict[Partition, LogOffsets]:
-        def fetch(admin: SharedAdminClient) -> dict[Partition, LogOffsets]:
+    def _fetch_watermarks(
+        self, partitions: list[Partition]
+    ) -> dict[Partition, LogStartAndEndOffsets]:
+        def fetch(admin: SharedAdminClient) -> dict[Partition, LogStartAndEndOffsets]:
             return admin.run_request(
                 "list changelog offsets",
                 lambda client, s: list_watermarks(client, partitions, s),
@@ -248,15 +259,16 @@ class ChangelogReader:
                 "be rebuilt. See app/docs/troubleshooting.md."
             )
         if wanted < low:
-            self.jumps.append(LogStartJump(partition, wanted, low))
+            self.jumps.append(SkipToLogStart(partition, wanted, low))
             return low
         return wanted
 
     def poll(self, max_records: int, timeout_s: float) -> list[RecordRun]:
-        """Read up to ``max_records``; return [] if none arrive within ``timeout_s``.
+        """Read up to ``max_records``. Return [] if no record arrives within ``timeout_s``.
 
-        An error that comes together with records is raised by the next call: the client does not
-        deliver these records again, so a caller that continued after the error would have a gap.
+        If an error arrives together with records, the records are returned, and the next call
+        raises the error. Raising immediately would lose these records, because the client does not
+        deliver them again.
         """
         self._raise_deferred_error()
         with translate_kafka_errors("read changelog"):
@@ -386,10 +398,10 @@ def read_to_end(
 ) -> Generator[tuple[Sequence[RecordRun], ReadProgress]]:
     """Yield a partition's records up to its current end, or to ``until`` if that is lower.
 
-    Blocks. The first item has no runs.
+    This generator blocks. The first item contains no records, only the initial progress.
 
-    Records that are written during the reading are left out. Otherwise the result could have a
-    part of a later transaction without the rest.
+    Records that are written during the read are left out. Otherwise the result could contain only a
+    part of a later transaction.
     """
     config, pool = (source.config, source) if isinstance(source, ReaderPool) else (source, None)
     reader = ChangelogReader(config, {partition: start}, isolation=isolation, pool=pool)
@@ -399,10 +411,10 @@ def read_to_end(
             end = reader.high_watermarks[partition] = min(until, end)
         yield (), ReadProgress(end, reader.count_remaining())
         for runs in poll_until_end(reader):
-            yield truncate_runs(runs, end), ReadProgress(end, reader.count_remaining())
+            yield drop_records_from_offset(runs, end), ReadProgress(end, reader.count_remaining())
 
 
-def truncate_runs(runs: Sequence[RecordRun], end: int) -> list[RecordRun]:
+def drop_records_from_offset(runs: Sequence[RecordRun], end: int) -> list[RecordRun]:
     """Return the records of ``runs`` with offsets below ``end``."""
     found: list[RecordRun] = []
     for run in runs:
@@ -457,14 +469,14 @@ def fetch_next_timestamps(
         consumer.assign([TopicPartition(p.topic, p.number, at) for p, at in positions.items()])
         while len(found) < len(positions) and env.monotonic() < deadline_s:
             for message in consumer.consume(_CHUNK, 0.1):
-                _record_next_timestamp(message, consumer, found)
+                _store_first_message_timestamp(message, consumer, found)
             auth_error = connection.get_auth_error("read the next records")
             if auth_error is not None:
                 raise auth_error
     return found
 
 
-def _record_next_timestamp(
+def _store_first_message_timestamp(
     message: Message, consumer: Consumer, found: dict[Partition, int | None]
 ) -> None:
     """Store the timestamp of a partition's first message in ``found``, and pause the partition.

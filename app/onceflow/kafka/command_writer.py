@@ -1,11 +1,13 @@
 """Writes Kafka transactions for CLI commands.
 
-``CommandTxnWriter`` is for commands that may be killed at any moment and run again. Taking over the
-transactional id ends the transaction of its former holder, so ``read_committed`` consumers then see
-the full effect of earlier runs. If two commands run concurrently, the later one fences the earlier
-one. When the producer becomes unusable, the id must be taken over again. Another command may have
-held it meanwhile, so the caller must re-read the results of earlier runs. Therefore ``write`` never
-takes the id over by itself.
+A command may be killed at any moment and run again. ``CliTransactionWriter`` therefore first takes
+over the command's transactional id, which ends any transaction of an earlier run.
+``read_committed`` consumers then see the full effect of earlier runs. If two commands run
+concurrently, the later command fences the earlier command.
+
+When the producer becomes unusable, the id must be taken over again. Another command may have used
+the id in the meantime, so the caller must first read the results of earlier runs again. For this
+reason, ``write`` never takes over the id by itself.
 """
 
 from __future__ import annotations
@@ -41,11 +43,17 @@ the command is run again.
 _QUEUE_FULL_WAIT_S = 0.1
 
 _BATCH_BYTES = 10_000
-"""The batch size of CLI commands. Any topic accepts it, so they need not fetch configs."""
+"""The producer batch size of CLI commands.
+
+It is small enough for any topic, so commands need not fetch topic configs.
+"""
 
 
 class OutgoingRecord(NamedTuple):
-    """A record to produce; by default to its key's partition, with the current time."""
+    """A record to produce.
+
+    By default, the key determines the partition, and the timestamp is the current time.
+    """
 
     topic: str
     number: int | None
@@ -56,7 +64,10 @@ class OutgoingRecord(NamedTuple):
 
 
 class OutgoingPartitionBatch(NamedTuple):
-    """Many records for one partition, without headers and with the present time."""
+    """A batch of records to produce to one partition.
+
+    The records have no headers, and get the current time as their timestamp.
+    """
 
     topic: str
     number: int
@@ -64,7 +75,7 @@ class OutgoingPartitionBatch(NamedTuple):
     values: Sequence[bytes | None]
 
 
-class CommandTxnWriter:
+class CliTransactionWriter:
     """Writes transactions for a CLI command, under its own transactional id; a context manager."""
 
     def __init__(
@@ -91,14 +102,14 @@ class CommandTxnWriter:
         self._destroy_producer()
 
     @property
-    def holds_id(self) -> bool:
+    def holds_transactional_id(self) -> bool:
         """Whether this writer holds its transactional id. If not, call `take_over` and read the
         output of earlier runs again.
         """
         return self._producer is not None
 
     def take_over(self) -> None:
-        """Fence other holders of the id, and end their open transaction."""
+        """Fence other producers with this transactional id, and end their open transaction."""
         self._destroy_producer()
         self._producer = TransactionalProducer(self._config, self._id, self._timeout_ms)
         self._producer.init(FENCE_S_MAX)
@@ -110,8 +121,8 @@ class CommandTxnWriter:
     ) -> None:
         """Write and commit records in one transaction.
 
-        Requires ``holds_id``. ``first`` is called once the transaction has begun; nothing is
-        written if it raises.
+        Requires ``holds_transactional_id``. ``first`` is called once the transaction has begun;
+        nothing is written if it raises.
 
         Raises:
             Unreachable, SerializationError, ConfigError, TransactionAborted: nothing was committed.
@@ -157,16 +168,17 @@ class CommandTxnWriter:
     def produce_and_get_offsets(self, records: Iterable[OutgoingRecord]) -> list[int]:
         """Add records to the open transaction, and return their offsets once delivered.
 
-        Only while `write` iterates over its records. A failed delivery makes that call fail.
+        Call this only while `write` is iterating over its records. If a delivery fails, `write`
+        fails.
         """
         offsets: list[int] = []
 
-        def delivered(index: int, _error: KafkaError | None, message: Message) -> None:
+        def on_delivery(index: int, _error: KafkaError | None, message: Message) -> None:
             offsets[index] = message.offset() or 0
 
         for index, record in enumerate(records):
             offsets.append(-1)
-            self._produce(record, partial(delivered, index))
+            self._produce(record, partial(on_delivery, index))
         self._active_producer.flush(FLUSH_S_MAX)
         return offsets
 

@@ -1,8 +1,9 @@
-"""Builds the librdkafka settings of each kind of client.
+"""Builds the librdkafka settings for each kind of client.
 
-Decides the settings that exactly-once depends on, the ones that make it fast, and which of the
-user's options would break it. Everything else of librdkafka's CONFIGURATION.md, SASL and TLS
-included, is passed through. Values that may be secret never appear in a repr or a message.
+This module sets the options that exactly-once processing and throughput depend on. It rejects user
+options that would break exactly-once processing. All other options in librdkafka's CONFIGURATION.md
+are passed through, including SASL and TLS. Values that may be secret never appear in a repr or a
+message.
 """
 
 from __future__ import annotations
@@ -137,7 +138,7 @@ _READING: Settings = {
 
 @dataclass(frozen=True)
 class ClientConfig:
-    """Where Kafka is and how to reach it: the part of the settings that all clients share.
+    """The broker addresses and connection options that all Kafka clients share.
 
     Attributes:
         bootstrap_servers: ``host:port`` with commas between several.
@@ -175,7 +176,7 @@ class ClientConfig:
                 )
         unused = next((name for name in self.options if name.startswith("ssl.")), None)
         if unused is not None and "security.protocol" not in self.options:
-            _warn_of_plaintext(unused)
+            _warn_of_unused_tls_options(unused)
 
     @property
     def authentication(self) -> AuthenticationState:
@@ -188,8 +189,11 @@ class ClientConfig:
 
 
 @cache
-def _warn_of_plaintext(option: str) -> None:
-    """Warn once that TLS options are unused; SASL is off too, so no secret is exposed."""
+def _warn_of_unused_tls_options(option: str) -> None:
+    """Warn once that TLS options are set, but the connection is plaintext.
+
+    No secret is exposed, because SASL is off too.
+    """
     log.warning(
         LogEvent.TLS_NOT_USED,
         option=option,
@@ -299,7 +303,10 @@ def build_producer_config(
     *,
     hooks: ClientHooks = NO_HOOKS,
 ) -> Settings:
-    """Return the settings of a transactional producer; idempotent only if the id is None."""
+    """Return the settings of a transactional producer.
+
+    If the transactional id is None, the producer is idempotent but not transactional.
+    """
     settings: Settings = {
         # A transaction's records are readable only after its commit, which flushes them. Sending
         # them sooner, in many small requests, keeps librdkafka's thread busy: it spins while five
@@ -312,7 +319,8 @@ def build_producer_config(
         **_build_common_config(config, hooks, _CONSUMER_ONLY),
         "enable.idempotence": True,
         # With more than one, rejected records may be reported as delivered. Transactions detect
-        # that (`ProducerLogMonitor.doubt`), and take less time with five where the network is slow.
+        # that (`UntrustedDeliveryAckDetector.doubt`), and take less time with five where the
+        # network is slow.
         "max.in.flight": 1 if transactional_id is None else 5,
         "acks": "all",
         "partitioner": "murmur2_random",

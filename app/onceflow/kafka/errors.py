@@ -1,15 +1,21 @@
-"""Maps librdkafka's error codes to the onceflow errors that determine the reaction.
+"""Maps librdkafka's error codes to onceflow's exception classes.
 
-``classify_error`` is the only place where a ``KafkaError`` is interpreted; nothing above this
-package sees one. It checks, in this order, whether a record or a setting is the cause (the error
-would recur on every retry), whether the producer is fenced, librdkafka's own flags
-(``txn_requires_abort``, ``fatal``), the code, and ``retriable``. An error that matches no rule is
-conservatively treated as an unknown outcome.
+``classify_error`` is the only place where a ``KafkaError`` is interpreted. No code outside this
+package sees a ``KafkaError``. The checks run in this order:
 
-librdkafka silently retries requests until they time out, and reports why no broker responds only to
-its error callback. ``ConnectionMonitor`` is that callback, and adds these errors to timeout
-messages. It receives a rejected login only if `authentication` considers the credentials wrong. A
-request that fails together with its connection says nothing about them, and can be retried.
+1. Whether a record or a setting is the cause, so that every retry would fail.
+2. Whether the producer is fenced.
+3. librdkafka's flags ``txn_requires_abort`` and ``fatal``.
+4. The error code.
+5. librdkafka's flag ``retriable``.
+
+An error that matches no rule is conservatively treated as an unknown outcome.
+
+librdkafka silently retries requests until they time out. Only its error callback learns why no
+broker responds. ``ConnectionMonitor`` is that callback, and adds these errors to timeout messages.
+The monitor receives a rejected login only if `authentication` considers the credentials wrong. A
+request that fails together with its connection says nothing about the credentials, and can be
+retried.
 """
 
 from __future__ import annotations
@@ -49,19 +55,19 @@ class OffsetOutOfRange(DataAtRisk):
 
 
 class ProducerFull(OnceflowError):  # noqa: N818 - it says what to do, not that something broke
-    """The producer's local queue is full. Reaction: serve ``poll``, wait, produce again."""
+    """The producer's local queue is full. Call ``poll``, wait, and then produce again."""
 
 
 _K = KafkaError
 
 
-def _index_by_code(
+def _map_error_codes_to_classes(
     kinds: dict[type[OnceflowError], tuple[int, ...]],
 ) -> dict[int, type[OnceflowError]]:
     return {code: kind for kind, codes in kinds.items() for code in codes}
 
 
-_PERMANENT_ERRORS = _index_by_code(
+_PERMANENT_ERRORS = _map_error_codes_to_classes(
     {
         # The record is the cause: it would be rejected on every retry.
         SerializationError: (
@@ -127,7 +133,7 @@ _FENCED: frozenset[int] = frozenset(
     }
 )
 
-_REACTION = _index_by_code(
+_REACTION = _map_error_codes_to_classes(
     {
         # Our membership or our transaction is gone: abort and replay under the next assignment.
         TransactionAborted: (
@@ -217,7 +223,7 @@ _MEANING_OF_CODE: dict[int, str] = {
         "number of brokers. If it is not set, the brokers' default applies"
     ),
 }
-"""Specific explanations for error codes whose error class alone gives no useful advice."""
+"""Extra explanations for error codes that need more specific advice than their class."""
 
 
 _HINT: dict[int, str] = {
@@ -253,7 +259,7 @@ _CONSUMER_FATAL: dict[str, int] = {
         _K.INVALID_GROUP_ID,
     )
 }
-"""Errors that are fatal for a consumer, by librdkafka's text for them."""
+"""The fatal consumer errors, keyed by librdkafka's message text."""
 
 
 def _unwrap_fatal_error(error: KafkaError) -> KafkaError:
@@ -270,7 +276,7 @@ def _unwrap_fatal_error(error: KafkaError) -> KafkaError:
 
 
 def is_instance_id_unreleased(error: KafkaError) -> bool:
-    """Return whether an error says that a former process still holds this worker id."""
+    """Return whether an error says that an earlier process still holds the static member id."""
     return _unwrap_fatal_error(error).code() == _K.UNRELEASED_INSTANCE_ID
 
 
@@ -322,13 +328,13 @@ def translate_kafka_errors(operation: str) -> Generator[None]:
 def unwrap_kafka_error_from_system_error() -> Generator[None]:
     """Re-raise the KafkaException that confluent-kafka has hidden behind a SystemError.
 
-    The binding sets a fatal error as Python's exception in the middle of serving callbacks, and
-    continues: a log line that is served next fails with ``SystemError``, of which the error is the
-    cause (seen with confluent-kafka 2.16, when Kafka had aborted a transaction under a stalled
-    process).
+    While serving callbacks, the binding may set a fatal error as the current Python exception and
+    then continue. The next log callback fails with a ``SystemError``, whose cause is the fatal
+    error. This was seen with confluent-kafka 2.16, after Kafka had aborted the transaction of a
+    stalled process.
 
-    Callbacks that call the client need it too: before Python 3.12, the binding raises what its own
-    calls raised there as ``SystemError: ... is not a BaseException subclass``.
+    Also use this in callbacks that call the client. Before Python 3.12, an error from such a call
+    surfaces as ``SystemError: ... is not a BaseException subclass``.
     """
     try:
         yield
@@ -435,13 +441,14 @@ class DisconnectTrackingLogger:
             self._logger.log(level, text, facility, *names)
 
 
-class ProducerLogMonitor(DisconnectTrackingLogger):
+class UntrustedDeliveryAckDetector(DisconnectTrackingLogger):
     """Watches a producer's log for delivery acknowledgements that cannot be trusted.
 
+    A broker may reject the first request for a partition that it does not know yet, and accept the
+    second request. The client then reports the records of both requests as delivered.
+
     Attributes:
-        doubt: why the open transaction must not commit: it may lack records. A broker may reject
-            the first request for a partition that it does not know yet, and accept the second.
-            The client then reports the records of both as delivered.
+        doubt: the error that prevents the commit, because the open transaction may lack records.
     """
 
     def __init__(self, settings: dict[str, Any]) -> None:

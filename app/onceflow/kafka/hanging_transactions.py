@@ -45,8 +45,9 @@ from onceflow.kafka.transaction_admin import (
 TRANSACTION_LOG: Final = "__transaction_state"
 
 _IS_COMMIT: Final = {2: True, 3: False}
-"""Whether a state in Kafka's transaction log means a commit. The keys are the codes of
-PrepareCommit and PrepareAbort.
+"""Maps Kafka's transaction states PrepareCommit to True and PrepareAbort to False.
+
+The keys are the state codes used in Kafka's transaction log.
 """
 
 _BLOCKED_S: Final = 1.0
@@ -60,7 +61,7 @@ _FIRST_TAIL_RECORDS: Final = 64
 
 
 class BlockedPartition(NamedTuple):
-    """A partition in which a transaction stays open after a change of its leader."""
+    """A partition in which a transaction has stayed open since a leader change."""
 
     broker: ListenerAddress
     leader_epoch: int
@@ -177,7 +178,7 @@ def coordinator_partition_for(name: str, partition_count: int) -> int:
     return (min(found, 2**32 - found) & 0x7FFFFFFF) % partition_count
 
 
-class RepairBudget(NamedTuple):
+class HangingTxnRepairLimits(NamedTuple):
     """The limits of one repair: its duration, and the log bytes read per transactional id."""
 
     time_s: float
@@ -198,7 +199,7 @@ class HangingTxnRepair:
     admin: KafkaAdmin
     config: ClientConfig
     ids: re.Pattern[str]
-    budget: RepairBudget
+    budget: HangingTxnRepairLimits
     hanging: set[Partition] = field(default_factory=set[Partition])
     ended: dict[Partition, bool] = field(default_factory=dict[Partition, bool])
     failures: list[OnceflowError] = field(default_factory=list[OnceflowError])
@@ -223,28 +224,32 @@ class HangingTxnRepair:
         self, brokers: TransactionAdmin, blocked: Mapping[Partition, BlockedPartition]
     ) -> None:
         leaders = {partition: each.broker for partition, each in blocked.items()}
-        suspects = await self._find_suspect_producers(brokers, leaders)
+        suspects = await self._find_producers_with_hanging_txns(brokers, leaders)
         # A transaction that ended between the two requests for a suspect is no longer open now.
-        hanging = await self._recheck_suspect_producers(brokers, suspects)
+        hanging = await self._confirm_txns_still_hanging(brokers, suspects)
         self.hanging = {each.partition for each in hanging}
         for name in sorted(set(hanging.values())):
             producers = {each: name for each in hanging if hanging[each] == name}
             decisions = await self._read_commit_decisions(name, producers)
             for producer in producers:
                 # A running worker may have written to the partition again in the meantime.
-                if not await self._recheck_suspect_producers(brokers, {producer: name}):
+                if not await self._confirm_txns_still_hanging(brokers, {producer: name}):
                     continue
                 if producer not in decisions:
-                    self.failures.append(self._build_undecided_error(name, producer.partition))
+                    self.failures.append(
+                        self._build_outcome_not_found_error(name, producer.partition)
+                    )
                     continue
                 await brokers.write_transaction_marker(producer, is_commit=decisions[producer])
                 self.ended[producer.partition] = decisions[producer]
 
-    async def _find_suspect_producers(
+    async def _find_producers_with_hanging_txns(
         self, brokers: TransactionAdmin, leaders: Mapping[Partition, ListenerAddress]
     ) -> dict[ProducerWithOpenTxn, str]:
-        """Find this application's producers whose transactions may hang. Such a producer is still
-        open in a partition that its current transaction does not include.
+        """Find this application's producers that may have a hanging transaction.
+
+        A partition's leader reports an open transaction for such a producer. But according to the
+        coordinator, the producer's current transaction does not include that partition.
         """
         producers: list[ProducerWithOpenTxn] = []
         for partition, broker in leaders.items():
@@ -269,10 +274,10 @@ class HangingTxnRepair:
                     suspects[each] = transaction.transactional_id
         return suspects
 
-    async def _recheck_suspect_producers(
+    async def _confirm_txns_still_hanging(
         self, brokers: TransactionAdmin, suspects: Mapping[ProducerWithOpenTxn, str]
     ) -> dict[ProducerWithOpenTxn, str]:
-        again = await self._find_suspect_producers(
+        again = await self._find_producers_with_hanging_txns(
             brokers, {each.partition: each.broker for each in suspects}
         )
         return {each: name for each, name in again.items() if each in suspects}
@@ -280,7 +285,7 @@ class HangingTxnRepair:
     async def _read_commit_decisions(
         self, name: str, producers: Collection[ProducerWithOpenTxn]
     ) -> dict[ProducerWithOpenTxn, bool]:
-        """Return whether this id's last transaction in each partition was committed."""
+        """Return, per partition, whether the transactional id's last transaction committed."""
         described, _ = await self.admin.run_request(
             "describe topics", partial(_describe_topics, [TRANSACTION_LOG])
         )
@@ -333,7 +338,7 @@ class HangingTxnRepair:
                 return {}, left_bytes  # A later record might supersede what was found.
         return states, left_bytes
 
-    def _build_undecided_error(self, name: str, partition: Partition) -> ConfigError:
+    def _build_outcome_not_found_error(self, name: str, partition: Partition) -> ConfigError:
         return ConfigError(
             f"A transaction of {name} is hanging in {partition.topic}-{partition.number}, but its "
             f"outcome was not found within {self.budget.log_bytes >> 20} MiB of {TRANSACTION_LOG}, "

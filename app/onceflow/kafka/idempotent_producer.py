@@ -1,8 +1,9 @@
 """An idempotent, non-transactional producer for at-least-once sends.
 
-Decides how sends outside an epoch reach Kafka: ``delivery="at_least_once"`` and processes that are
-only clients. Its records are visible at once and survive an abort. If the process crashes after a
-send and before it has recorded the send, the record is sent again.
+This producer serves sends outside a transaction: those with ``delivery="at_least_once"``, and those
+from processes that are only clients. Its records are visible immediately, and an abort does not
+remove them. If the process crashes between sending a record and recording the send, the record is
+sent again.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ def enqueue_record(
 _Reports = deque[tuple[asyncio.Future[DeliveryReport], DeliveryReport | Exception]]
 
 
-class PlainProducer:
+class NonTransactionalProducer:
     """A non-transactional producer, with a thread that waits for delivery reports.
 
     Any event loop may use it, because some web servers have one for each request.
@@ -110,13 +111,13 @@ class PlainProducer:
         loop = asyncio.get_running_loop()
         future: asyncio.Future[DeliveryReport] = loop.create_future()
 
-        def delivered(error: KafkaError | None, message: Message) -> None:
+        def on_delivery(error: KafkaError | None, message: Message) -> None:
             self._delivered.setdefault(loop, deque()).append(
                 (future, _parse_delivery_report(error, message))
             )
 
         enqueue_record(
-            self._producer, topic, value, key, partition, timestamp_ms, headers, delivered
+            self._producer, topic, value, key, partition, timestamp_ms, headers, on_delivery
         )
         return future
 
@@ -158,7 +159,10 @@ class PlainProducer:
                     del self._delivered[loop]
 
     def _complete_futures(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
-        """Complete the running loop's futures; one wake-up handles all reports of a poll."""
+        """Resolve the send futures of the running event loop with their delivery reports.
+
+        All reports of one poll are handled together, so the loop is woken only once.
+        """
         reports = self._delivered.get(loop or asyncio.get_running_loop(), deque())
         while reports:
             future, outcome = reports.popleft()

@@ -1,8 +1,11 @@
 """Partition assignments, and workarounds for gaps in the KIP-848 group protocol.
 
-Under that protocol the client invokes no callback for an empty assignment. If a worker was killed,
-the group rejects its instance id until the old session ends. And before Kafka 4.3 it rejects the
-commits of members whose partitions a rebalance did not change.
+There are three gaps:
+
+- The client invokes no callback for an empty assignment.
+- After a worker is killed, the group rejects its instance id until the old session ends.
+- Before Kafka 4.3, the group rejects commits from members whose partitions a rebalance did not
+  change.
 """
 
 from __future__ import annotations
@@ -17,8 +20,10 @@ if TYPE_CHECKING:
     from confluent_kafka import TopicPartition
 
 IDLE_S = 2.0
-"""How long a member waits for partitions before it reports an empty assignment. They arrive with
-the join response, unless other members must release them first.
+"""How long a member waits for partitions before it reports an empty assignment.
+
+Partitions normally arrive with the join response. They arrive later if other members must release
+them first.
 """
 
 JOIN_AGAIN_S = 2.0
@@ -68,7 +73,7 @@ class EmptyAssignmentDetector:
         self._since_s: float | None = None
 
     def is_idle(self, group_metadata: object, now_s: float) -> bool:
-        """Return whether the member has been without partitions for long enough.
+        """Return whether the member has joined, but has had no partitions for `IDLE_S`.
 
         Args:
             group_metadata: as ``consumer_group_metadata`` gives it. The member epoch follows its
@@ -83,7 +88,7 @@ class EmptyAssignmentDetector:
         return self._since_s is not None and now_s - self._since_s >= IDLE_S
 
     def reset(self) -> None:
-        """Record that the member has partitions, or has reported that it has none."""
+        """Stop waiting, because partitions arrived or the empty assignment was reported."""
         self._since_s = None
 
 

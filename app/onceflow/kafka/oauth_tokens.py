@@ -2,8 +2,8 @@
 
 librdkafka would call a token callback once per client, on the thread that also completes the
 client's admin requests, and confluent-kafka discards the callback's exceptions. Clients therefore
-call only `TokenCache.lease_token`, which never blocks or fails. The cache fetches on its own
-threads.
+call only `OAuthTokenCache.provide_token_to_client`, which never blocks or fails. The cache fetches
+on its own threads.
 """
 
 from __future__ import annotations
@@ -28,7 +28,10 @@ from onceflow.errors import ConfigError
 from onceflow.limits import OAUTH_TOKEN_S
 
 FETCH_S_MAX = 10.0
-"""Time after which a fetch counts as failed. Its token is still used if it arrives later."""
+"""How long a token fetch may take before it counts as failed.
+
+A token that arrives later is still used.
+"""
 
 RETRY_S = 1.0
 """The initial backoff after a failed fetch; also the minimum time between fetches."""
@@ -70,7 +73,7 @@ _NO_TOKEN = OAuthToken("unavailable", 0.0)
 """A placeholder until the first token arrives; a client cannot be created without one."""
 
 
-class TokenCache:
+class OAuthTokenCache:
     """The current token of one source. Thread-safe.
 
     The token is refreshed when half of its lifetime has passed. It is kept until a new one arrives,
@@ -99,8 +102,9 @@ class TokenCache:
         self._begun_unix_s = self._due_unix_s = -math.inf
 
     def get_token(self) -> OAuthToken:
-        """Return the current token. If it has expired, first wait for a new one, unless the last
-        fetch failed.
+        """Return the current token.
+
+        If the token has expired, wait for a new token first. Do not wait if the last fetch failed.
         """
         self._refresh_if_due()
         if self._token.expiry_unix_s <= env.time() and self.failure is None:
@@ -108,10 +112,13 @@ class TokenCache:
             self._refresh_if_due()
         return self._token
 
-    def lease_token(self, _config: str | None) -> tuple[str, float, str, dict[str, str]]:
-        """Return the token to a client, as its ``oauth_cb``.
+    def provide_token_to_client(
+        self, _config: str | None
+    ) -> tuple[str, float, str, dict[str, str]]:
+        """Return the cached token. Kafka clients call this as their ``oauth_cb``.
 
-        The expiry time in the result only determines when the client asks again.
+        The expiry time in the result is not the token's real expiry. It only determines when the
+        client asks again.
         """
         self._refresh_if_due()
         token, now_s = self._token, env.time()

@@ -1,37 +1,43 @@
 """Reads committed offsets with their metadata, and commits offsets for a reset.
 
-A partition's commit marker can be read at three levels. *Latest* returns the last committed value
-even while a transaction with a newer one is open. *Stable* responds only when none is open, which
-recovery needs after fencing (exactly-once depends on it: absence is proof only after a fence).
-*Proven* is stable, and includes every commit that ended before the read began.
+onceflow stores a *commit marker* in the metadata of each committed offset. The offset and its
+marker can be read at three levels:
 
-A stable read alone does not guarantee that. In a network partition a group coordinator may have
-been replaced without knowing it, and keeps serving stale data. But it cannot commit, because its
-replicas follow another broker. So a proven read commits a *probe* for a partition whose offset
-nobody uses (`ProbeOffsetPartition`), and accepts a response only if it contains that probe, or a
-later one of another reader.
+- A *latest* read returns the last committed value, even while a transaction with a newer value is
+  open.
+- A *stable* read responds only when no transaction is open. Recovery needs this after fencing.
+  Exactly-once depends on it: a missing commit proves something only after the producer is fenced.
+- A *proven* read is stable, and also includes every commit that ended before the read began.
 
-Rules of the file:
+A stable read alone can miss commits. During a network partition, a group coordinator may have been
+replaced without knowing it, and may keep serving stale data. Such a coordinator cannot commit,
+because its replicas follow another broker. A proven read therefore commits a test offset (a
+*probe*) for an unused partition; see `CoordinatorProbePartition`. It accepts a response only if the
+response contains that probe, or a later probe of another reader.
 
-- Earlier versions read the group's offsets for all topics except Kafka's internal ones, and exit
-  if any metadata is not a commit marker. So a probe is a valid marker that proves nothing.
-- An offset for the group's own offset backup topic is a probe, never an input position. It is
-  reported as missing, whatever its metadata. Version c43723ae commits 16 hex digits there.
-- Offsets are fetched by consumers that never subscribe, and so never join the group. With an
-  admin client, librdkafka 2.16 dereferences a null pointer whenever a broker responds that it is
-  not the group's coordinator: ``rd_kafka_handle_OffsetFetch`` (rdkafka_request.c) then passes an
-  operation to the client's consumer group, and an admin client has none.
-- A consumer's isolation level decides whether its reads are stable, so each level has its own.
+Rules for this module:
+
+- Earlier versions read the group's offsets for all topics except Kafka's internal topics. They exit
+  if any metadata is not a commit marker. A probe's metadata is therefore a valid commit marker that
+  proves nothing.
+- An offset for the group's own offset backup topic is always a probe, never an input position. It
+  is reported as missing, whatever its metadata. Version c43723ae commits 16 hex digits there.
+- Offsets are fetched by consumers that never subscribe, and so never join the group. An admin
+  client would crash: librdkafka 2.16 dereferences a null pointer whenever a broker responds that it
+  is not the group's coordinator. ``rd_kafka_handle_OffsetFetch`` (rdkafka_request.c) then passes an
+  operation to the client's consumer group, which an admin client does not have.
+- A consumer's isolation level decides whether its reads are stable, so each level has its own
+  consumer.
 - librdkafka silently retries a stable read while a transaction is open. Only a latest read shows
   whether the coordinator responds at all.
-- A broker that has just become the coordinator may respond without the very last commit, until
-  its followers have all of its records. Takeovers read after the group's assignment, which the
-  former coordinator wrote after all commits of former owners; so these are never missing. A
-  proven read waits, because its probe is missing too.
-- A consumer is closed by its last user: closing it during a read would crash.
+- A broker that has just become the coordinator may omit the very last commit, until its followers
+  have all of its records. A worker that takes over partitions reads only after the group's
+  assignment. The former coordinator wrote that assignment after all commits of former owners, so
+  these commits are never missing. A proven read waits, because its probe is missing too.
+- A consumer is closed by its last user, because closing it during a read would crash.
 - A reset commits offsets without being a member of the group. Kafka allows that only while the
-  group is empty: otherwise it rejects an ``OffsetCommit`` without member id and generation. That
-  makes a reset safe against a worker that starts at the same time.
+  group is empty. Otherwise it rejects an ``OffsetCommit`` without member id and generation. A reset
+  is therefore safe against a worker that starts at the same time.
 """
 
 from __future__ import annotations
@@ -48,7 +54,7 @@ from onceflow import limits
 from onceflow.decisions.commit.marker import (
     NO_COMMIT_EPOCH,
     CommitMarker,
-    ReleaseState,
+    PartitionReleaseState,
     parse_marker,
 )
 from onceflow.environment import env, token_hex
@@ -66,31 +72,35 @@ from onceflow.kafka.errors import (
 from onceflow.limits import ADMIN_RETRY_S, ADMIN_S_MAX
 
 
-class OffsetStability(Enum):
-    """How an offset read treats open transactions and deposed group coordinators."""
+class OffsetReadConsistency(Enum):
+    """The consistency level of a read of committed offsets.
+
+    The levels differ in how they treat open transactions and stale group coordinators.
+    """
 
     LATEST = "latest"
     STABLE = "stable"
-    """No open transaction can change the result; the responding broker is trusted."""
+    """Wait until no open transaction can change the result, but trust the responding broker."""
     PROVEN = "proven"
-    """Stable, and guaranteed to include every commit that ended before the read began."""
+    """Like STABLE, but guaranteed to include every commit that ended before the read began."""
 
 
-_ISOLATION: dict[OffsetStability, Isolation] = {
-    OffsetStability.LATEST: "read_uncommitted",
-    OffsetStability.STABLE: "read_committed",
+_ISOLATION: dict[OffsetReadConsistency, Isolation] = {
+    OffsetReadConsistency.LATEST: "read_uncommitted",
+    OffsetReadConsistency.STABLE: "read_committed",
 }
 
 
-class ProbeOffsetPartition(NamedTuple):
-    """The partition for which a probe offset is committed. Reading the probe back shows that the
-    group coordinator is not stale.
+class CoordinatorProbePartition(NamedTuple):
+    """The partition used to test that the group coordinator is not stale.
+
+    A test offset (the *probe*) is committed for this partition and then read back.
 
     Attributes:
         partition: a partition whose committed offset nobody uses.
         offset: the offset to commit with the probe.
-        commit_probe: starts a commit as a group member, from any thread. None: commit as a
-            non-member, which Kafka allows only while the group is empty.
+        commit_probe: starts a commit as a group member, from any thread. With None, the probe is
+            committed as a non-member, which Kafka allows only while the group is empty.
     """
 
     partition: Partition
@@ -98,14 +108,16 @@ class ProbeOffsetPartition(NamedTuple):
     commit_probe: Callable[[TopicPartition], None] | None = None
 
 
-INTERNAL_WITNESS = ProbeOffsetPartition(Partition(CONSUMER_OFFSETS_TOPIC, 0))
-"""The preferred partition for probe offsets. Its topic always exists, and no onceflow release
-mistakes it for input.
+INTERNAL_WITNESS = CoordinatorProbePartition(Partition(CONSUMER_OFFSETS_TOPIC, 0))
+"""The preferred partition for the test commits that detect a stale group coordinator.
+
+Its topic always exists, and no onceflow release mistakes that topic for input.
 """
 
 _REPLACE_S_MAX = 1.0
-"""How long to wait until an invalid probe offset has been overwritten. Taking over partitions is
-delayed meanwhile.
+"""The timeout for overwriting a probe (test offset) that has invalid metadata.
+
+The worker delays taking over partitions while it waits.
 """
 
 
@@ -140,7 +152,7 @@ class CommittedOffsetReader:
         self.witness = INTERNAL_WITNESS
         self._config = config
         self._lock = env.lock()
-        self._readers: dict[tuple[str, OffsetStability], _OffsetConsumer] = {}
+        self._readers: dict[tuple[str, OffsetReadConsistency], _OffsetConsumer] = {}
 
     def connect(self, group: str) -> None:
         """Create the consumers of a group, which look for its coordinator in the background."""
@@ -159,7 +171,7 @@ class CommittedOffsetReader:
         self,
         group: str,
         partitions: Iterable[Partition],
-        stable: OffsetStability = OffsetStability.PROVEN,
+        stable: OffsetReadConsistency = OffsetReadConsistency.PROVEN,
         timeout_s: float = 5.0,
         silence_s: float = 0.0,
     ) -> dict[Partition, OffsetAndMetadata]:
@@ -178,44 +190,44 @@ class CommittedOffsetReader:
         self,
         group: str,
         partitions: frozenset[Partition],
-        stable: OffsetStability = OffsetStability.PROVEN,
+        stable: OffsetReadConsistency = OffsetReadConsistency.PROVEN,
         timeout_s: float = 5.0,
         silence_s: float = 0.0,
     ) -> dict[Partition, OffsetAndMetadata]:
-        """Like `fetch_committed`, but blocking."""
+        """Return the committed offset and metadata of each partition. This call blocks."""
         requested = frozenset(p for p in partitions if p.topic != group + POSITIONS_SUFFIX)
         ignored = dict.fromkeys(partitions - requested, OffsetAndMetadata(None, ""))
         if not requested:
             return ignored
-        if stable is OffsetStability.PROVEN:
+        if stable is OffsetReadConsistency.PROVEN:
             return ignored | self._read_with_coordinator_probe(
                 group, requested, timeout_s, silence_s
             )
         return ignored | self._fetch(group, requested, stable, timeout_s, silence_s)
 
     async def replace_invalid_probe(
-        self, group: str, witness: ProbeOffsetPartition, timeout_s: float
+        self, group: str, witness: CoordinatorProbePartition, timeout_s: float
     ) -> None:
-        """Overwrite a probe offset whose metadata would make an earlier release exit.
+        """Overwrite a probe (test offset) whose metadata would make an earlier release exit.
 
-        Best effort: Kafka rejects the commit during a rebalance, and a worker of c43723ae may write
-        such metadata again. Call it regularly.
+        This is best effort, so call it regularly. Kafka rejects the commit during a rebalance, and
+        a worker of version c43723ae may write such metadata again.
         """
         await asyncio.to_thread(self._replace_invalid_probe, group, witness, timeout_s)
 
     def _replace_invalid_probe(
-        self, group: str, witness: ProbeOffsetPartition, timeout_s: float
+        self, group: str, witness: CoordinatorProbePartition, timeout_s: float
     ) -> None:
         def read_stored_metadata() -> str:
             requested = frozenset({witness.partition})
-            return self._fetch(group, requested, OffsetStability.LATEST, timeout_s)[
+            return self._fetch(group, requested, OffsetReadConsistency.LATEST, timeout_s)[
                 witness.partition
             ].metadata
 
         before = read_stored_metadata()
-        if _is_valid_marker(before):
+        if _is_valid_commit_marker(before):
             return
-        with self._borrow_consumer((group, OffsetStability.LATEST)) as reader:
+        with self._borrow_consumer((group, OffsetReadConsistency.LATEST)) as reader:
             (witness.commit_probe or reader.commit_probe)(
                 _GroupCoordinatorProbe(witness).create_probe()
             )
@@ -228,7 +240,7 @@ class CommittedOffsetReader:
         self,
         group: str,
         partitions: frozenset[Partition],
-        stable: OffsetStability,
+        stable: OffsetReadConsistency,
         timeout_s: float,
         silence_s: float = 0.0,
     ) -> dict[Partition, OffsetAndMetadata]:
@@ -236,13 +248,15 @@ class CommittedOffsetReader:
         request = _OffsetRequest(group, partitions, env.monotonic())
         end_s = request.started_s + timeout_s
         silence_end_s = request.started_s + max(timeout_s, silence_s)
-        if stable is OffsetStability.LATEST:
+        if stable is OffsetReadConsistency.LATEST:
             return self._fetch_with_retry(request, stable, silence_end_s)
         diagnosis_s = min(limits.PENDING_DIAGNOSIS_S, timeout_s / 2)
         try:
             return self._fetch_with_retry(request, stable, end_s - diagnosis_s)
         except Unreachable:
-            self._fetch_with_retry(request, OffsetStability.LATEST, silence_end_s - diagnosis_s / 2)
+            self._fetch_with_retry(
+                request, OffsetReadConsistency.LATEST, silence_end_s - diagnosis_s / 2
+            )
         # The coordinator answers. If it came back only just now, it answers a fresh stable read.
         try:
             return self._fetch_with_retry(
@@ -254,8 +268,12 @@ class CommittedOffsetReader:
     def _read_with_coordinator_probe(
         self, group: str, partitions: frozenset[Partition], timeout_s: float, silence_s: float
     ) -> dict[Partition, OffsetAndMetadata]:
-        """Read until the response contains a probe that was committed after this call began."""
-        key, begun_s = (group, OffsetStability.STABLE), env.monotonic()
+        """Read offsets, and verify that the responding coordinator is not stale.
+
+        The read is repeated until the response contains a test offset (a *probe*) that was
+        committed after this call began.
+        """
+        key, begun_s = (group, OffsetReadConsistency.STABLE), env.monotonic()
         end_s, proof = begun_s + max(timeout_s, silence_s), _GroupCoordinatorProbe(self.witness)
         while True:
             with self._borrow_consumer(key) as reader:
@@ -268,7 +286,7 @@ class CommittedOffsetReader:
                 try:
                     requested = partitions | {proof.witness.partition}
                     found = self._fetch(
-                        group, requested, OffsetStability.STABLE, timeout_s, silence_s
+                        group, requested, OffsetReadConsistency.STABLE, timeout_s, silence_s
                     )
                 except OffsetsPending as pending:
                     raise OffsetsPending(group, partitions, timeout_s) from pending
@@ -285,7 +303,7 @@ class CommittedOffsetReader:
             env.sleep(limits.READ_PROOF_POLL_S)
 
     def _fetch_with_retry(
-        self, request: _OffsetRequest, stable: OffsetStability, end_s: float
+        self, request: _OffsetRequest, stable: OffsetReadConsistency, end_s: float
     ) -> dict[Partition, OffsetAndMetadata]:
         """Retry until there is a response or ``end_s`` has passed: a single request may be lost."""
         key = (request.group, stable)
@@ -310,7 +328,9 @@ class CommittedOffsetReader:
             )
 
     @contextmanager
-    def _borrow_consumer(self, key: tuple[str, OffsetStability]) -> Generator[_OffsetConsumer]:
+    def _borrow_consumer(
+        self, key: tuple[str, OffsetReadConsistency]
+    ) -> Generator[_OffsetConsumer]:
         with self._lock:
             reader = self._readers.get(key)
             if reader is None:
@@ -325,7 +345,9 @@ class CommittedOffsetReader:
             if is_over:
                 reader.close()
 
-    def _retire_consumer(self, key: tuple[str, OffsetStability], reader: _OffsetConsumer) -> None:
+    def _retire_consumer(
+        self, key: tuple[str, OffsetReadConsistency], reader: _OffsetConsumer
+    ) -> None:
         """Stop lending out a consumer, and close it once its last user has finished."""
         with self._lock:
             if reader.is_retired:
@@ -350,32 +372,35 @@ class _GroupCoordinatorProbe:
     creates probe offsets to commit, and looks for them in the responses.
     """
 
-    def __init__(self, witness: ProbeOffsetPartition) -> None:
+    def __init__(self, witness: CoordinatorProbePartition) -> None:
         self.witness = witness
         self.probe = ""
         self._again_s = float("-inf")
         self._first: tuple[str, _OffsetConsumer, int] | None = None
 
     def is_new_probe_due(self) -> bool:
-        """Return whether there is no probe yet, or the last one seems to be lost."""
+        """Return whether to commit a new test offset: none was sent yet, or it seems lost."""
         return env.monotonic() >= self._again_s
 
     def create_probe(self) -> TopicPartition:
-        """Return a new probe to commit."""
+        """Create a new test offset (a *probe*) to commit and read back."""
         self._again_s = float("inf")
         # Released and without an epoch: a reader fences nobody and commits no sink for it.
         marker = CommitMarker(
-            Incarnation(token_hex(8)), NO_COMMIT_EPOCH, released=ReleaseState.RELEASED
+            Incarnation(token_hex(8)), NO_COMMIT_EPOCH, released=PartitionReleaseState.RELEASED
         )
         self._first, self.probe = None, marker.encode()
         return TopicPartition(*self.witness.partition, self.witness.offset, self.probe)
 
     def is_confirmed_by_response(self, metadata: str, reader: _OffsetConsumer) -> bool:
-        """Return whether a response proves that its broker can commit.
+        """Return whether a response shows that its broker is still the group coordinator.
 
-        Another reader's probe that was absent from the first response is as good as our own, which
-        it may have overwritten. But both responses must come from the same client with no error in
-        between, after which it might have switched brokers.
+        The response must contain a test offset (a *probe*) that was committed during this read.
+        Normally that is our own probe.
+
+        Another reader may have overwritten our probe. That reader's probe also counts, if it was
+        absent from the first response. In that case both responses must come from the same client,
+        with no error in between. After an error, the client might have switched brokers.
         """
         if metadata == self.probe:
             return True
@@ -391,7 +416,7 @@ class _GroupCoordinatorProbe:
 class _OffsetConsumer:
     """A consumer that never joins its group."""
 
-    def __init__(self, config: ClientConfig, group: str, stable: OffsetStability) -> None:
+    def __init__(self, config: ClientConfig, group: str, stable: OffsetReadConsistency) -> None:
         self.connection = ConnectionMonitor()
         self.users = 0
         self.is_retired = False
@@ -423,14 +448,14 @@ class _OffsetConsumer:
         return found
 
     def commit_probe(self, probe: TopicPartition) -> None:
-        """Start an asynchronous commit of a probe."""
+        """Start an asynchronous commit of a test offset, to check the group coordinator."""
         self._consumer.commit(offsets=[probe], asynchronous=True)
 
     def close(self) -> None:
         self._consumer.close()
 
 
-def _is_valid_marker(metadata: str) -> bool:
+def _is_valid_commit_marker(metadata: str) -> bool:
     try:
         parse_marker(metadata)
     except DataAtRisk:
@@ -487,10 +512,10 @@ def commit_as_non_member(
 
 
 def get_non_member_metadata(config: ClientConfig, group: str) -> object:
-    """Return group metadata with which a transaction commits offsets as a non-member.
+    """Return group metadata that lets a transaction commit offsets without group membership.
 
-    Kafka accepts these offsets even if the group has members, so check for members while the
-    offsets are pending.
+    Kafka accepts these offsets even if the group has members. The caller must therefore check for
+    members before it commits the transaction.
     """
     with closing(
         env.kafka_client(Consumer, build_offsets_config(config, group, "read_committed"))

@@ -21,8 +21,8 @@ def partitions_for(keys: Iterable[bytes], partition_count: int) -> list[int]:
 def partition_for(key: bytes | None, partition_count: int) -> int | None:
     """Return the partition number of a key; None for a null key, which may go anywhere.
 
-    An empty key is a key: Java hashes it like any other. librdkafka's ``murmur2_random`` does so
-    too and draws a random partition only for a key that is absent.
+    An empty key is hashed like any other key, as in Java. librdkafka's ``murmur2_random`` also
+    chooses a random partition only for a null key.
     """
     if key is None:
         return None

@@ -65,7 +65,7 @@ from onceflow.ids import GroupProtocol, Partition
 from onceflow.kafka.backpressure import (
     DEFAULT_POLL_LIMITS,
     BackpressureState,
-    InFlightTracker,
+    InFlightRecordTracker,
     PollLimits,
 )
 from onceflow.kafka.blocking_requests import CONSUMER_OFFSETS_TOPIC
@@ -120,9 +120,9 @@ def seek_with_retry(consumer: Consumer, offsets: Mapping[Partition, int]) -> Non
 def resume_and_wake_fetcher(consumer: Consumer, partitions: Iterable[Partition]) -> None:
     """Resume partitions, and make librdkafka fetch them immediately.
 
-    A fetching thread of librdkafka that had nothing to fetch sleeps for a second; neither a
-    resume nor a seek wakes it (measured; confluent-kafka-go issue 630 shows the same). A
-    request to the partitions' brokers does: it asks for offsets of a time that no record has.
+    An idle fetcher thread in librdkafka sleeps for a second. Neither a resume nor a seek wakes it
+    (measured; confluent-kafka-go issue 630 shows the same). A request to the partitions' brokers
+    does wake it, so this function sends a cheap offset lookup.
     """
     resumed = to_topic_partitions(partitions)
     if not resumed:
@@ -138,8 +138,10 @@ _JOIN_S_MAX = 3.0
 """How long a stopping member waits for a pending join, so that it can leave the group."""
 
 _LATE_S_MAX = 60.0
-"""How late a request may arrive after its connection or session was lost: the client's timeout. A
-member that is fenced later than this shares its instance id with another process, and exits.
+"""How long after losing a connection or session a member may rejoin if it is fenced.
+
+This is the client's request timeout: until then, the member's own delayed request may fence it. A
+member that is fenced later shares its instance id with another process, and exits.
 """
 
 
@@ -204,7 +206,7 @@ class PollThread:
         self._thread: Thread | None = None
         self._stopping = False
         self._last_iteration_s = env.monotonic()
-        self.flight = InFlightTracker(bounds.flight_records_max, bounds.flight_bytes_max)
+        self.flight = InFlightRecordTracker(bounds.flight_records_max, bounds.flight_bytes_max)
         # Present fetch generation of each started partition; set on the loop's side.
         self._generation: dict[Partition, int] = {}
         self._generations = count(1)
@@ -244,11 +246,11 @@ class PollThread:
         """Join the group with these topics, replacing an earlier subscription."""
         names = sorted(topics)
 
-        def act(consumer: Consumer) -> None:
+        def subscribe_on_poll_thread(consumer: Consumer) -> None:
             self._subscribed = names
             self._join_group(consumer)
 
-        await self._commands.submit(act, "subscribe").wait()
+        await self._commands.submit(subscribe_on_poll_thread, "subscribe").wait()
 
     def start_at(self, offsets: Mapping[Partition, int]) -> Coroutine[object, object, int]:
         """Start delivering the records of these assigned partitions at exactly these offsets.
@@ -272,7 +274,7 @@ class PollThread:
             self._generation[partition] = generation
         wanted = dict(offsets)
 
-        def act(consumer: Consumer) -> None:
+        def seek_and_resume(consumer: Consumer) -> None:
             mine = {p: offset for p, offset in wanted.items() if p in self._owned}
             self._position.update({p: (offset, generation) for p, offset in mine.items()})
             for partition in mine:
@@ -283,7 +285,9 @@ class PollThread:
                 seek_with_retry(consumer, mine)
                 resume_and_wake_fetcher(consumer, mine.keys() - self.held_back)
 
-        return self._wait_until_started(self._commands.submit(act, "start_at"), generation)
+        return self._wait_until_started(
+            self._commands.submit(seek_and_resume, "start_at"), generation
+        )
 
     async def _wait_until_started(self, command: PollCommand, generation: int) -> int:
         await command.wait()
@@ -295,28 +299,28 @@ class PollThread:
         return frozenset(self._generation)
 
     def pause(self, partitions: Iterable[Partition]) -> None:
-        """Pause partitions until the next ``start_at``; their earlier runs become stale.
+        """Pause partitions until the next ``start_at``, and mark their polled records as stale.
 
-        Returns immediately; the poll thread applies the pause later.
+        This returns immediately. The poll thread applies the pause later.
         """
         stopped = frozenset(partitions)
         for partition in stopped:
             self._generation.pop(partition, None)
 
-        def act(consumer: Consumer) -> None:
+        def pause_on_poll_thread(consumer: Consumer) -> None:
             running = [p for p in stopped if self._position.pop(p, None) is not None]
             consumer.pause(to_topic_partitions(running))
 
-        self._commands.submit(act, "pause")
+        self._commands.submit(pause_on_poll_thread, "pause")
 
     def is_current(self, run: RecordRun) -> bool:
-        """Whether ``run`` was read after the last ``start_at`` of its partition."""
+        """Whether these records were polled after the last ``start_at`` of their partition."""
         return self._generation.get(run.partition) == run.fetch
 
     def mark_finished(self, partition: Partition, records: int, size_bytes: int) -> None:
         """Report a `RecordRun` as processed or dropped. Call it exactly once for each."""
         self.flight.count_finished_records(partition, records, size_bytes)
-        if self.flow is not BackpressureState.OPEN and self.flight.is_below_low_mark():
+        if self.flow is not BackpressureState.OPEN and self.flight.is_below_resume_threshold():
             self._commands.wake.set()
 
     def post_after_records(self, call: Callable[..., object], argument: object) -> None:
@@ -327,7 +331,7 @@ class PollThread:
         self._commands.submit(lambda _: self._post_to_loop(call, argument), "post")
 
     def commit_probe(self, probe: TopicPartition) -> None:
-        """Start committing a non-input offset as this group member. Thread-safe.
+        """Start committing a test offset that checks the group coordinator. Thread-safe.
 
         The poll thread sends the commit, because a call from another thread would block during a
         poll. For a while afterwards it uses short polls, so that the next probe need not wait. The
@@ -335,13 +339,13 @@ class PollThread:
         """
         self._last_probe_s = env.monotonic()
 
-        def act(consumer: Consumer) -> None:
+        def commit_on_poll_thread(consumer: Consumer) -> None:
             # Kafka would attribute a commit with an instance id but no member id to another
             # process.
             if self.assignment is not None or not self._is_static_member or consumer.memberid():
                 consumer.commit(offsets=[probe], asynchronous=True)
 
-        self._commands.submit(act, "commit an offset outside a transaction")
+        self._commands.submit(commit_on_poll_thread, "commit an offset outside a transaction")
 
     async def leave_group(self) -> None:
         """Leave the group so that it rebalances immediately; ``on_revoked`` is called first.
@@ -445,8 +449,8 @@ class PollThread:
     def _has_lost_all_brokers(self, consumer: Consumer) -> bool:
         """Whether the client has forgotten all brokers, and will never look for them again.
 
-        It forgets them when a broker reports that none lives, as a broker does after being paused
-        for longer than its session (librdkafka issue 5301, seen with 2.16).
+        This happens when a broker reports that no broker is alive. A broker does so after being
+        paused for longer than its session (librdkafka issue 5301, seen with 2.16).
         """
         if self.assignment is not None or not self._subscribed:
             self._waits_since = self._last_iteration_s
@@ -499,23 +503,23 @@ class PollThread:
             case BackpressureState.PAUSED:
                 # Polling continues: other partitions are read, and rebalances are served.
                 self._deliver_messages(consumer, self._consume_messages(consumer))
-                if self.flight.is_below_low_mark():
+                if self.flight.is_below_resume_threshold():
                     self.flow = BackpressureState.OPEN
                     self._resume_congested_partitions(consumer)
 
     def _wait_under_backpressure(self, consumer: Consumer) -> None:
         woken = self._commands.wake.wait(min(limits.HOLD_POLL_INTERVAL_S, self._limits.hold_s / 4))
         self._commands.wake.clear()
-        if self.flight.is_below_low_mark():
+        if self.flight.is_below_resume_threshold():
             self.flow = BackpressureState.OPEN
-        elif self._should_pause():
+        elif self._should_pause_for_backpressure():
             self.flow = BackpressureState.PAUSED
             self._pause_congested_partitions(consumer, self._position)
         elif not woken:
             # Rebalances are served where records are taken. One record more does no harm.
             self._deliver_messages(consumer, consumer.consume(1, 0.0))
 
-    def _should_pause(self) -> bool:
+    def _should_pause_for_backpressure(self) -> bool:
         """Return whether backpressure has lasted long enough to pause partitions."""
         held_s = env.monotonic() - self._held_since
         if held_s > self._limits.hold_s:
@@ -529,7 +533,7 @@ class PollThread:
         """Return the partitions that have more than their share of the records in flight."""
         count = len(self._position)
         return frozenset(
-            each for each in partitions if self.flight.is_partition_over_share(each, count)
+            each for each in partitions if self.flight.is_partition_congested(each, count)
         )
 
     def _pause_congested_partitions(
@@ -701,8 +705,8 @@ class PollThread:
     def _decline_assignment(self, consumer: Consumer) -> None:
         """Decline an assignment that arrives while this member is leaving the group.
 
-        Nobody would work on it, and once the consumer is being closed librdkafka rejects calls
-        about the group, such as for its metadata, from one moment to the next.
+        Nobody would process these partitions. Also, while the consumer is closing, librdkafka may
+        at any moment start to reject group calls, such as the request for group metadata.
         """
         with contextlib.suppress(KafkaException):
             if self._incremental:

@@ -48,20 +48,24 @@ from onceflow.kafka.configuration import NO_HOOKS, ClientConfig, ClientHooks, bu
 from onceflow.kafka.errors import (
     ConnectionMonitor,
     ProducerFull,
-    ProducerLogMonitor,
+    UntrustedDeliveryAckDetector,
     classify_error,
     get_error_class,
     translate_kafka_errors,
     unwrap_kafka_error_from_system_error,
 )
-from onceflow.kafka.idempotent_producer import DeliveryReport, PlainProducer, enqueue_record
+from onceflow.kafka.idempotent_producer import (
+    DeliveryReport,
+    NonTransactionalProducer,
+    enqueue_record,
+)
 from onceflow.kafka.records import Headers
 from onceflow.kafka.threads import BlockingCallThread
 
 __all__ = [
     "BlockingCallThread",
     "DeliveryReport",
-    "PlainProducer",
+    "NonTransactionalProducer",
     "ProducerFull",
     "TransactionalProducer",
     "TxnEndOutcome",
@@ -76,14 +80,18 @@ class TxnEndOutcome(Enum):
     COMMITTED = "committed"
     ABORTED = "aborted"
     ABORTABLE = "abortable"
-    """It did not commit and must be aborted; the error says why."""
+    """The transaction did not commit and must be aborted. The result's error says why."""
     UNKNOWN = "unknown"
-    """The transaction may have committed. To find out, fence the producer and read the commit
-    marker.
+    """The transaction may have committed.
+
+    To find out, fence the producer, and read the metadata of the committed offsets (the commit
+    marker).
     """
     FENCED = "fenced"
-    """Another producer took over the transactional id. Only the commit marker shows the
-    transaction's outcome.
+    """Another producer took over the transactional id.
+
+    Only the metadata of the committed offsets (the commit marker) shows whether the transaction
+    committed.
     """
 
 
@@ -124,7 +132,7 @@ class TransactionalProducer:
         settings = build_producer_config(
             config, transactional_id, transaction_timeout_ms, hooks=own
         )
-        self._log_monitor = ProducerLogMonitor(settings)
+        self._log_monitor = UntrustedDeliveryAckDetector(settings)
         self._polling = env.lock()
         with translate_kafka_errors("producer"):
             self._producer: Producer | None = env.kafka_client(Producer, settings)
@@ -239,10 +247,10 @@ class TransactionalProducer:
             raise self._classify_exception(error, f"produce to {topic}") from error
 
     def _try_enqueue_buffered(self) -> bool:
-        """Pass the buffered records to the client; return whether it accepted all of them.
+        """Pass the buffered records to the client, and return whether it accepted them all.
 
-        The rest stay buffered, so the transaction cannot commit without them, whoever gets the
-        error.
+        Records that were not accepted stay buffered. The transaction therefore cannot commit
+        without them, even if a caller ignores the error.
         """
         buffered = self._buffered
         left, refused = iter(buffered), 1
@@ -409,24 +417,24 @@ class TransactionalProducer:
                 size_bytes=len(metadata.encode()),
             )
             rows.append(TopicPartition(partition.topic, partition.number, offset, metadata))
-        failure = self._send_while_flushing(rows, group_metadata)
+        failure = self._send_offsets_while_flushing(rows, group_metadata)
         if failure is None:
             return
         # If a broker refuses a record meanwhile, the call only reports the transaction's state.
         cause = self._get_abort_reason() if failure.code() == KafkaError._STATE else None
         raise cause or classify_error(self._unwrap_fatal_error(failure), "send offsets")
 
-    def _send_while_flushing(
+    def _send_offsets_while_flushing(
         self, rows: list[TopicPartition], group_metadata: object
     ) -> KafkaError | None:
-        """Send offsets on another thread while this one flushes; return their error, if any.
+        """Send offsets on another thread while this thread flushes. Return any error.
 
-        Records linger unless a thread is in ``flush``. Without one, the connections would be idle
-        during the two round trips that the offsets take.
+        Sending the offsets takes two round trips. Without a concurrent ``flush``, the queued
+        records would linger during that time, and the connections would be idle.
         """
         outcomes: list[KafkaError | None] = []
 
-        def send() -> None:
+        def send_offsets_on_thread() -> None:
             try:
                 with unwrap_kafka_error_from_system_error():
                     self._client.send_offsets_to_transaction(rows, group_metadata)
@@ -437,7 +445,7 @@ class TransactionalProducer:
 
         with suppress(KafkaException):
             self._try_enqueue_buffered()  # the next flush raises the error, if there is one
-        sender = env.start_thread(send, "onceflow-offsets")
+        sender = env.start_thread(send_offsets_on_thread, "onceflow-offsets")
         lingered_s = env.monotonic() + limits.FLUSH_STEP_S
         try:
             with unwrap_kafka_error_from_system_error():
@@ -468,11 +476,13 @@ class TransactionalProducer:
     def abort_transaction(self, timeout_s: float) -> TxnEndResult:
         """Abort the transaction, so that none of its records ever become visible.
 
-        Queued records are flushed first, as long as that makes quick progress. An abort before the
-        broker knows of the transaction is fatal (librdkafka #4849), and dropping queued records
-        leaves a gap in the sequence numbers, which the client fixes with a new producer epoch at
-        the cost of the next transaction: of 150 aborts right after producing, two then hung for 10
-        s.
+        Queued records are flushed first, as long as the flush makes quick progress. There are two
+        reasons:
+
+        - Aborting before the broker knows of the transaction is a fatal error (librdkafka #4849).
+        - Dropping queued records leaves a gap in the sequence numbers. The client fixes the gap
+          with a new producer epoch, at the cost of the next transaction. In a test of 150 aborts
+          right after producing, two then hung for 10 s.
         """
         self._buffered.clear()
         self._flush_while_progressing(min(limits.ABORT_FLUSH_S, timeout_s))
@@ -493,10 +503,11 @@ class TransactionalProducer:
         )
 
     def _get_abort_reason(self) -> OnceflowError | None:
-        """Return why the open transaction must be aborted; None if it need not be.
+        """Return why the open transaction must be aborted, or None if it can continue.
 
-        This tries to begin a second transaction. librdkafka always rejects that: with the open
-        transaction's error if it has one, and otherwise with a state error.
+        To find out, this method tries to begin a second transaction, which librdkafka always
+        rejects. If the open transaction has failed, librdkafka raises that failure. Otherwise it
+        raises a state error.
         """
         try:
             with unwrap_kafka_error_from_system_error():
@@ -509,10 +520,11 @@ class TransactionalProducer:
         raise InvariantViolation("INV-EPOCH-1: a transaction must have begun before it is ended")
 
     def destroy(self) -> None:
-        """Discard the producer without ending its transaction; idempotent.
+        """Discard the producer without ending its transaction. Idempotent.
 
-        Its records are dropped unsent, and its open transaction stays open until it is fenced or
-        times out. Never ``close``: that would send an abort, which is what must not happen late.
+        Queued records are dropped unsent. The open transaction stays open until it is fenced or
+        times out. This method never calls ``close``, because that would send an abort, and a late
+        abort could affect the next transaction.
         """
         if self._producer is None:
             return
@@ -585,7 +597,7 @@ class TransactionalProducer:
                 return
 
     def _unwrap_fatal_error(self, error: KafkaError) -> KafkaError:
-        """Replace the bare ``_FATAL`` of later calls with the original fatal error."""
+        """Replace librdkafka's generic ``_FATAL`` error with the original fatal error."""
         if error.code() == KafkaError._FATAL and self._fatal is not None:
             return self._fatal
         return error
@@ -595,17 +607,19 @@ class TransactionalProducer:
 
 
 _BUFFERED_MAX: Final = 256
-"""The number of buffered records at which they are passed to the client; a flush passes the rest.
+"""How many records are buffered before they are passed to the Kafka client together.
+
+A flush passes any remaining records.
 """
 
 _SMALL_BYTES: Final = 16_000
 """The combined size of key and value below which a record is buffered."""
 
 _OVERHEAD_BYTES: Final = 100
-"""The most bytes that the client adds to a record before checking its size.
+"""The maximum overhead that the client adds to a record before checking its size.
 
-Records close to ``message.max.bytes`` are not buffered. So the send of an oversized record raises
-the error itself.
+A record that is this close to ``message.max.bytes`` is not buffered. An oversized record therefore
+raises its error in its own send call.
 """
 
 

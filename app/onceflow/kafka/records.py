@@ -1,4 +1,4 @@
-"""Defines runs: consecutive records of one partition, stored as columns.
+"""Defines `RecordRun`: consecutive records of one partition, stored as columns.
 
 A run is built once, is never changed afterwards, and is read by the event loop. This module must
 not import confluent_kafka, so that pure code and tests can build runs directly.
@@ -171,7 +171,7 @@ def _read_non_utf8_headers(message: Message) -> Headers | None:
 def build_record_runs(
     partition: Partition, messages: list[Message], fetch: int, records_max: int
 ) -> list[RecordRun]:
-    """Convert one partition's messages into runs of at most ``records_max`` records."""
+    """Convert one partition's messages to `RecordRun` batches of ``records_max`` or fewer."""
     if len(messages) <= records_max:
         return [build_record_run(partition, messages, fetch)]
     return [

@@ -11,8 +11,9 @@ from msgspec.json import Decoder
 from onceflow.ids import Partition
 
 RESPONSE_AGE_S_MAX = 3.0
-"""How recently a broker must have responded for its partitions to count as fully read. Clients
-fetch at least twice a second. They report statistics every one or two seconds.
+"""The maximum age of a broker's last response for a partition to count as fully read.
+
+Clients fetch at least twice a second, and report statistics every one or two seconds.
 """
 
 
@@ -67,7 +68,7 @@ class _StatsDocument(Struct):
 
 
 _decode = Decoder(_StatsDocument).decode
-"""Decodes only the needed fields; a document has about 40 for each partition."""
+"""Decodes only the needed fields of the statistics, out of about 40 per partition."""
 
 
 def parse_consumer_stats(document: str | bytes) -> dict[Partition, PartitionLagStats]:

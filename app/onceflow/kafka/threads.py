@@ -23,8 +23,11 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _STEP_S = 1.0
-"""A timeout is counted in steps of this length. A suspension of the whole process then costs one
-step, instead of making a healthy call look stuck."""
+"""The length of the steps in which a call's timeout is counted.
+
+If the whole process is suspended, only one step is counted. A healthy call is then not mistaken for
+a stuck call.
+"""
 
 
 def _describe_callable(call: Callable[..., object]) -> str:
@@ -76,9 +79,10 @@ class BlockingCallThread:
         return self._thread.is_alive()
 
     async def run(self, call: Callable[..., T], *args: object, timeout_s: float) -> T:
-        """Run ``call(*args)`` on the thread; return its result, or raise its error.
+        """Run ``call(*args)`` on the thread, and return its result or raise its error.
 
-        If the caller is cancelled, the call is withdrawn, unless it has begun: it then runs on.
+        If the caller is cancelled, a call that has not begun is withdrawn. A running call
+        continues.
 
         Raises:
             CallTimedOut: the call did not return within ``timeout_s``, or an earlier one did not.

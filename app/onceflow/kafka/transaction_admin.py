@@ -50,7 +50,7 @@ class ProducerWithOpenTxn(NamedTuple):
     first_offset: int
 
 
-class BrokerTransaction(NamedTuple):
+class CurrentTransactionInfo(NamedTuple):
     """The current transaction of a transactional id. ``partitions`` is empty once the transaction
     is complete.
     """
@@ -75,7 +75,7 @@ def _parse_partitions(topics: Any) -> frozenset[Partition]:
     return frozenset(Partition(name, n) for name, numbers, *_ in topics or () for n in numbers)
 
 
-class _ApiSpec(NamedTuple):
+class _KafkaApiSpec(NamedTuple):
     name: str
     key: int
     version: int
@@ -86,7 +86,7 @@ class _ApiSpec(NamedTuple):
 _PRODUCERS: Final = _array_schema(
     id=Int64, epoch=Int32, sequence=Int32, timestamp=Int64, coordinator_epoch=Int32, offset=Int64
 )
-_DESCRIBE_PRODUCERS: Final = _ApiSpec(
+_DESCRIBE_PRODUCERS: Final = _KafkaApiSpec(
     "DescribeProducers",
     key=61,
     version=0,
@@ -101,8 +101,8 @@ _DESCRIBE_PRODUCERS: Final = _ApiSpec(
         ),
     ),
 )
-_LIST_TRANSACTIONS: Final = _ApiSpec(
-    "ListTransactions",
+_LIST_TRANSACTIONS: Final = _KafkaApiSpec(
+    "ListTransactionsQuery",
     key=66,
     version=0,
     request=_message_schema(states=CompactArray(_TEXT), producer_ids=CompactArray(Int64)),
@@ -113,7 +113,7 @@ _LIST_TRANSACTIONS: Final = _ApiSpec(
         transactions=_array_schema(id=_TEXT, producer_id=Int64, state=_TEXT),
     ),
 )
-_DESCRIBE_TRANSACTIONS: Final = _ApiSpec(
+_DESCRIBE_TRANSACTIONS: Final = _KafkaApiSpec(
     "DescribeTransactions",
     key=65,
     version=0,
@@ -132,7 +132,7 @@ _DESCRIBE_TRANSACTIONS: Final = _ApiSpec(
         ),
     ),
 )
-_WRITE_TXN_MARKERS: Final = _ApiSpec(
+_WRITE_TXN_MARKERS: Final = _KafkaApiSpec(
     "WriteTxnMarkers",
     key=27,
     version=1,
@@ -200,7 +200,7 @@ class TransactionAdmin:
 
     async def fetch_transactions(
         self, broker: ListenerAddress, producer_ids: Collection[int], ids: re.Pattern[str]
-    ) -> dict[int, BrokerTransaction]:
+    ) -> dict[int, CurrentTransactionInfo]:
         """Return a coordinator's transactions whose ids match ``ids``, by producer id."""
         _, error, _, listed, _ = await self._send_request(
             broker, _LIST_TRANSACTIONS, [], [*producer_ids]
@@ -210,10 +210,10 @@ class TransactionAdmin:
         if not names:
             return {}
         _, described, _ = await self._send_request(broker, _DESCRIBE_TRANSACTIONS, names)
-        found: dict[int, BrokerTransaction] = {}
+        found: dict[int, CurrentTransactionInfo] = {}
         for error, name, _, _, _, producer_id, _, topics, _ in described:
             _raise_for_error_code(error, _DESCRIBE_TRANSACTIONS)
-            found[producer_id] = BrokerTransaction(name, _parse_partitions(topics))
+            found[producer_id] = CurrentTransactionInfo(name, _parse_partitions(topics))
         return found
 
     async def write_transaction_marker(
@@ -234,7 +234,9 @@ class TransactionAdmin:
             )
         _raise_for_error_code(error, _WRITE_TXN_MARKERS)
 
-    async def _send_request(self, broker: ListenerAddress, api: _ApiSpec, *fields: object) -> Any:
+    async def _send_request(
+        self, broker: ListenerAddress, api: _KafkaApiSpec, *fields: object
+    ) -> Any:
         try:
             if broker not in self._connections:
                 await self._connect(broker)
@@ -274,12 +276,12 @@ def _encode_topics_field(partition: Partition) -> list[tuple[str, list[int], dic
     return [(partition.topic, [partition.number], {})]
 
 
-def _raise_for_error_code(error: int, api: _ApiSpec) -> None:
+def _raise_for_error_code(error: int, api: _KafkaApiSpec) -> None:
     if error:
         raise classify_error(KafkaError(error), api.name)
 
 
-class LoggedTransaction(NamedTuple):
+class TransactionLogRecord(NamedTuple):
     """A record of ``__transaction_state``."""
 
     producer_id: int
@@ -297,12 +299,12 @@ _LOG_FORMATS: Final = {
 """The schema of a transaction log record's leading fields, by its two-byte version."""
 
 
-def parse_txn_log_record(value: bytes) -> LoggedTransaction:
+def parse_txn_log_record(value: bytes) -> TransactionLogRecord:
     """Decode the value of a record of ``__transaction_state``."""
     try:
         fields: Any = _LOG_FORMATS[value[:2]].decode(BytesIO(value[2:]))
         producer_id, _, _, state, topics = fields
-        return LoggedTransaction(producer_id, state, _parse_partitions(topics))
+        return TransactionLogRecord(producer_id, state, _parse_partitions(topics))
     except (KeyError, ValueError, TypeError, struct.error) as error:
         raise ConfigError(
             "This version of onceflow does not support the format of the brokers' transaction log "

@@ -70,7 +70,10 @@ class LocalBroker:
     def format_storage(
         self, launch: BrokerLaunchOptions, cluster_id: str
     ) -> subprocess.Popen[bytes] | None:
-        """Start formatting the data directory; return the process, or None if already formatted."""
+        """Start a process that formats the broker's data directory, and return it.
+
+        Return None if the directory is already formatted.
+        """
         if (self.data / "meta.properties").exists():
             return None
         command = [str(launch.java), "-Xmx128m", "-XX:TieredStopAtLevel=1"]

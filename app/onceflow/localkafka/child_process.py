@@ -7,8 +7,8 @@ This file runs as a script, with only the standard library:
 
 PURGE is a directory to remove if PARENT exits before the command, or ``-`` for none.
 
-A separate process is needed because a parent that is killed by SIGKILL cannot clean up, and
-Linux's parent-death signal is tied to the *thread* that forked, which may exit long before its
+A separate process is needed for two reasons. A parent that is killed by SIGKILL cannot clean up.
+And Linux's parent-death signal is tied to the *thread* that forked, which may exit long before its
 process. The guard has only one thread, so the signal works: if the guard is killed, the kernel
 kills the command. If the guard's parent is killed, the guard sees its parent pid change.
 """
@@ -26,7 +26,10 @@ from enum import Enum
 from pathlib import Path
 
 _POLL_INTERVAL_S = 0.2
-"""Interval between the guard's checks; the command may outlive its parent by this long."""
+"""How often the guard process checks whether its parent is still running.
+
+The guarded command may outlive the parent by this long.
+"""
 
 _CMDLINE_POLL_S = 0.01
 """Interval between checks of whether a new process has a command line in /proc."""
@@ -51,11 +54,11 @@ def _spawn_command(
     if lifetime is ProcessLifetime.TIED and sys.platform == "linux":
         libc = ctypes.CDLL(None)
 
-        def die_with_guard() -> None:
+        def set_parent_death_signal() -> None:
             libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
         # Safe here: this process has one thread and has imported nothing that starts others.
-        child = subprocess.Popen(command, preexec_fn=die_with_guard)  # noqa: PLW1509
+        child = subprocess.Popen(command, preexec_fn=set_parent_death_signal)  # noqa: PLW1509
     else:
         child = subprocess.Popen(command, start_new_session=True)
     # A pid file is trusted only with a matching command line, which appears in /proc shortly after

@@ -5,9 +5,9 @@ chooses the layout, writes the configurations, formats empty data directories, s
 through ``child_process.py``, and waits until transactions work. Another process may take a chosen
 port before Kafka binds it. Then new ports are chosen, unless the port was explicit.
 
-``start_detached`` lets a cluster outlive the command that started it. One file per client port in
-the cache names the directory of the cluster that was last started on that port, so that ``--port``
-alone finds it again.
+``start_detached`` lets a cluster outlive the command that started it. The cache holds one file per
+client port. The file names the directory of the last cluster that was started on that port. So
+``--port`` is enough to find a cluster again.
 """
 
 from __future__ import annotations
@@ -154,7 +154,7 @@ class LocalKafka:
             f"starting Apache Kafka ({self._broker_count} broker{'s' * (self._broker_count > 1)})"
         )
         with ExitStack() as undo:
-            undo.callback(self._release_directory)
+            undo.callback(self._unlock_and_clean_up_directory)
             undo.callback(self._stop_all_brokers, 0.0)
             self._start_with_free_ports(self._launch)
             undo.pop_all()
@@ -168,7 +168,7 @@ class LocalKafka:
         if self._directory is None:
             return
         self._stop_all_brokers(0.0 if self._requested_directory is None else KAFKA_STOP_S)
-        self._release_directory()
+        self._unlock_and_clean_up_directory()
 
     def release(self) -> None:
         """Unlock a detached cluster and leave it running. This object becomes unusable."""
@@ -252,7 +252,7 @@ class LocalKafka:
             )
         self._directory, self._lock = directory, lock
 
-    def _release_directory(self) -> None:
+    def _unlock_and_clean_up_directory(self) -> None:
         self.release()
         if self._requested_directory is None and self._directory is not None:
             shutil.rmtree(self._directory, ignore_errors=True)
@@ -403,14 +403,17 @@ class ClusterStatus:
 
 
 def resolve_cluster_directory(directory: Path | None, port: int) -> Path:
-    """Return the cluster directory that ``--dir`` selects, or else ``--port``."""
+    """Return the cluster directory that the options ``--dir`` and ``--port`` select.
+
+    ``--dir`` takes precedence. Without either option, return the default cluster's directory.
+    """
     if directory is not None:
         return directory.absolute()
     root = ensure_cache_directory() / "kafka"
     if not port:
         return root / "local"
     try:
-        cluster_dir = Path(_get_port_file(port).read_text())
+        cluster_dir = Path(_get_port_pointer_path(port).read_text())
     except FileNotFoundError:
         return root / f"local-{port}"
     layout = load_cluster_layout(cluster_dir)
@@ -528,7 +531,7 @@ def choose_default_port(cluster_dir: Path, brokers: int) -> int:
 def record_cluster_ports(cluster_dir: Path) -> None:
     """Record the cluster's ports, so that ``--port`` alone can find its directory."""
     for broker in _list_brokers(cluster_dir, load_cluster_layout(cluster_dir)):
-        pointer = _get_port_file(broker.node.port)
+        pointer = _get_port_pointer_path(broker.node.port)
         pointer.parent.mkdir(parents=True, exist_ok=True)
         pointer.write_text(str(cluster_dir))
 
@@ -536,14 +539,14 @@ def record_cluster_ports(cluster_dir: Path) -> None:
 def _select_cluster_directory(directory: Path | None, port: int) -> Path:
     """Return the directory of the cluster that a command should act on.
 
-    The arguments ``directory`` and ``port`` take precedence. Without them, the default cluster is
-    selected, unless it is stopped and another cluster is running. Several other running clusters
-    are an error.
+    The arguments ``directory`` and ``port`` take precedence. Without them, select the default
+    cluster. If the default cluster is stopped and exactly one other cluster is running, select the
+    running cluster. If several other clusters are running, raise `ConfigError`.
     """
     cluster_dir = resolve_cluster_directory(directory, port)
     if directory is not None or port or _list_running_brokers(cluster_dir):
         return cluster_dir
-    ports = sorted(int(pointer.name) for pointer in _get_port_file(0).parent.glob("*"))
+    ports = sorted(int(pointer.name) for pointer in _get_port_pointer_path(0).parent.glob("*"))
     running = {resolve_cluster_directory(None, each): each for each in ports}
     running = {each: port for each, port in running.items() if _list_running_brokers(each)}
     if len(running) > 1:
@@ -573,5 +576,5 @@ def _list_brokers(cluster_dir: Path, layout: ClusterLayout | None) -> list[Local
     return [] if layout is None else [LocalBroker(node, cluster_dir) for node in layout.nodes]
 
 
-def _get_port_file(port: int) -> Path:
+def _get_port_pointer_path(port: int) -> Path:
     return ensure_cache_directory() / "kafka" / "ports" / str(port)

@@ -1,12 +1,12 @@
-"""The layout that is stored in a cluster's directory, and each broker's configuration and ports.
+"""A local cluster's stored layout, and the configuration and ports of each broker.
 
-A directory keeps its number of brokers permanently, and its ports as long as they are free, so that
-clients find the cluster again after a restart. Every setting in ``server.properties`` that differs
-from Kafka's default has a comment here that explains why.
+The number of brokers in a cluster directory never changes. The ports are reused as long as they are
+free, so that clients find the cluster again after a restart. Every setting in ``server.properties``
+that differs from Kafka's default has a comment here that explains why.
 
-Ports are chosen below the system's ephemeral range. Within that range, a broker that is briefly
-down could lose its port to any client. That includes its own client on the same machine, whose
-connection attempt may be assigned that very port and so connect to itself.
+Ports are chosen below the system's ephemeral range. Within that range, any outgoing connection
+could take the port of a broker that is briefly down. Even a local client of that broker could be
+assigned the broker's port, and would then connect to itself.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def is_port_free(port: int, host: str = "127.0.0.1") -> bool:
 
 
 @functools.cache
-def _open_reservation_file() -> int:
+def _open_port_reservation_file() -> int:
     """Open the lock file through which processes reserve TCP ports.
 
     A process reserves port n by locking byte n of the file. The lock lasts until the process exits.
@@ -63,7 +63,7 @@ def _open_reservation_file() -> int:
 def _reserve_port(port: int) -> bool:
     """Try to reserve ``port``, so that no other process picks it before a server binds it."""
     try:
-        fcntl.lockf(_open_reservation_file(), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
+        fcntl.lockf(_open_port_reservation_file(), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
     except BlockingIOError:
         return False
     return True

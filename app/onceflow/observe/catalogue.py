@@ -1,15 +1,18 @@
 """The definitions of all metrics of workers and coordinator nodes.
 
-Rules of this file, checked by the catalogue's tests: the prefix is ``onceflow_``; units are base
-units and end the name (``_seconds``, ``_bytes``, ``_ratio``); counters end in
-``_total``; every label's values are bounded by something that is small by nature (topics,
-partitions, tasks, tables, members of an enum). Dashboards and alerts may use only the metrics
-defined here. Those of librdkafka itself are in ``rdkafka_metrics.py``, because their names are
-foreign.
+The catalogue's tests check these rules:
 
-A coordinator node keeps its counters in a plain dict, without a metrics library. Each of them is
-defined here with the prefix ``onceflow_meta_``, along with the labelled metrics: the node's
-identity, its role, and its disk latency.
+- Every name starts with ``onceflow_``.
+- A name ends in its unit, which is a base unit (``_seconds``, ``_bytes``, ``_ratio``).
+- The name of a counter ends in ``_total``.
+- Every label has only a few possible values, such as topics, partitions, tasks or enum members.
+
+Dashboards and alerts may use only the metrics defined here. The metrics of librdkafka are defined
+in ``rdkafka_metrics.py``, because onceflow does not choose their names.
+
+A coordinator node keeps its counters in a plain dict, without a metrics library. Each counter is
+defined here with the prefix ``onceflow_meta_``. So are the labelled metrics for the node's
+identity, role and disk latency.
 
 Naming: https://prometheus.io/docs/practices/naming/
 """
@@ -46,13 +49,13 @@ class RebalanceKind(StrEnum):
     LOST = "lost"
 
 
-class DropReason(StrEnum):
+class RecordDropReason(StrEnum):
     """The reason why a consumed record was dropped."""
 
     SKIPPED = "skipped"
 
 
-class BranchResolution(StrEnum):
+class PreparedTransactionResolution(StrEnum):
     """The outcome of a prepared sink transaction that another worker instance left behind."""
 
     COMMITTED = "committed"
@@ -85,7 +88,10 @@ _UNITS = ("seconds", "bytes", "ratio")
 
 
 def define_metric(series: str, meaning: str, buckets: tuple[float, ...] = ()) -> MetricSpec:
-    """Describe a metric; ``series`` is written as ``name{label,label}``."""
+    """Return the definition of a metric.
+
+    ``series`` gives the metric's name and labels, in the form ``name{label,label}``.
+    """
     name, _, labels = series.removesuffix("}").partition("{")
     words = name.split("_")
     kind = MetricKind.HISTOGRAM if buckets else _KINDS.get(words[-1], MetricKind.GAUGE)
@@ -96,10 +102,16 @@ def define_metric(series: str, meaning: str, buckets: tuple[float, ...] = ()) ->
 
 
 EPOCH_BUCKETS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 30.0)
-"""Histogram buckets from the cheapest commit step (1 ms) to the transaction timeout (30 s)."""
+"""Histogram buckets for the durations of commit steps, in seconds.
+
+The buckets range from the fastest step (1 ms) to the transaction timeout (30 s).
+"""
 
 LONG_BUCKETS_S = (0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)
-"""Histogram buckets for rebalances, and for polls up to ``max.poll.interval.ms``."""
+"""Histogram buckets for long durations: rebalances and poll intervals.
+
+The buckets cover durations up to ``max.poll.interval.ms``.
+"""
 
 BUILD_INFO = define_metric(
     "onceflow_build_info{app,worker,version,python,librdkafka}",

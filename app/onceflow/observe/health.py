@@ -137,7 +137,11 @@ class HealthVerdict:
 
 @dataclass(slots=True)
 class _TaskHealth:
-    """A task's state, the time at which it began, and the records left to restore."""
+    """The health data of one task.
+
+    It holds the task's state, when the task entered that state, and how many records are left to
+    restore.
+    """
 
     state: TaskState
     since_s: float
@@ -146,7 +150,10 @@ class _TaskHealth:
 
 @dataclass(slots=True)
 class _ReportedHealth:
-    """The engine's most recent reports; guarded by the lock of `WorkerHealth`."""
+    """The health data that the engine has most recently reported.
+
+    The lock of `WorkerHealth` guards all fields.
+    """
 
     worker_state: WorkerState = WorkerState.STARTING
     assigned: bool = False
@@ -178,7 +185,7 @@ class WorkerHealth:
         loop_timeout_s: float = LOOP_TIMEOUT_S,
         clock: Callable[[], float] | None = None,
     ) -> None:
-        """Start with fresh heartbeats, so that startup gets the full timeouts."""
+        """Set each last heartbeat to now, so that no liveness timeout expires early."""
         self._clock = clock = clock or env.monotonic
         self._timeouts_s = {
             HeartbeatSource.POLL: poll_timeout_s,
@@ -205,7 +212,11 @@ class WorkerHealth:
             self._facts.role = role
 
     def set_assigned_tasks(self, tasks: Iterable[TaskId]) -> None:
-        """Replace the task set. Existing ones keep their state; new ones start as TAKING_OVER."""
+        """Replace the set of tasks that are assigned to this worker.
+
+        A task that was already assigned keeps its state. A new task starts in the state
+        TAKING_OVER.
+        """
         at_s = self._clock()
         with self._lock:
             known = self._facts.tasks
@@ -268,7 +279,7 @@ class WorkerHealth:
     def check_liveness(self) -> HealthVerdict:
         """Return whether the process should be left running. Independent of Kafka's state."""
         with self._lock:
-            reasons = self._get_fatal_reasons() or self._get_heartbeat_reasons()
+            reasons = self._get_fatal_reasons() or self._get_missed_heartbeat_reasons()
         return HealthVerdict(
             not reasons,
             {
@@ -279,9 +290,11 @@ class WorkerHealth:
         )
 
     def check_readiness(self) -> HealthVerdict:
-        """Return whether every assigned task runs, and makes progress if it has work.
+        """Return whether the worker is ready.
 
-        A worker that is assigned no task is ready, and so is one whose version is not active.
+        The worker is ready if every assigned task is running, and no task with pending work is
+        stalled. A worker without tasks is ready. A worker whose application version is not active
+        is also ready.
         """
         return self._build_readiness_verdict(self._get_unready_reasons)
 
@@ -296,13 +309,14 @@ class WorkerHealth:
     ) -> HealthVerdict:
         at_s, failure = self._clock(), self.authentication_failure()
         warnings = (
-            [_build_reason("kafka", HealthReason.AUTHENTICATION_FAILING, failure)]
+            [_build_health_reason_entry("kafka", HealthReason.AUTHENTICATION_FAILING, failure)]
             if failure
             else []
         )
         with self._lock:
-            reasons = self._get_fatal_reasons() or self._get_heartbeat_reasons() + find_reasons(
-                at_s
+            reasons = (
+                self._get_fatal_reasons()
+                or self._get_missed_heartbeat_reasons() + find_reasons(at_s)
             )
             facts = self._facts
             document: dict[str, object] = {
@@ -313,7 +327,7 @@ class WorkerHealth:
                 "reasons": reasons,
                 "warnings": warnings,
                 "tasks": {
-                    format_task_name(task): _describe_task(health, at_s)
+                    format_task_name(task): _describe_task_health(health, at_s)
                     for task, health in sorted(facts.tasks.items())
                 },
                 "last_commit_age_s": (
@@ -336,16 +350,20 @@ class WorkerHealth:
     def _get_fatal_reasons(self) -> list[dict[str, str]]:
         """Return the fatal error as a reason, if there is one; the caller holds the lock."""
         fatal = self._facts.fatal
-        return [] if fatal is None else [_build_reason("worker", HealthReason.FATAL, fatal)]
+        return (
+            []
+            if fatal is None
+            else [_build_health_reason_entry("worker", HealthReason.FATAL, fatal)]
+        )
 
-    def _get_heartbeat_reasons(self) -> list[dict[str, str]]:
+    def _get_missed_heartbeat_reasons(self) -> list[dict[str, str]]:
         at_s = self._clock()
         reasons: list[dict[str, str]] = []
         for source, timeout_s in self._timeouts_s.items():
             age_s = at_s - self._beats_s[source]
             if age_s > timeout_s:
                 why = f"no heartbeat for {age_s:.1f} s (timeout {timeout_s:.1f} s)"
-                reasons.append(_build_reason(source.value, _STALLED[source], why))
+                reasons.append(_build_health_reason_entry(source.value, _STALLED[source], why))
         return reasons
 
     def _get_inactive_reasons(self) -> list[dict[str, str]]:
@@ -353,7 +371,7 @@ class WorkerHealth:
         if role is None or role.stage not in SHADOW_STAGES:
             return []
         why = f"its role is {ROLE_NAMES[role.stage]}, so its output is discarded"
-        return [_build_reason("version", HealthReason.NOT_ACTIVE, why)]
+        return [_build_health_reason_entry("version", HealthReason.NOT_ACTIVE, why)]
 
     def _get_unready_reasons(self, at_s: float) -> list[dict[str, str]]:
         """Collect the reasons why the worker is not ready; the caller holds the lock."""
@@ -361,35 +379,39 @@ class WorkerHealth:
         reasons: list[dict[str, str]] = []
         if facts.worker_state is WorkerState.STOPPING:
             reasons.append(
-                _build_reason("worker", HealthReason.STOPPING, "the worker was asked to stop")
+                _build_health_reason_entry(
+                    "worker", HealthReason.STOPPING, "the worker was asked to stop"
+                )
             )
         if facts.disconnected:
             reasons.append(
-                _build_reason("worker", HealthReason.KAFKA_UNREACHABLE, facts.disconnected)
+                _build_health_reason_entry(
+                    "worker", HealthReason.KAFKA_UNREACHABLE, facts.disconnected
+                )
             )
         if facts.stands:
-            reasons.append(_build_reason("worker", HealthReason.STALLED, facts.stands))
+            reasons.append(_build_health_reason_entry("worker", HealthReason.STALLED, facts.stands))
         if not facts.assigned:
             why = f"no partitions assigned yet, worker is {facts.worker_state.value}"
-            reasons.append(_build_reason("worker", HealthReason.NOT_ASSIGNED, why))
+            reasons.append(_build_health_reason_entry("worker", HealthReason.NOT_ASSIGNED, why))
         for task, health in sorted(facts.tasks.items()):
             if health.state is not TaskState.RUNNING:
                 why = f"{health.state.value} for {at_s - health.since_s:.1f} s"
                 if health.remaining_records is not None:
                     why += f", changelog records remaining: {health.remaining_records}"
                 reasons.append(
-                    _build_reason(
+                    _build_health_reason_entry(
                         f"task {format_task_name(task)}", HealthReason.TASK_NOT_RUNNING, why
                     )
                 )
         return reasons
 
 
-def _build_reason(what: str, reason: HealthReason, why: str) -> dict[str, str]:
+def _build_health_reason_entry(what: str, reason: HealthReason, why: str) -> dict[str, str]:
     return {"what": what, "reason": reason.value, "why": why, "do": _ADVICE[reason]}
 
 
-def _describe_task(health: _TaskHealth, at_s: float) -> dict[str, object]:
+def _describe_task_health(health: _TaskHealth, at_s: float) -> dict[str, object]:
     return {
         "state": health.state.value,
         "for_s": round(at_s - health.since_s, 3),

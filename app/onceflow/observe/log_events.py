@@ -50,7 +50,7 @@ class LogEvent(StrEnum):
     of onceflow and librdkafka."""
 
     WORKER_STOPPING = "worker_stopping"
-    """info: The worker has begun a graceful shutdown: it finishes the records in progress and
+    """info: The worker has begun a graceful shutdown. It finishes the records in progress and
     commits."""
 
     WORKER_STOPPED = "worker_stopped"

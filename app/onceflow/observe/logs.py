@@ -1,16 +1,21 @@
-"""Logging: one pipeline for our events and for the lines of every library.
+"""One logging pipeline for onceflow's events and for the messages of all libraries.
 
-onceflow logs structured events through ``EventLogger``; Faust, mode, aiohttp and librdkafka log
-plain messages through the standard library. Both go to one handler, which writes JSON lines, or a
-readable form on a terminal. Keys are an interface: ``ts level event logger`` on every line,
-``app worker_id incarnation`` once the worker is known, ``task commit_epoch topic partition offset``
-where they matter, durations end in ``_s``.
+onceflow logs structured events through ``EventLogger``. Faust, mode, aiohttp and librdkafka log
+plain messages through the standard library. Both kinds go to one handler, which writes JSON lines,
+or a readable form on a terminal.
 
-Secrets are hidden in every line, whichever library wrote it. An event is one line, whatever text it
-contains. In the console format, only events start at the margin; tracebacks are indented. Routine
-startup events, and library messages below WARNING, appear there only at level DEBUG.
+The keys of a log line are a public interface:
 
-Logging never raises into the code that logs.
+- Every line has ``ts``, ``level``, ``event`` and ``logger``.
+- Once the worker is known, lines have ``app``, ``worker_id`` and ``incarnation``.
+- Where relevant, lines have ``task``, ``commit_epoch``, ``topic``, ``partition`` and ``offset``.
+- The key of a duration ends in ``_s``.
+
+Secrets are hidden in every line, whichever library wrote it. An event is always one line, whatever
+text it contains. In the console format, only events start at the margin; tracebacks are indented.
+The console shows routine startup events, and library messages below WARNING, only at level DEBUG.
+
+A logging call never raises an exception.
 """
 
 from __future__ import annotations
@@ -34,7 +39,7 @@ from onceflow.observe.redaction import HIDDEN, is_secret_name, redact
 from onceflow.safe_text import escape_controls, format_json, format_one_line
 
 
-class EventLine(NamedTuple):
+class StructuredLogMessage(NamedTuple):
     """The structured message of a log record: an event and its keys."""
 
     event: LogEvent
@@ -63,7 +68,10 @@ LIBRDKAFKA_LOGGER: Final = "onceflow.kafka.librdkafka"
 """Name of the standard logger that Kafka clients get as ``logger=``."""
 
 _LIBRARIES: Final = frozenset({"aiokafka", "faust", "mode", "onceflow"})
-"""The root logger names of libraries; plain messages under ``onceflow`` come from Faust."""
+"""The top-level logger names of libraries.
+
+``onceflow`` is included because Faust writes plain messages to loggers under that name.
+"""
 
 _ROUTINE: Final = frozenset(
     {
@@ -114,7 +122,7 @@ _COLOURS: Final = {"warning": "\x1b[33m", "error": "\x1b[31m", "critical": "\x1b
 def should_show_on_console(record: logging.LogRecord) -> bool:
     """Return whether a line is important enough to be shown on a terminal."""
     message = cast("object", record.msg)
-    event = message.event if isinstance(message, EventLine) else None
+    event = message.event if isinstance(message, StructuredLogMessage) else None
     if record.levelno >= logging.WARNING:
         if record.name == LIBRDKAFKA_LOGGER:
             return False  # it reports each attempt; our events report persistent failures
@@ -136,7 +144,10 @@ class RepeatedOutageLogFilter(logging.Filter):
 
     def filter(self, record: logging.LogRecord) -> bool:
         message = cast("object", record.msg)
-        if isinstance(message, EventLine) and message.event is LogEvent.KAFKA_UNREACHABLE:
+        if (
+            isinstance(message, StructuredLogMessage)
+            and message.event is LogEvent.KAFKA_UNREACHABLE
+        ):
             report = str(message.keys.get("error"))
         elif record.name == LIBRDKAFKA_LOGGER and record.getMessage().startswith("FAIL "):
             report = record.getMessage().rpartition("]: ")[2].partition(" (after ")[0]
@@ -210,7 +221,10 @@ _QUIET_LIBRARIES = ("aiohttp.access", "asyncio", "aiokafka")
 """Libraries that log routine work at INFO or below; their warnings stay."""
 
 _process_keys: dict[str, str] = {}
-"""The default log keys of the process, because threads do not inherit context variables."""
+"""The log keys that are added to every line of the process by default.
+
+They are stored globally because threads do not inherit context variables.
+"""
 
 _successors: dict[object, str] = {}
 """Maps each former worker instance id (incarnation) to the id that replaced it.
@@ -258,7 +272,7 @@ class EventLogger:
         if self._logger.isEnabledFor(level):
             error = keys.pop("exc_info", None)
             # The event's own keys come first, and override those of the context.
-            line = EventLine(event, {**keys, **_get_context_keys(), **keys})
+            line = StructuredLogMessage(event, {**keys, **_get_current_log_keys(), **keys})
             self._logger.log(level, line, exc_info=error, stacklevel=3)
 
 
@@ -268,11 +282,12 @@ def get_librdkafka_logger() -> logging.Logger:
 
 
 def bind_process_log_keys(*, app: str, worker_id: str, incarnation: str) -> None:
-    """Add the application, worker id and incarnation to the log lines of all threads.
+    """Add the application, worker id and worker instance id to all log lines.
 
-    With several applications in a process, a line gets the keys of the application in whose context
-    it is written, or ``-``. So call this whenever an application starts to run in a context that
-    others have used.
+    The keys apply to all threads. If a process runs several applications, a line gets the keys of
+    the application in whose context it is logged. A line outside such a context gets ``-``. So call
+    this function whenever an application starts to run in a context that another application has
+    used.
     """
     keys = {"app": app, "worker_id": worker_id, "incarnation": incarnation}
     _context_keys.set({**_context_keys.get({}), **keys})
@@ -280,7 +295,7 @@ def bind_process_log_keys(*, app: str, worker_id: str, incarnation: str) -> None
     _process_keys.update(keys if is_alone else dict.fromkeys(keys, "-"))
 
 
-def rename_incarnation(previous: str, incarnation: str) -> None:
+def replace_logged_incarnation_id(previous: str, incarnation: str) -> None:
     """Make log lines show a worker's new instance id instead of the previous id."""
     _successors[previous] = incarnation
 
@@ -289,11 +304,11 @@ def with_current_log_keys(main: Callable[[], None]) -> Callable[[], None]:
     """Wrap a thread's ``main`` function so that it inherits the current log keys."""
     keys = _context_keys.get({})
 
-    def run() -> None:
+    def run_with_log_keys() -> None:
         _context_keys.set(keys)
         main()
 
-    return run
+    return run_with_log_keys
 
 
 @contextmanager
@@ -340,8 +355,8 @@ def build_logging_config(
 ) -> dict[str, object]:
     """Return the logging configuration as a dictionary for ``dictConfig``.
 
-    Faust configures logging itself when a worker starts and drops every handler it finds; its
-    setting ``logging_config`` takes this, so that its lines and ours stay in one pipeline.
+    When a worker starts, Faust configures logging and drops all existing handlers. Pass this
+    dictionary as Faust's ``logging_config`` setting, so that Faust and onceflow share one handler.
     """
     target = sys.stdout if stream is None else stream
     for_people = log_format is LogFormat.CONSOLE or (
@@ -384,10 +399,10 @@ class _LogLineFormatter(logging.Formatter):
         """Return the text of a record, without secrets."""
         message = cast("object", record.msg)
         if not isinstance(
-            message, EventLine
+            message, StructuredLogMessage
         ):  # a sentence is no event, because those are constants
-            keys = {"message": record.getMessage(), **_get_context_keys()}
-            message = EventLine(LogEvent.LIBRARY_LOG, keys)
+            keys = {"message": record.getMessage(), **_get_current_log_keys()}
+            message = StructuredLogMessage(LogEvent.LIBRARY_LOG, keys)
         line = {
             "ts": f"{datetime.fromtimestamp(record.created, UTC):%Y-%m-%dT%H:%M:%S.%fZ}",
             "level": record.levelname.lower(),
@@ -404,8 +419,8 @@ class _LogLineFormatter(logging.Formatter):
         )
 
 
-def _get_context_keys() -> dict[str, object]:
-    """Return the keys of the process and of the present context."""
+def _get_current_log_keys() -> dict[str, object]:
+    """Return the process-wide log keys merged with the log keys of the current context."""
     keys = {**_process_keys, **_context_keys.get({})}
     if "incarnation" in keys:
         keys["incarnation"] = _get_latest_incarnation(keys["incarnation"])

@@ -1,17 +1,18 @@
-"""A worker's metrics: one object per process, updated once per batch, commit or rebalance.
+"""A worker's Prometheus metrics, updated once per batch, commit or rebalance.
 
-All measurements arrive through ``metrics.update(catalogue.DEAD_LETTERS, 1, topic)``. It is not
-meant to be called per record, though a call costs less than a microsecond. Any thread may call it;
-the HTTP thread scrapes meanwhile.
+Record a measurement with a call such as ``metrics.update(catalogue.DEAD_LETTERS, 1, topic)``. A
+call costs less than a microsecond, but is not meant to be made per record. Any thread may call it,
+even while the HTTP thread serves a scrape. A process has one metrics object.
 
-``prometheus_client`` resolves labels under a lock and keeps every combination for ever. Here each
-combination is resolved once and kept in a dictionary, and past a bound all further ones share one
-series named ``other``, so that a topic made per customer cannot use up the memory of a worker or of
-the server that scrapes it.
+``prometheus_client`` resolves labels under a lock and keeps every combination of labels forever.
+This module resolves each combination once and caches it. Above a limit, all further combinations
+share one series named ``other``. So an application with a topic per customer cannot exhaust the
+memory of a worker or of the Prometheus server.
 
-Each worker has a registry of its own rather than the client library's global one, so that two
-workers in one test do not mix; multiprocess mode is not used, because it loses collectors that
-compute at the scrape (https://prometheus.github.io/client_python/multiprocess/).
+Each worker has its own registry instead of the client library's global registry. This keeps the
+metrics of two workers in one test separate. Multiprocess mode is not used, because it loses
+collectors that compute values at scrape time
+(https://prometheus.github.io/client_python/multiprocess/).
 """
 
 from __future__ import annotations
@@ -44,19 +45,23 @@ OVERFLOW_LABEL = "other"
 
 
 class MetricSeries:
-    """All series of one metric.
+    """All time series of one metric, one per combination of label values.
 
-    Threads: a look-up that misses may run twice at the same time; both get the same series.
+    Two threads may try to create the same series concurrently. Both threads then get the same
+    series.
 
     Attributes:
-        updates: the update function of each series, by label values. It adds to a counter, sets a
-            gauge, or observes in a histogram.
+        updates: the update function of each series, by label values. The function adds to a
+            counter, sets a gauge, or observes a value in a histogram.
     """
 
     def __init__(
         self, spec: MetricSpec, registry: CollectorRegistry, overflowed: Callable[[], None]
     ) -> None:
-        """Register the metric; ``overflowed`` is called for each update beyond the limit."""
+        """Register the metric in ``registry``.
+
+        ``overflowed`` is called whenever an update would exceed the limit on the number of series.
+        """
         self.updates: dict[tuple[str | int, ...], Callable[[float], None]] = {}
         self.labels = spec.labels
         self._overflowed = overflowed
@@ -82,7 +87,7 @@ class MetricSeries:
         return update
 
     def remove_series(self, labels: tuple[str | int, ...]) -> None:
-        """Remove the series whose label values begin with these, if there are any."""
+        """Remove every series whose label values begin with ``labels``."""
         is_one = len(labels) == len(self.labels)
         for values in [labels] if is_one else [*self.updates]:
             if values[: len(labels)] == labels and self.updates.pop(values, None) is not None:
@@ -101,10 +106,10 @@ def _get_update_function(series: Counter | Gauge | Histogram) -> Callable[[float
 
 
 EXPOSITION_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-"""Content type of ``render_prometheus()``: the format that every scraper reads."""
+"""The HTTP content type of Prometheus' text format, which every scraper can read."""
 
 
-class _CommitPauseRatio:
+class _CommitPauseTracker:
     """Tracks the fraction of recent time in which processing was paused for commits."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -114,11 +119,11 @@ class _CommitPauseRatio:
         self._closings: deque[tuple[float, float]] = deque()
 
     def record_closed(self, closed_s: float) -> None:
-        """Record a period of ``closed_s`` seconds that has just ended."""
+        """Record that processing was just paused for a commit, for ``closed_s`` seconds."""
         at_s = self._clock()
         with self._lock:
             self._closings.append((at_s, closed_s))
-            self._trim(at_s)
+            self._drop_expired_pauses(at_s)
 
     def ratio(self) -> float:
         """Return the fraction of the last ``GATE_WINDOW_S`` seconds in which processing was paused.
@@ -126,17 +131,17 @@ class _CommitPauseRatio:
         """
         at_s = self._clock()
         with self._lock:
-            self._trim(at_s)
+            self._drop_expired_pauses(at_s)
             closed_s = sum(closed for _, closed in self._closings)
         span_s = min(GATE_WINDOW_S, at_s - self._begun_s)
         return min(1.0, closed_s / span_s) if span_s > 0 else 0.0
 
-    def _trim(self, at_s: float) -> None:
+    def _drop_expired_pauses(self, at_s: float) -> None:
         while self._closings and self._closings[0][0] < at_s - GATE_WINDOW_S:
             self._closings.popleft()
 
 
-class _CreatedSeriesFilter(Collector):
+class _CreatedTimestampSampleFilter(Collector):
     """Removes the useless ``_created`` samples, which double the number of series.
 
     The client library can switch them off only for the whole process, users' metrics included.
@@ -156,7 +161,7 @@ class WorkerMetrics:
 
     def __init__(self, *, clock: Callable[[], float] | None = None) -> None:
         self._clock = clock = clock or env.monotonic
-        self._gate = _CommitPauseRatio(clock)
+        self._gate = _CommitPauseTracker(clock)
         self._opened_s: float | None = None
         self._registry = CollectorRegistry()
         ProcessCollector(registry=self._registry)
@@ -173,8 +178,8 @@ class WorkerMetrics:
         for spec, values in (
             (catalogue.TRANSACTIONS, catalogue.TransactionOutcome),
             (catalogue.REBALANCES, catalogue.RebalanceKind),
-            (catalogue.RECORDS_DROPPED, catalogue.DropReason),
-            (catalogue.BRANCHES_RESOLVED, catalogue.BranchResolution),
+            (catalogue.RECORDS_DROPPED, catalogue.RecordDropReason),
+            (catalogue.BRANCHES_RESOLVED, catalogue.PreparedTransactionResolution),
         ):
             for value in values:
                 self.update(spec, 0, value)
@@ -185,10 +190,10 @@ class WorkerMetrics:
         """Add ``value`` to a counter, set a gauge to it, or observe it in a histogram.
 
         Args:
-            spec: which metric of the catalogue; its kind decides what happens.
-            value: in the metric's unit. Adding 0 lets a counter begin there: one that appears with
-                its first event has not grown, as Prometheus sees it.
-            labels: values of its labels, in the catalogue's order.
+            spec: the metric to update, from the catalogue. The metric's kind selects the operation.
+            value: the measurement, in the metric's unit. Add 0 to initialize a counter. Otherwise
+                Prometheus does not see the counter's first event as an increase.
+            labels: the label values, in the catalogue's order.
         """
         series = self._series[spec]
         (series.updates.get(labels) or series.create_updater(labels))(value)
@@ -227,7 +232,7 @@ class WorkerMetrics:
         """Render all metrics in Prometheus' text format; see ``EXPOSITION_CONTENT_TYPE``."""
         self.update(catalogue.GATE_CLOSED_RATIO, self._gate.ratio())
         self.update(catalogue.TRANSACTION_OPEN_AGE, self._open_transaction_age_s())
-        return generate_latest(_CreatedSeriesFilter(self._registry))
+        return generate_latest(_CreatedTimestampSampleFilter(self._registry))
 
     def _open_transaction_age_s(self) -> float:
         opened_s = self._opened_s

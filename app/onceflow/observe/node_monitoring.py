@@ -37,7 +37,7 @@ from onceflow.observe.health import HealthVerdict
 from onceflow.observe.status_snapshot import (
     DOCUMENT_FORMAT,
     CoordinatorNodeRow,
-    InDoubtRow,
+    InDoubtTransactionRow,
     TruncatedRows,
 )
 
@@ -116,7 +116,7 @@ class NodeStatusDetails:
     sessions: int
     clients: int
     members: tuple[CoordinatorNodeRow, ...]
-    in_doubt: TruncatedRows[InDoubtRow]
+    in_doubt: TruncatedRows[InDoubtTransactionRow]
     heuristic: int
     contradicted: int
     workers: int
@@ -133,9 +133,11 @@ class LeaderChange:
 
 @dataclass(frozen=True, slots=True)
 class NodeStatusDocument:
-    """A node's ``/status.json``; ``member`` is None before its loop's first report.
+    """The contents of a coordinator node's ``/status.json``.
 
-    ``leader_changes``: since this process started, the last one first.
+    Fields:
+        member: the node's details; None until the node's event loop has published a report.
+        leader_changes: the changes of leader since this process started, newest first.
     """
 
     kind: Literal["member"]
@@ -150,15 +152,16 @@ class NodeStatusDocument:
 
 
 @dataclass(frozen=True, slots=True)
-class NodeReport:
-    """One report from the node's event loop.
+class NodeStatusReport:
+    """The status values that a coordinator node's event loop publishes at one time.
 
-    numbers: counts and states by name, without the prefix.
-    raft_leader: id of the leader; None while none is known.
-    lag_entries: committed entries that are not applied here.
-    role: its present role.
-    appends: how long writes took to be durable; None if it is not known.
-    seen: the details for the status page; None for a node without one.
+    Fields:
+        numbers: the node's counters and gauges, by metric name without the prefix.
+        raft_leader: the id of the leader; None while no leader is known.
+        lag_entries: the number of committed entries that this node has not yet applied.
+        role: the node's current role.
+        appends: how long log writes took to become durable; None if unknown.
+        seen: the details for the status page; None if the node has no status page.
     """
 
     numbers: Mapping[str, float]
@@ -170,7 +173,10 @@ class NodeReport:
 
 
 class NodeMonitor:
-    """Serves node metrics, health and status. The loop calls ``publish``; any thread may read."""
+    """Provides a coordinator node's metrics, health checks and status document.
+
+    The node's event loop supplies the values by calling ``publish``. Any thread may read them.
+    """
 
     def __init__(
         self,
@@ -182,14 +188,14 @@ class NodeMonitor:
         self.identity = identity
         self._clock = clock = clock or env.monotonic
         self._max_lag_entries = max_lag_entries
-        self._facts: NodeReport | None = None
+        self._facts: NodeStatusReport | None = None
         self._changes: tuple[LeaderChange, ...] = ()
         self._started_s = self._published_s = clock()
         self._registry = CollectorRegistry()
         ProcessCollector(registry=self._registry)
         self._registry.register(_NodeMetricsCollector(self))
 
-    def publish(self, facts: NodeReport, at_unix_s: float = 0.0) -> None:
+    def publish(self, facts: NodeStatusReport, at_unix_s: float = 0.0) -> None:
         """Replace the node's current report; ``at_unix_s`` is the report's Unix time."""
         before, seen = None if self._facts is None else self._facts.seen, facts.seen
         if seen is not None and (
@@ -201,7 +207,7 @@ class NodeMonitor:
         self._published_s = self._clock()
 
     @property
-    def facts(self) -> NodeReport | None:
+    def facts(self) -> NodeStatusReport | None:
         """The most recent report; None before the first."""
         return self._facts
 
@@ -211,7 +217,9 @@ class NodeMonitor:
 
     def check_liveness(self) -> HealthVerdict:
         """Return whether the node's event loop runs; if not, restart the process."""
-        return self._build_verdict([NodeHealthReason.LOOP_STALLED] if self._is_stalled else [])
+        return self._build_health_verdict(
+            [NodeHealthReason.LOOP_STALLED] if self._is_stalled else []
+        )
 
     def check_readiness(self) -> HealthVerdict:
         """Return whether the node can serve requests: it knows a leader and is caught up."""
@@ -226,7 +234,7 @@ class NodeMonitor:
                 reasons.append(NodeHealthReason.NO_LEADER)
             if facts.lag_entries > self._max_lag_entries:
                 reasons.append(NodeHealthReason.NOT_CAUGHT_UP)
-        return self._build_verdict(reasons)
+        return self._build_health_verdict(reasons)
 
     def build_document(self) -> NodeStatusDocument:
         """Build the node's current status document."""
@@ -249,7 +257,7 @@ class NodeMonitor:
     def _is_stalled(self) -> bool:
         return self._clock() - self._published_s > STALLED_S
 
-    def _build_verdict(self, reasons: list[NodeHealthReason]) -> HealthVerdict:
+    def _build_health_verdict(self, reasons: list[NodeHealthReason]) -> HealthVerdict:
         facts = self._facts
         return HealthVerdict(
             ok=not reasons,
@@ -263,7 +271,10 @@ class NodeMonitor:
 
 
 class _NodeMetricsCollector(Collector):
-    """Exports the last report as metrics; before the first one, only the node's identity."""
+    """Exports a coordinator node's latest status report as Prometheus metrics.
+
+    Until the first report, only the node's identity is exported.
+    """
 
     def __init__(self, monitor: NodeMonitor) -> None:
         self._monitor = monitor

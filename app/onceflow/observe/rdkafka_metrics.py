@@ -1,14 +1,15 @@
 """Exports librdkafka's statistics as ``rdkafka_*`` metrics, parsed at scrape time.
 
-The engine hands over each statistics document (``stats_cb``) whole; only the newest of each client
-is kept, and parsed at a scrape, so a statistics interval costs one dictionary store. The fields are
-those of librdkafka's STATISTICS.md; a field that a version does not report leaves its metric out.
-The table below determines what is exported: fields that show whether a fault is the broker's, the
-network's or ours, and the whole ``eos`` block.
+The engine passes on each statistics document (``stats_cb``) unparsed. Only the newest document of
+each client is kept, so receiving a document costs one dictionary store. librdkafka's STATISTICS.md
+describes the fields. If a librdkafka version does not report a field, the metric is omitted.
 
-Internal names of partitions (number -1) are left out: they are librdkafka's queue for messages
-whose partition is not known yet. So is its ``consumer_lag``, which stays unknown because offsets
-are committed in transactions; ``onceflow_offset_lag`` is ours.
+The table below lists the exported fields. They show whether the broker, the network or onceflow
+causes a fault. The whole ``eos`` block is also exported.
+
+Partition -1 is not exported: it is librdkafka's queue for messages whose partition is not known
+yet. ``consumer_lag`` is not exported either: librdkafka cannot compute it, because offsets are
+committed in transactions. Use ``onceflow_offset_lag`` instead.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ _US = 1e-6
 
 
 @dataclass(frozen=True, slots=True)
-class StatisticsField:
+class StatisticsMetricMapping:
     """The path of a value within a statistics block, and the metric that exports it.
 
     A string value is exported as the label ``state`` of a sample with the value 1.
@@ -47,43 +48,51 @@ class StatisticsField:
     scale: float = 1.0
 
 
-def _define_field(series: str, meaning: str, *path: str, scale: float = 1.0) -> StatisticsField:
-    return StatisticsField(define_metric(f"rdkafka_{series}", meaning), path, scale)
+def _define_statistics_metric(
+    series: str, meaning: str, *path: str, scale: float = 1.0
+) -> StatisticsMetricMapping:
+    return StatisticsMetricMapping(define_metric(f"rdkafka_{series}", meaning), path, scale)
 
 
 CLIENT_FIELDS = (
-    _define_field("queued_messages{client}", "Messages in the producer's queues.", "msg_cnt"),
-    _define_field(
+    _define_statistics_metric(
+        "queued_messages{client}", "Messages in the producer's queues.", "msg_cnt"
+    ),
+    _define_statistics_metric(
         "queued_bytes{client}", "Size of the messages in the producer's queues.", "msg_size"
     ),
-    _define_field(
+    _define_statistics_metric(
         "queued_events{client}",
         "Events, such as delivery reports and errors, waiting for the worker to poll them.",
         "replyq",
     ),
-    _define_field("requests_sent_total{client}", "Requests sent to brokers.", "tx"),
-    _define_field("responses_received_total{client}", "Responses received from brokers.", "rx"),
-    _define_field("messages_sent_total{client}", "Messages sent to brokers.", "txmsgs"),
-    _define_field("messages_received_total{client}", "Messages received from brokers.", "rxmsgs"),
+    _define_statistics_metric("requests_sent_total{client}", "Requests sent to brokers.", "tx"),
+    _define_statistics_metric(
+        "responses_received_total{client}", "Responses received from brokers.", "rx"
+    ),
+    _define_statistics_metric("messages_sent_total{client}", "Messages sent to brokers.", "txmsgs"),
+    _define_statistics_metric(
+        "messages_received_total{client}", "Messages received from brokers.", "rxmsgs"
+    ),
 )
 GROUP_FIELDS = (
-    _define_field(
+    _define_statistics_metric(
         "group_state{client,state}",
         "1 for the current state of the consumer group client.",
         "state",
     ),
-    _define_field(
+    _define_statistics_metric(
         "group_join_state{client,state}", "1 for the consumer's current join state.", "join_state"
     ),
-    _define_field(
+    _define_statistics_metric(
         "group_rebalances_total{client}", "Rebalances seen by the client.", "rebalance_cnt"
     ),
-    _define_field(
+    _define_statistics_metric(
         "group_assigned_partitions{client}",
         "Partitions assigned to the consumer.",
         "assignment_size",
     ),
-    _define_field(
+    _define_statistics_metric(
         "group_rebalance_age_seconds{client}",
         "Time since the last rebalance.",
         "rebalance_age",
@@ -91,89 +100,99 @@ GROUP_FIELDS = (
     ),
 )
 EOS_FIELDS = (
-    _define_field(
+    _define_statistics_metric(
         "eos_idempotence_state{client,state}",
         "1 for the current state of the idempotent producer.",
         "idemp_state",
     ),
-    _define_field(
+    _define_statistics_metric(
         "eos_idempotence_state_age_seconds{client}",
         "Time since the state of the idempotent producer last changed.",
         "idemp_stateage",
         scale=_MS,
     ),
-    _define_field(
+    _define_statistics_metric(
         "eos_transaction_state{client,state}",
         "1 for the current transaction state of the producer.",
         "txn_state",
     ),
-    _define_field(
+    _define_statistics_metric(
         "eos_transaction_state_age_seconds{client}",
         "Time since the transaction state last changed.",
         "txn_stateage",
         scale=_MS,
     ),
-    _define_field(
+    _define_statistics_metric(
         "eos_may_produce{client}", "1 while the transaction accepts messages.", "txn_may_enq"
     ),
-    _define_field("eos_producer_id{client}", "Producer id; -1 if none is assigned.", "producer_id"),
-    _define_field(
+    _define_statistics_metric(
+        "eos_producer_id{client}", "Producer id; -1 if none is assigned.", "producer_id"
+    ),
+    _define_statistics_metric(
         "eos_producer_epoch{client}",
         "Kafka's producer epoch. Fencing increments it.",
         "producer_epoch",
     ),
-    _define_field(
+    _define_statistics_metric(
         "eos_producer_ids_total{client}",
         "Producer ids acquired, including the first one at startup.",
         "epoch_cnt",
     ),
 )
 BROKER_FIELDS = (
-    _define_field(
+    _define_statistics_metric(
         "broker_state{client,broker,state}",
         "1 for the current state of the broker connection.",
         "state",
     ),
-    _define_field(
+    _define_statistics_metric(
         "broker_requests_waiting{client,broker}", "Requests waiting to be sent.", "outbuf_cnt"
     ),
-    _define_field("broker_responses_awaited{client,broker}", "Requests in flight.", "waitresp_cnt"),
-    _define_field(
+    _define_statistics_metric(
+        "broker_responses_awaited{client,broker}", "Requests in flight.", "waitresp_cnt"
+    ),
+    _define_statistics_metric(
         "broker_send_errors_total{client,broker}", "Errors while sending to the broker.", "txerrs"
     ),
-    _define_field(
+    _define_statistics_metric(
         "broker_receive_errors_total{client,broker}",
         "Errors while receiving from the broker.",
         "rxerrs",
     ),
-    _define_field("broker_retries_total{client,broker}", "Request retries.", "txretries"),
-    _define_field(
+    _define_statistics_metric(
+        "broker_retries_total{client,broker}", "Request retries.", "txretries"
+    ),
+    _define_statistics_metric(
         "broker_timeouts_total{client,broker}", "Requests that timed out.", "req_timeouts"
     ),
-    _define_field("broker_connects_total{client,broker}", "Connection attempts.", "connects"),
-    _define_field("broker_disconnects_total{client,broker}", "Connections lost.", "disconnects"),
-    _define_field(
+    _define_statistics_metric(
+        "broker_connects_total{client,broker}", "Connection attempts.", "connects"
+    ),
+    _define_statistics_metric(
+        "broker_disconnects_total{client,broker}", "Connections lost.", "disconnects"
+    ),
+    _define_statistics_metric(
         "broker_rtt_avg_seconds{client,broker}",
         "Mean round-trip time to the broker.",
         "rtt",
         "avg",
         scale=_US,
     ),
-    _define_field(
+    _define_statistics_metric(
         "broker_rtt_p99_seconds{client,broker}",
         "99th percentile of the round-trip time to the broker.",
         "rtt",
         "p99",
         scale=_US,
     ),
-    _define_field(
+    _define_statistics_metric(
         "broker_queue_p99_seconds{client,broker}",
         "99th percentile of the time that requests wait in the output queue.",
         "outbuf_latency",
         "p99",
         scale=_US,
     ),
-    _define_field(
+    _define_statistics_metric(
         "broker_throttle_avg_seconds{client,broker}",
         "Mean time for which the broker throttled requests because of a quota.",
         "throttle",
@@ -182,22 +201,22 @@ BROKER_FIELDS = (
     ),
 )
 CONSUMED_FIELDS = (
-    _define_field(
+    _define_statistics_metric(
         "partition_fetched{client,topic,partition}",
         "Fetched messages not yet consumed.",
         "fetchq_cnt",
     ),
-    _define_field(
+    _define_statistics_metric(
         "partition_fetched_bytes{client,topic,partition}",
         "Size of the fetched messages not yet consumed.",
         "fetchq_size",
     ),
 )
 PRODUCED_FIELDS = (
-    _define_field(
+    _define_statistics_metric(
         "partition_queued{client,topic,partition}", "Messages waiting to be sent.", "msgq_cnt"
     ),
-    _define_field(
+    _define_statistics_metric(
         "partition_in_flight{client,topic,partition}",
         "Messages sent but not yet acknowledged.",
         "msgs_inflight",
@@ -236,18 +255,22 @@ class RdkafkaStatisticsCollector(Collector):
             document = _as_mapping(
                 orjson.loads(latest) if isinstance(latest, str | bytes) else latest
             )
-            _add_samples(families, CLIENT_FIELDS, document, client)
-            _add_samples(families, GROUP_FIELDS, _get_statistics_block(document, "cgrp"), client)
-            _add_samples(families, EOS_FIELDS, _get_statistics_block(document, "eos"), client)
+            _add_statistics_samples(families, CLIENT_FIELDS, document, client)
+            _add_statistics_samples(
+                families, GROUP_FIELDS, _get_statistics_block(document, "cgrp"), client
+            )
+            _add_statistics_samples(
+                families, EOS_FIELDS, _get_statistics_block(document, "eos"), client
+            )
             for name, broker in _get_statistics_block(document, "brokers").items():
-                _add_samples(families, BROKER_FIELDS, _as_mapping(broker), client, name)
+                _add_statistics_samples(families, BROKER_FIELDS, _as_mapping(broker), client, name)
             fields = PRODUCED_FIELDS if document.get("type") == "producer" else CONSUMED_FIELDS
             for topic, block in _get_statistics_block(document, "topics").items():
                 for number, partition in _get_statistics_block(
                     _as_mapping(block), "partitions"
                 ).items():
                     if number != "-1":
-                        _add_samples(
+                        _add_statistics_samples(
                             families, fields, _as_mapping(partition), client, topic, number
                         )
         yield from families.values()
@@ -261,9 +284,9 @@ def _get_statistics_block(statistics: Statistics, name: str) -> Statistics:
     return _as_mapping(statistics.get(name))
 
 
-def _add_samples(
+def _add_statistics_samples(
     families: dict[str, CounterMetricFamily | GaugeMetricFamily],
-    fields: tuple[StatisticsField, ...],
+    fields: tuple[StatisticsMetricMapping, ...],
     block: Statistics,
     *labels: str,
 ) -> None:

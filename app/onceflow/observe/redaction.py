@@ -1,10 +1,11 @@
 """Removes secrets from logged or displayed data, by option name and by patterns in text.
 
-A value is hidden when its name suggests a secret, whatever the value is, so that more is hidden
-than must be (``sasl.mechanism`` too): a log is read by more people than a configuration file. For
-the same reason a password is taken to end at its last possible end, since it may contain blanks and
-all usual separators: everything up to there is hidden as well.
-Pure functions; they never raise for any value, and take time that grows with the text's length.
+This module prefers to hide too much, because more people read a log than a configuration file. A
+value is hidden whenever its name suggests a secret, even a harmless value such as
+``sasl.mechanism``. A password may contain spaces and all usual separators. So if it is unclear
+where a password ends, the longest possible match is hidden.
+
+The functions are pure and never raise. Their running time grows with the length of the text.
 """
 
 from __future__ import annotations
@@ -35,7 +36,10 @@ _LOGIN = re.compile(
     r"(?:://[^\s/?#:@]*(?:@[^\s/?#:@]*(?=:[^\s/?#@]*@))?:)|%3A%2F%2F[^\s/?#:@]*?%3A",
     re.IGNORECASE,
 )
-"""Matches a URL from its scheme to the colon before a password or port, even if encoded."""
+"""Matches the ``://user:`` part of a URL, which precedes a password.
+
+It also matches ``://host:`` before a port, and the percent-encoded form of both.
+"""
 _NEXT_URL = re.compile(r"://|%3A%2F%2F|\n", re.IGNORECASE)
 _ENCODED = re.compile(r"""[^\s&'"]*""")
 _PORT = re.compile(r"""\d{1,5}(?:[^\w\s@'"\\][^\s@'"\\]*)?\\?(?=[\s'"]|$)""")
@@ -63,8 +67,9 @@ _PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END[^\n
 
 # Bounded repetitions, because texts may quote records of a megabyte without a space.
 _NAME_SUFFIX = r"""[\w.-]{0,64}\\?["']?\s*(?:=|%3D|:(?!//))(?!\s*(?:YES|NO)\))\s*"""
-"""Matches the rest of a secret's name and its separator. It excludes MySQL's "(using password:
-YES)", which reveals nothing.
+"""Matches the end of a secret option's name, and the ``=`` or ``:`` that follows.
+
+It does not match MySQL's message "(using password: YES)", which contains no secret.
 """
 _QUOTED = r""""(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|\\"[^"]*"|["'].*"""
 _ASSIGNMENT = re.compile(
@@ -102,16 +107,19 @@ def redact_text(text: str) -> str:
     return text
 
 
-def redact_quotations(text: str) -> str:
-    """Hide the quoted text in a parser's error, which may be part of a DSN's password."""
+def redact_quoted_text(text: str) -> str:
+    """Hide all quoted text in a parser's error message.
+
+    The parser may have quoted a part of the password in a connection string (DSN).
+    """
     return _QUOTATION.sub(HIDDEN, text)
 
 
-def has_unescaped_login(url: str) -> bool:
-    """Return whether a URL's login has a /, ? or # that is not percent-encoded.
+def has_unescaped_url_credentials(url: str) -> bool:
+    """Return whether a URL's user name or password contains an unescaped /, ? or #.
 
-    A program that reads such a URL takes a part of the password for the host, the port or the path,
-    and quotes it in errors.
+    A program that parses such a URL mistakes a part of the password for the host, port or path. The
+    program may then print that part in error messages.
     """
     return _CUT_LOGIN.match(url) is not None
 

@@ -1,11 +1,13 @@
-"""A worker's status page data: plain values that its event loop publishes and other threads read.
+"""The data for a worker's status page.
 
-The main loop replaces whole values and never changes a published one, so that the HTTP thread reads
-without a lock and without waiting. An epoch costs one small tuple; the rest is published about once
-a second. Everything is bounded: a long list is truncated to its worst rows, and stored with its
-total length. The fields of ``WorkerStatusDocument`` are an interface (``/status.json``).
+The worker's event loop publishes plain values, and other threads read them. The loop replaces whole
+values and never modifies a published value, so the HTTP thread reads without a lock. Each commit
+epoch adds one small tuple. All other data is published about once a second.
 
-Must never import an engine, and nothing here makes requests.
+All data is limited in size. A long list is truncated to its worst rows, and stored with its total
+length. The fields of ``WorkerStatusDocument`` are a public interface (``/status.json``).
+
+This module must never import an engine, and sends no requests.
 """
 
 from __future__ import annotations
@@ -50,7 +52,10 @@ class FailingAgentRow:
 def count_agent_failure(
     before: FailingAgentRow | None, agent: str, error: str, at_s: float
 ) -> FailingAgentRow:
-    """Return the agent's row with one more dead-lettered record, at ``at_s`` in Unix time."""
+    """Return a copy of an agent's status row that counts one more dead-lettered record.
+
+    ``at_s`` is the Unix time of the failure.
+    """
     records, since_s = (0, at_s) if before is None else (before.records, before.since_unix_s)
     do = (
         "fix the agent or its sink's database table, as the error indicates; then replay the "
@@ -60,15 +65,21 @@ def count_agent_failure(
 
 
 TREND_S = 600.0
-"""How far the trend goes back: long enough to show when a problem began."""
+"""The period that the status page's throughput and lag chart covers.
+
+It is long enough to show when a problem began.
+"""
 
 SAMPLE_S = 5.0
-"""The interval between trend samples; about 120 samples suit a phone's screen."""
+"""The interval between two samples of throughput and lag.
+
+It results in about 120 samples per chart, which suits a phone's screen.
+"""
 
 
 @dataclass(frozen=True, slots=True)
-class TrendRow:
-    """One sample of the trend, taken ``age_s`` seconds ago.
+class ThroughputSampleRow:
+    """One sample of the worker's throughput and lag, taken ``age_s`` seconds ago.
 
     Fields:
         records_per_s: the average rate of committed records since the previous sample.
@@ -83,7 +94,10 @@ class TrendRow:
 
 
 class ThroughputTrend:
-    """The last minutes' throughput and lag, sampled every few seconds. ``rows`` is thread-safe."""
+    """Samples the worker's throughput and lag, and keeps the last few minutes.
+
+    A sample is taken every few seconds. Any thread may call ``rows``.
+    """
 
     def __init__(self) -> None:
         self._records = 0
@@ -108,10 +122,10 @@ class ThroughputTrend:
         )
         self._since_s, self._records = now_s, 0
 
-    def rows(self, now_s: float) -> tuple[TrendRow, ...]:
+    def rows(self, now_s: float) -> tuple[ThroughputSampleRow, ...]:
         """Return the rows of the last minutes, the oldest first."""
         return tuple(
-            TrendRow(round(now_s - at_s, 1), round(rate, 1), offset_lag, unmeasured)
+            ThroughputSampleRow(round(now_s - at_s, 1), round(rate, 1), offset_lag, unmeasured)
             for at_s, rate, offset_lag, unmeasured in self._seen
             if now_s - at_s <= TREND_S
         )
@@ -143,7 +157,7 @@ def truncate_rows(rows: Iterable[Row], limit: int = PAGE_ROWS_MAX) -> TruncatedR
     return TruncatedRows(len(every), every[:limit])
 
 
-class NodeKind(StrEnum):
+class DiagramNodeKind(StrEnum):
     """The kind of a node in the topology diagram."""
 
     TOPIC = "topic"
@@ -161,7 +175,7 @@ class DiagramNode:
     """
 
     id: str
-    kind: NodeKind
+    kind: DiagramNodeKind
     name: str
     detail: str = ""
     label: str = ""
@@ -200,7 +214,7 @@ class WorkerIdentity:
 
 
 @dataclass(frozen=True, slots=True)
-class EndedEpoch:
+class FinishedEpochSummary:
     """A finished commit epoch: its outcome, its end time, and the duration of each phase.
 
     Fields:
@@ -228,19 +242,22 @@ class PartitionState(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class PartitionRow:
-    """One partition of this worker; None where it is not known yet.
+class PartitionStatusRow:
+    """The status page's row for one of this worker's partitions.
+
+    A field is None while its value is unknown.
 
     Fields:
-        why: the reason of every state but running, and what a running partition waits for.
-        committed_offset: the next record that no committed epoch contains.
-        end_offset: end of the partition for readers of committed records.
-        offset_lag, time_lag_s: records that are not committed, and the age of the oldest of them.
-        event_time_unix_s: the watermark: the highest event time that the windows of its task have
-            seen, or without windows the timestamp of the last record handed out. With
-            ``grace`` the stream time of the partition.
-        event_time_waits_for: the partition that the windows of the task wait for; "" if it is none
-            or there are no windows with ``grace``.
+        why: why the partition is not running. For a running partition, what it is waiting for.
+        committed_offset: the offset of the first record that is not yet committed.
+        end_offset: the end offset for ``read_committed`` consumers.
+        offset_lag: the number of records that are not yet committed.
+        time_lag_s: the age of the oldest record that is not yet committed.
+        event_time_unix_s: the watermark. This is the highest event time that the task's windows
+            have seen. If the windows have ``grace``, it is the partition's stream time. If there
+            are no windows, it is the timestamp of the last record that was delivered.
+        event_time_waits_for: the partition that holds back the task's windows. It is "" if no
+            partition does, or if no window has ``grace``.
     """
 
     topic: str
@@ -257,7 +274,7 @@ class PartitionRow:
 
 
 @dataclass(frozen=True, slots=True)
-class InDoubtRow:
+class InDoubtTransactionRow:
     """An unfinished two-phase-commit epoch, and the CLI command that inspects it."""
 
     id: str
@@ -270,7 +287,7 @@ class InDoubtRow:
 
 
 @dataclass(frozen=True, slots=True)
-class RestoreRow:
+class TableRestoreProgressRow:
     """The progress of restoring one table of a task from its changelog."""
 
     task: str
@@ -282,7 +299,7 @@ class RestoreRow:
 
 
 @dataclass(frozen=True, slots=True)
-class DeadLetterRow:
+class DeadLetterCountRow:
     """Counts the records of one topic that this worker has dead-lettered since it started. It also
     identifies the last such record.
     """
@@ -311,10 +328,12 @@ class CoordinatorNodeRow:
 
 @dataclass(frozen=True, slots=True)
 class CoordinatorClusterRow:
-    """The coordinator cluster, which holds the transaction log.
+    """The status of the coordinator cluster, which holds the transaction log.
 
-    ``is_connected``: whether it answered this worker's last report. ``waiting``: changes that are
-    still to be reported to it. ``lost``: changes that the transaction log will lack.
+    Fields:
+        is_connected: whether the cluster responded to this worker's last report.
+        waiting: the number of changes that this worker has yet to report to the cluster.
+        lost: the number of changes that will never reach the transaction log.
     """
 
     cluster: str
@@ -326,7 +345,7 @@ class CoordinatorClusterRow:
 
 
 @dataclass(frozen=True, slots=True)
-class WorkerRow:
+class GroupMemberStatusRow:
     """A worker of the application, as its consumer group lists it.
 
     Fields:
@@ -344,7 +363,7 @@ class WorkerRow:
     url: str = ""
 
 
-_NO_WORKERS: TruncatedRows[WorkerRow] = TruncatedRows()
+_NO_WORKERS: TruncatedRows[GroupMemberStatusRow] = TruncatedRows()
 _NO_NAMES: TruncatedRows[str] = TruncatedRows()
 
 
@@ -359,29 +378,30 @@ class ConsumerGroupRow:
 
     state: str = ""
     why: str = ""
-    workers: TruncatedRows[WorkerRow] = _NO_WORKERS
+    workers: TruncatedRows[GroupMemberStatusRow] = _NO_WORKERS
     without_worker: TruncatedRows[str] = _NO_NAMES
 
 
-_NO_PARTITIONS: TruncatedRows[PartitionRow] = TruncatedRows()
-_NONE_IN_DOUBT: TruncatedRows[InDoubtRow] = TruncatedRows()
+_NO_PARTITIONS: TruncatedRows[PartitionStatusRow] = TruncatedRows()
+_NONE_IN_DOUBT: TruncatedRows[InDoubtTransactionRow] = TruncatedRows()
 
 
 @dataclass(frozen=True, slots=True)
-class WorkerFacts:
-    """The status data that is collected on request.
+class WorkerStatusValues:
+    """The status page values that a worker collects on request.
 
-    ``commit_for_s``: for how long Kafka, or a sink, has been asked to commit; 0 between commits.
-    ``commit_interval_s``: the present interval, which grows if commits are slow.
-    ``unmeasured_partitions``: number of partitions whose waiting records are not counted yet. The
-    lags are those of the others.
+    Fields:
+        commit_for_s: how long the current commit has waited for Kafka or a sink; 0 between commits.
+        commit_interval_s: the current commit interval, which grows if commits are slow.
+        unmeasured_partitions: the number of partitions whose lag is not yet known. ``offset_lag``
+            and ``time_lag_s`` exclude these partitions.
     """
 
-    partitions: TruncatedRows[PartitionRow] = _NO_PARTITIONS
+    partitions: TruncatedRows[PartitionStatusRow] = _NO_PARTITIONS
     held_partitions: int = 0
     offset_lag: int = 0
     time_lag_s: float = 0.0
-    in_doubt: TruncatedRows[InDoubtRow] = _NONE_IN_DOUBT
+    in_doubt: TruncatedRows[InDoubtTransactionRow] = _NONE_IN_DOUBT
     group: CoordinatorClusterRow | None = None
     crew: ConsumerGroupRow | None = None
     commit_for_s: float = 0.0
@@ -404,19 +424,19 @@ class WorkerStatusDocument:
     """A worker's ``/status.json``, from which the status page is rendered.
 
     Attributes:
-        role: this version's role in a blue/green upgrade; "active" without one, None until it is
-            known.
-        other_version: the id of the other version of the upgrade; "" if there is none.
-        facts_age_s: how old the rows are, None before there were any. Above 5 s the event loop is
-            stuck.
-        commit_for_s: how long Kafka, or a sink, has been asked to commit; 0 between commits.
-        commit_interval_s: the present interval, which grows where commits are slow.
-        offset_lag, time_lag_s: sum and maximum over the partitions, without the
-            ``unmeasured_partitions``, of which it is not known yet how many records wait.
-        trend: the last ten minutes, the oldest first.
-        epochs: the last 20; ``closed_s`` is how long no record was processed because of one.
+        role: this version's role in a blue/green upgrade. It is "active" if there is no upgrade,
+            and None until the role is known.
+        other_version: the id of the other version of the upgrade; "" if there is no upgrade.
+        facts_age_s: the age of the published rows; None until rows are first published. An age
+            above 5 s means that the event loop is stuck.
+        commit_for_s: how long the current commit has waited for Kafka or a sink; 0 between commits.
+        commit_interval_s: the current commit interval, which grows if commits are slow.
+        offset_lag, time_lag_s: the total lag in records, and the highest lag in seconds.
+        unmeasured_partitions: the number of partitions whose lag is unknown and not included.
+        trend: the throughput and lag samples of the last ten minutes, oldest first.
+        epochs: the last 20 commit epochs. ``closed_s`` is how long each commit paused processing.
         group: the coordinator cluster, with the numbers of queued and of lost reports.
-        crew: the workers of the application, and partitions without one; None at first.
+        crew: the application's workers, and the partitions that have no worker; None until known.
     """
 
     kind: Literal["worker"]
@@ -434,15 +454,15 @@ class WorkerStatusDocument:
     offset_lag: int
     time_lag_s: float
     unmeasured_partitions: int
-    trend: tuple[TrendRow, ...]
+    trend: tuple[ThroughputSampleRow, ...]
     held_partitions: int
     dead_letters_total: int
     topology: TopologyDiagram
-    partitions: TruncatedRows[PartitionRow]
-    epochs: tuple[EndedEpoch, ...]
-    in_doubt: TruncatedRows[InDoubtRow]
-    restores: TruncatedRows[RestoreRow]
-    dead_letters: TruncatedRows[DeadLetterRow]
+    partitions: TruncatedRows[PartitionStatusRow]
+    epochs: tuple[FinishedEpochSummary, ...]
+    in_doubt: TruncatedRows[InDoubtTransactionRow]
+    restores: TruncatedRows[TableRestoreProgressRow]
+    dead_letters: TruncatedRows[DeadLetterCountRow]
     failing_agents: TruncatedRows[FailingAgentRow]
     group: CoordinatorClusterRow | None
     crew: ConsumerGroupRow | None
@@ -457,8 +477,11 @@ class _RestoreProgress:
     begun_s: float
 
 
-class WorkerStatusBoard:
-    """Holds a worker's status snapshot, updated by its loop; `build_document` is thread-safe."""
+class WorkerStatusTracker:
+    """Holds the data for a worker's status page.
+
+    The worker's event loop updates the data. Any thread may call `build_document`.
+    """
 
     def __init__(self, health: WorkerHealth, *, clock: Callable[[], float] | None = None) -> None:
         self._health = health
@@ -466,30 +489,30 @@ class WorkerStatusBoard:
         self._started_s = clock()
         self._identity = WorkerIdentity()
         self._topology = TopologyDiagram()
-        self._epochs: tuple[EndedEpoch, ...] = ()
+        self._epochs: tuple[FinishedEpochSummary, ...] = ()
         self._trend = ThroughputTrend()
-        self._facts: tuple[float, WorkerFacts] | None = None
+        self._facts: tuple[float, WorkerStatusValues] | None = None
         self._restores: dict[tuple[str, str], _RestoreProgress] = {}
-        self._dead_letters: dict[str, DeadLetterRow] = {}
+        self._dead_letters: dict[str, DeadLetterCountRow] = {}
         self._failing_agents: dict[str, FailingAgentRow] = {}
 
     def set_identity(self, identity: WorkerIdentity) -> None:
         self._identity = identity
 
     def rename_incarnation(self, incarnation: str) -> None:
-        """Update the incarnation in the worker's identity."""
+        """Replace the worker instance id (incarnation) that the status page shows."""
         self._identity = replace(self._identity, incarnation=incarnation)
 
     def set_topology(self, topology: TopologyDiagram) -> None:
         """Replace the topology diagram."""
         self._topology = topology
 
-    def record_epoch(self, ended: EndedEpoch) -> None:
-        """Add an epoch that ended; only the last ones are kept."""
+    def record_epoch(self, ended: FinishedEpochSummary) -> None:
+        """Add a finished commit epoch to the status page, which keeps only recent epochs."""
         self._epochs = (ended, *self._epochs[: PAGE_EPOCHS_KEPT - 1])
         self._trend.committed(ended.records)
 
-    def publish(self, facts: WorkerFacts) -> None:
+    def publish(self, facts: WorkerStatusValues) -> None:
         """Replace the published status data, and record the time."""
         self._facts = (self._clock(), facts)
 
@@ -498,7 +521,10 @@ class WorkerStatusBoard:
         self._trend.record_sample(offset_lag, self._clock(), unmeasured_partitions)
 
     def update_restore_progress(self, task: str, table: str, remaining: int) -> None:
-        """Update the remaining records of a restore; 0 removes it as finished."""
+        """Record how many changelog records of a table remain to be restored.
+
+        If ``remaining`` is 0, the restore has finished and is removed from the status page.
+        """
         restores = dict(self._restores)
         known = restores.pop((task, table), None)
         if remaining > 0:
@@ -519,7 +545,7 @@ class WorkerStatusBoard:
         error = redact_and_truncate(error)
         known = self._dead_letters.get(topic)
         records = 1 if known is None else known.records + 1
-        row = DeadLetterRow(topic, records, partition, offset, error, at_s)
+        row = DeadLetterCountRow(topic, records, partition, offset, error, at_s)
         self._dead_letters = self._dead_letters | {topic: row}
         failing = count_agent_failure(self._failing_agents.get(agent), agent, error, at_s)
         self._failing_agents = self._failing_agents | {agent: failing}
@@ -528,7 +554,7 @@ class WorkerStatusBoard:
         """Build the worker's current status document."""
         ready, live = self._health.check_readiness(), self._health.check_liveness()
         readiness = ready.document
-        at_s, facts = self._facts or (None, WorkerFacts())
+        at_s, facts = self._facts or (None, WorkerStatusValues())
         dead = sorted(self._dead_letters.values(), key=lambda row: -row.records)
         failing = sorted(self._failing_agents.values(), key=lambda row: -row.records)
         return WorkerStatusDocument(
@@ -564,14 +590,14 @@ class WorkerStatusBoard:
             other_version=str(readiness["other_version"]),
         )
 
-    def _build_restore_rows(self) -> TruncatedRows[RestoreRow]:
-        now_s, rows = self._clock(), list[RestoreRow]()
+    def _build_restore_rows(self) -> TruncatedRows[TableRestoreProgressRow]:
+        now_s, rows = self._clock(), list[TableRestoreProgressRow]()
         for (task, table), each in self._restores.items():
             for_s = now_s - each.begun_s
             done = each.total - each.remaining
             left_s = each.remaining * for_s / done if done else None
             rows.append(
-                RestoreRow(
+                TableRestoreProgressRow(
                     task,
                     table,
                     each.remaining,

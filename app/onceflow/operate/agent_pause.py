@@ -10,7 +10,7 @@ from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.engine.clients.offset_backup import encode_pause_record
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
-from onceflow.kafka.command_writer import CommandTxnWriter, OutgoingRecord
+from onceflow.kafka.command_writer import CliTransactionWriter, OutgoingRecord
 
 
 class PauseAction(Enum):
@@ -21,7 +21,9 @@ class PauseAction(Enum):
 
 
 def pause_or_resume_agent(app: Any, agent: str, pause: PauseAction, by: str) -> str:
-    """Pause or resume an agent on all workers, and return its full name. Blocks.
+    """Pause or resume an agent on all workers, and return its full name.
+
+    This call does blocking I/O.
 
     ``agent`` may be the last component of the name. ``by`` names the operator.
     """
@@ -40,7 +42,7 @@ def pause_or_resume_agent(app: Any, agent: str, pause: PauseAction, by: str) -> 
     record = encode_pause_record(matches[0], by)
     value = record.value if pause is PauseAction.PAUSE else None
     config = get_runtime(app).clients.config
-    with CommandTxnWriter(config, transactional_id(app.conf.id, "pause")) as writer:
+    with CliTransactionWriter(config, transactional_id(app.conf.id, "pause")) as writer:
         writer.take_over()
         writer.write([OutgoingRecord(offset_backup_topic_name(app.conf.id), 0, record.key, value)])
     return matches[0]

@@ -5,10 +5,10 @@ Stock Faust (at-least-once) has two problems with a changelog that was written i
 - If the log ends with a transaction marker, Faust waits forever for a last record.
 - It reads records of aborted transactions as if they were committed.
 
-So, while all workers are stopped, this module appends to each changelog the committed value of
-every row that an aborted transaction wrote. If the log still ends with a marker, it appends the
-last record again, which changes nothing. It writes without a transaction. Running it twice, or
-stopping it half-way, does no harm.
+This module repairs each changelog while all workers are stopped. For every row that an aborted
+transaction wrote, the module appends the row's committed value. If the log still ends with a
+transaction marker, the module appends the last record again, which changes no state. The module
+writes without a transaction. Running it twice, or stopping it half-way, does no harm.
 
 Source: `_slurp_changelogs` and `detect_aborted_tx` in
 https://github.com/faust-streaming/faust/blob/v0.15.3/faust/tables/recovery.py
@@ -28,26 +28,26 @@ from onceflow.kafka.admin import describe_group
 from onceflow.kafka.changelog_reader import LOG_START, read_to_end
 from onceflow.kafka.configuration import ClientConfig, Isolation
 from onceflow.operate.upgrade_lineage import find_standby_copy_blockers
-from onceflow.state.restore import KeyLayout
+from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.set_rows import (
     ADD,
     DISCARD,
     encode_operation_key,
-    fold_set_operations,
+    set_operations_to_rows,
     split_member_key,
 )
 
 _UNUSED_KEY = b'"onceflow: nobody has this key"'
 
 
-class HandbackResult(NamedTuple):
+class ChangelogRepairResult(NamedTuple):
     """Number of records that were added to one changelog partition."""
 
     partition: Partition
     records: int
 
 
-async def prepare_changelogs_for_faust(app: Any) -> list[HandbackResult]:
+async def prepare_changelogs_for_faust(app: Any) -> list[ChangelogRepairResult]:
     """Prepare all changelogs of an application whose workers are stopped."""
     runtime = get_runtime(app)
     config = runtime.clients.config
@@ -64,7 +64,7 @@ async def prepare_changelogs_for_faust(app: Any) -> list[HandbackResult]:
             f"{app.conf.id} cannot be handed back to Faust yet: {'; '.join(obstacles)}. Nothing "
             "was changed. See app/docs/blue-green.md."
         )
-    results: list[HandbackResult] = []
+    results: list[ChangelogRepairResult] = []
     sources = {
         source.changelog_topic_name: source
         for source in runtime.state_registry.list_state_sources()
@@ -79,13 +79,13 @@ async def prepare_changelogs_for_faust(app: Any) -> list[HandbackResult]:
             producer = runtime.clients.get_plain_producer(topic)
             sent = [producer.send(topic, value, key, number) for key, value in records]
             await asyncio.gather(*sent)
-            results.append(HandbackResult(partition, len(records)))
+            results.append(ChangelogRepairResult(partition, len(records)))
     await runtime.clients.stop()
     return results
 
 
 def _compute_repair_records(
-    config: ClientConfig, partition: Partition, end: int, layout: KeyLayout
+    config: ClientConfig, partition: Partition, end: int, layout: StoreKeyLayout
 ) -> list[tuple[bytes, bytes | None]]:
     """Return the records to append to a changelog so that Faust restores it correctly.
 
@@ -131,18 +131,18 @@ def _read_log_records(
 
 
 def _get_changed_rows(
-    record: RawChangelogRecord, layout: KeyLayout
+    record: RawChangelogRecord, layout: StoreKeyLayout
 ) -> Mapping[bytes, bytes | None]:
     """Return the rows that a record changes, with their values."""
     if record.key is None:
         return {}
     if layout in SET_LAYOUTS:
-        return fold_set_operations([record.key], [record.value], windowed=SET_LAYOUTS[layout])
+        return set_operations_to_rows([record.key], [record.value], windowed=SET_LAYOUTS[layout])
     return {record.key: record.value}
 
 
 def _rewrite_committed_state(
-    config: ClientConfig, partition: Partition, touched: set[bytes], layout: KeyLayout
+    config: ClientConfig, partition: Partition, touched: set[bytes], layout: StoreKeyLayout
 ) -> Iterator[tuple[bytes, bytes | None]]:
     """Yield changelog records that reset the ``touched`` rows to their committed values."""
     state: dict[bytes, bytes | None] = dict.fromkeys(touched)

@@ -22,10 +22,10 @@ from typing import NamedTuple
 from onceflow.decisions.commit.marker import (
     CommitMarker,
     OffsetBackupRecord,
-    ReleaseState,
+    PartitionReleaseState,
     parse_marker,
 )
-from onceflow.decisions.commit.takeover import ResetPolicy
+from onceflow.decisions.commit.takeover import OffsetResetPolicy
 from onceflow.engine.clients.context import offset_backup_topic_name, wall_ms
 from onceflow.engine.clients.offset_backup import apply_backup_records, find_known_topics
 from onceflow.engine.runtime.topology_description import describe_topology
@@ -37,8 +37,8 @@ from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.offsets import (
     CommittedOffsetReader,
     OffsetAndMetadata,
+    OffsetReadConsistency,
     OffsetsPending,
-    OffsetStability,
 )
 from onceflow.limits import ADMIN_S_MAX
 from onceflow.operate.target import CommandTarget
@@ -60,13 +60,14 @@ class CommittedOffsetState(StrEnum):
     OUT_OF_LOG = "out_of_log"
     """The committed offset is out of range, due to retention or a recreated topic."""
     NOT_OURS = "not_ours"
-    """Workers reject the committed offset, because another program, a newer release or an
-    interrupted reset wrote it.
+    """Workers would reject the committed offset.
+
+    It was written by another program, by a newer onceflow release, or by an interrupted reset.
     """
     UNKNOWN = "unknown"
     """The position is unknown, because Kafka has deleted the committed offset.
 
-    The offset backup does not help: the application had already advanced past it.
+    The offset in onceflow's backup topic is outdated: the application had already read past it.
     """
 
 
@@ -197,7 +198,10 @@ def check_workers_can_resume(report: LagReport) -> None:
 async def open_admin_clients(
     config: ClientConfig, timeout_s: float = ADMIN_S_MAX
 ) -> AsyncGenerator[tuple[KafkaAdmin, CommittedOffsetReader]]:
-    """Open an admin client, with ``timeout_s`` per request, and a committed-offset reader."""
+    """Open a Kafka admin client and a reader of committed offsets.
+
+    ``timeout_s`` is the timeout of each admin request.
+    """
     admin, offsets = KafkaAdmin(config, timeout_s), CommittedOffsetReader(config)
     try:
         yield admin, offsets
@@ -207,9 +211,10 @@ async def open_admin_clients(
 
 
 async def read_lag(target: CommandTarget, group: str | None, timeout_s: float) -> LagReport:
-    """Return the lag of the target's application, or of ``group`` if no application is loaded.
+    """Return the consumer lag of the application that a command operates on.
 
-    If only the group id is known, partitions without a committed offset are omitted.
+    If no application is loaded, return the lag of the consumer group ``group``. Partitions without
+    a committed offset are then omitted.
     """
     topology = None if target.runtime is None else describe_topology(target.runtime)
     app = (group or "") if topology is None else topology.app
@@ -275,10 +280,12 @@ async def fetch_committed_offsets(
     """
     try:
         found = await offsets.fetch_committed(
-            group, partitions, OffsetStability.STABLE, stable_timeout_s, timeout_s
+            group, partitions, OffsetReadConsistency.STABLE, stable_timeout_s, timeout_s
         )
     except OffsetsPending:
-        found = await offsets.fetch_committed(group, partitions, OffsetStability.LATEST, timeout_s)
+        found = await offsets.fetch_committed(
+            group, partitions, OffsetReadConsistency.LATEST, timeout_s
+        )
         return found, True
     return found, False
 
@@ -288,11 +295,11 @@ def may_offsets_have_expired(
 ) -> bool:
     """Return whether Kafka may have deleted committed offsets.
 
-    Only then is the offset backup needed. Reading it is slow: it reads a topic, and waits for the
-    transaction of a worker that was killed.
+    Callers read the offset backup topic only if the result is True, because reading it is slow. The
+    read may have to wait for the open transaction of a killed worker.
 
-    ``committed`` has all partitions in the cluster, ``read`` those that the application reads; it
-    is empty if that is unknown.
+    ``committed`` has the committed offsets of all partitions in the cluster. ``read`` has the
+    application's input partitions, and is empty if they are unknown.
     """
     if read:
         return any(committed[each].offset is None for each in read)
@@ -347,14 +354,15 @@ def compute_partition_lag(
 
 def _describe_last_commit(marker: CommitMarker) -> LastCommitInfo:
     watermark_ms = None if marker.clock is None else marker.clock.clock_ms
-    is_held = marker.released is ReleaseState.HELD
+    is_held = marker.released is PartitionReleaseState.HELD
     return LastCommitInfo(marker.incarnation, marker.commit_epoch, is_held, watermark_ms)
 
 
 def try_parse_commit_marker(metadata: str) -> tuple[CommitMarker | None, bool]:
-    """Parse the metadata of a committed offset, without raising.
+    """Parse the metadata string of a committed offset, without raising.
 
-    Return the commit marker, if there is one, and whether workers would accept the metadata.
+    Return a pair. The first item is onceflow's commit marker, or None if the metadata has no
+    marker. The second item says whether workers would accept the metadata.
     """
     try:
         return parse_marker(metadata), True
@@ -364,12 +372,12 @@ def try_parse_commit_marker(metadata: str) -> tuple[CommitMarker | None, bool]:
 
 
 def resolve_start_offset(
-    committed: int | None, ends: PartitionLogBounds, policy: ResetPolicy
+    committed: int | None, ends: PartitionLogBounds, policy: OffsetResetPolicy
 ) -> int:
     """Return the committed offset, or the offset that the reset policy selects if none exists."""
     if committed is not None:
         return committed
-    return ends.log_start if policy is ResetPolicy.EARLIEST else ends.last_stable
+    return ends.log_start if policy is OffsetResetPolicy.EARLIEST else ends.last_stable
 
 
 def map_partition_owners(group: ConsumerGroupInfo) -> dict[Partition, PartitionOwner]:
@@ -383,7 +391,9 @@ def map_partition_owners(group: ConsumerGroupInfo) -> dict[Partition, PartitionO
 
 
 class OffsetBackupSnapshot(NamedTuple):
-    """The contents of an application's offset backup; all empty if it has no such topic.
+    """The contents of the topic in which an application backs up its committed offsets.
+
+    All fields are empty if the topic does not exist.
 
     Fields:
         positions: the backed-up offsets, for topics that still exist.

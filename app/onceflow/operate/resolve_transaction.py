@@ -1,11 +1,13 @@
 """Resolves a prepared transaction manually: collects the evidence, and commits or rolls back.
 
-Operators need this if no worker will do it, because the application is stopped permanently or a
-sink was unavailable. The rules are those of a takeover (`decisions.commit.branch_recovery`):
+Operators need this if no worker will resolve the transaction, because the application is stopped
+permanently or a sink was unavailable. A worker applies the same rules in a failover
+(`decisions.commit.branch_recovery`):
 
-- A commit marker or a marker row that names the epoch proves that the epoch was committed.
-- If neither exists, the epoch was not committed. This holds only if the steps run in this order:
-  list the branches, fence the incarnation, read the markers.
+- The epoch was committed if a marker names it. A marker is either the metadata of a committed
+  offset (commit marker) or a bookkeeping row in a sink (marker row).
+- If no marker names the epoch, the epoch was not committed. This holds only if the steps run in
+  this order: list the prepared transactions, fence the worker instance, read the markers.
 
 Nothing here runs in a worker.
 """
@@ -27,11 +29,13 @@ from onceflow.kafka.offsets import OffsetsPending
 from onceflow.sinks.participant import MarkerRow
 
 if TYPE_CHECKING:
-    from onceflow.engine.runtime.runtime import Runtime
+    from onceflow.engine.runtime.runtime import EngineRuntime
 
 _OPEN_TRANSACTION_TIMEOUT_S = 45.0
-"""Timeout for open transactions to end. After a fence, only running workers have any, and only for
-milliseconds.
+"""How long to wait for open Kafka transactions to end.
+
+Once the dead worker is fenced, only running workers have open transactions. These transactions end
+within milliseconds.
 """
 
 
@@ -42,7 +46,7 @@ class EvidenceFencingMode(Enum):
     FENCE = "fence"
 
 
-class TxnVerdict(StrEnum):
+class TxnOutcomeVerdict(StrEnum):
     """The outcome of an epoch's transaction, according to the evidence."""
 
     COMMIT = "commit"
@@ -57,16 +61,19 @@ class TxnVerdict(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class TxnEvidence:
-    """Evidence about one epoch in Kafka and in the two-phase sinks (participants).
+class TxnCommitEvidence:
+    """The evidence of whether one epoch's transaction was committed.
+
+    The evidence comes from Kafka and from the two-phase-commit sinks. "The worker" below is the
+    worker instance (incarnation) that began the transaction.
 
     Attributes:
-        markers: markers that name the incarnation, by partition.
-        prepared_in: participants that have the branch prepared.
-        rows: the marker row of the incarnation in each participant.
-        earlier: prepared branches of earlier epochs of the incarnation.
-        fencing: whether the incarnation was fenced after the branches were listed and before the
-            markers were read.
+        markers: the commit markers (offset metadata) that the worker wrote, by partition.
+        prepared_in: the sinks in which the transaction is prepared.
+        rows: the worker's bookkeeping row (marker row) in each sink.
+        earlier: the worker's prepared transactions from earlier epochs.
+        fencing: whether the worker was fenced after the prepared transactions were listed and
+            before the markers were read.
     """
 
     branch: BranchId
@@ -93,26 +100,28 @@ class TxnEvidence:
         return found
 
     @property
-    def verdict(self) -> TxnVerdict:
+    def verdict(self) -> TxnOutcomeVerdict:
         """The outcome (commit, abort or neither) that the evidence supports."""
         if self.proofs:
-            return TxnVerdict.COMMIT
+            return TxnOutcomeVerdict.COMMIT
         if not self.prepared_in:
-            return TxnVerdict.NOTHING_LEFT
+            return TxnOutcomeVerdict.NOTHING_LEFT
         return (
-            TxnVerdict.ABORT if self.fencing is EvidenceFencingMode.FENCE else TxnVerdict.UNDECIDED
+            TxnOutcomeVerdict.ABORT
+            if self.fencing is EvidenceFencingMode.FENCE
+            else TxnOutcomeVerdict.UNDECIDED
         )
 
 
 async def gather_commit_evidence(
-    runtime: Runtime, branch: BranchId, fencing: EvidenceFencingMode
-) -> TxnEvidence:
+    runtime: EngineRuntime, branch: BranchId, fencing: EvidenceFencingMode
+) -> TxnCommitEvidence:
     """Collect the evidence of whether a prepared sink transaction was committed in Kafka.
 
     The runtime's two-phase sinks (participants) must be started.
     """
     incarnation = branch.incarnation
-    listed = await runtime.participants.list_branches(frozenset({incarnation}))
+    listed = await runtime.participants.list_prepared_transactions(frozenset({incarnation}))
     if fencing is EvidenceFencingMode.FENCE:
         await runtime.branches.fence([incarnation])
     markers = await _read_all_commit_markers(runtime)
@@ -120,7 +129,7 @@ async def gather_commit_evidence(
         # Kafka deleted markers. So a missing marker proves nothing, not even after a fence.
         fencing = EvidenceFencingMode.READ_ONLY
     rows = await runtime.participants.read_marker_rows([incarnation])
-    return TxnEvidence(
+    return TxnCommitEvidence(
         branch,
         {
             partition: at.marker
@@ -134,16 +143,19 @@ async def gather_commit_evidence(
     )
 
 
-async def fetch_committed_epochs(runtime: Runtime) -> dict[Incarnation, frozenset[CommitEpoch]]:
+async def fetch_committed_epochs(
+    runtime: EngineRuntime,
+) -> dict[Incarnation, frozenset[CommitEpoch]]:
     """Return the epochs that wrote sink rows and are known to have committed in Kafka.
 
-    The result is keyed by worker incarnation. The commit markers in Kafka are the evidence.
+    The result is keyed by worker instance (incarnation). It is derived from the metadata of the
+    committed offsets.
     """
     return collect_committed_epochs(await _read_all_commit_markers(runtime))
 
 
 async def resolve_prepared_transaction(
-    runtime: Runtime, evidence: TxnEvidence, wanted: TxnVerdict
+    runtime: EngineRuntime, evidence: TxnCommitEvidence, wanted: TxnOutcomeVerdict
 ) -> dict[str, str]:
     """Commit or roll back a prepared sink transaction in every sink that has it.
 
@@ -152,14 +164,16 @@ async def resolve_prepared_transaction(
             the transaction was prepared, but had disappeared before the commit.
     """
     branches = [(name, evidence.branch) for name in sorted(evidence.prepared_in)]
-    if wanted is TxnVerdict.COMMIT:
-        missing = {name for name, _ in await runtime.participants.commit_branches(branches)}
+    if wanted is TxnOutcomeVerdict.COMMIT:
+        missing = {
+            name for name, _ in await runtime.participants.commit_prepared_transactions(branches)
+        }
         return {name: "missing" if name in missing else "committed" for name, _ in branches}
-    await runtime.participants.roll_back_branches(branches)
+    await runtime.participants.roll_back_prepared_transactions(branches)
     return {name: "rolled_back" for name, _ in branches}
 
 
-async def _read_all_commit_markers(runtime: Runtime) -> Mapping[Partition, CommittedOffset]:
+async def _read_all_commit_markers(runtime: EngineRuntime) -> Mapping[Partition, CommittedOffset]:
     """Read the committed offsets and markers of all partitions, including internal topics."""
     partitions = await runtime.clients.admin.list_partitions()
     try:
@@ -174,7 +188,7 @@ async def _read_all_commit_markers(runtime: Runtime) -> Mapping[Partition, Commi
         ) from pending
 
 
-def check_outcome_matches_evidence(evidence: TxnEvidence, wanted: TxnVerdict) -> None:
+def check_outcome_matches_evidence(evidence: TxnCommitEvidence, wanted: TxnOutcomeVerdict) -> None:
     """Raise if the evidence does not support the requested outcome."""
     if wanted is evidence.verdict:
         return
@@ -182,7 +196,7 @@ def check_outcome_matches_evidence(evidence: TxnEvidence, wanted: TxnVerdict) ->
         "no commit marker and no marker row shows the transaction as committed, "
         + (
             "but Kafka has deleted some of the commit markers"
-            if evidence.verdict is TxnVerdict.UNDECIDED
+            if evidence.verdict is TxnOutcomeVerdict.UNDECIDED
             else "and its worker was fenced before they were read"
         )
     )

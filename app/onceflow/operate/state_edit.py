@@ -1,9 +1,9 @@
 """Sets or deletes a table entry of a stopped application, for ``state set`` and ``state delete``.
 
 The entry is written to the changelog, from which the next worker restores it. The same transaction
-recommits the current offsets unchanged. A worker that takes over partitions after that waits for
-the transaction to end, and so sees the entry. A worker that started earlier is a member of the
-group or has left its commit marker; in that case the transaction is aborted. If the command is
+recommits the current offsets unchanged. A worker that starts later must wait for the transaction to
+end, and so sees the entry. The command aborts the transaction if a worker has started earlier. It
+detects such a worker by its group membership, or by changed offset metadata. If the command is
 killed, Kafka aborts the transaction.
 
 The transaction also records the correction, so that an upgrade does not lose it unnoticed.
@@ -38,9 +38,13 @@ from onceflow.errors import ConfigError, DataAtRisk, OnceflowError, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin, describe_group
 from onceflow.kafka.changelog_reader import read_to_end
-from onceflow.kafka.command_writer import CommandTxnWriter, OutgoingRecord
+from onceflow.kafka.command_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import CommittedOffsetReader, OffsetStability, get_non_member_metadata
+from onceflow.kafka.offsets import (
+    CommittedOffsetReader,
+    OffsetReadConsistency,
+    get_non_member_metadata,
+)
 from onceflow.kafka.partitioner import partition_for
 from onceflow.kafka.producer import TransactionalProducer, fence_transactional_id
 from onceflow.limits import ADMIN_S_MAX, FENCE_S_MAX
@@ -48,13 +52,13 @@ from onceflow.operate.lag import read_offset_backup_topic
 from onceflow.operate.reset.execute import RESET_WRITER_NAME, fence_earlier_reset
 from onceflow.operate.reset.planning import (
     StoppedAppState,
-    find_owners_to_fence,
     find_state_change_blockers,
+    find_worker_instances_to_fence,
     strip_offset_guard,
 )
 from onceflow.operate.state.table_reader import TableChangelogSource, fold_changelog_to_rows
 from onceflow.operate.upgrade.versions import fetch_version_metadata
-from onceflow.state.restore import KeyLayout
+from onceflow.state.restore import StoreKeyLayout
 
 
 class StateEdit(NamedTuple):
@@ -70,7 +74,9 @@ class StateEdit(NamedTuple):
 def plan_state_edit(
     app: Any, source: TableChangelogSource, key: str, value: str | None
 ) -> StateEdit:
-    """Return the changelog row to write for a key and value from the command line. Blocks.
+    """Return the changelog row to write for a key and value from the command line.
+
+    This call does blocking I/O.
 
     Args:
         app: the application.
@@ -92,7 +98,7 @@ def plan_state_edit(
         not isinstance(table, StoredTable)
         or not isinstance(decoder, TableRowDecoder)
         or type(decoder) is not TableRowDecoder
-        or decoder.layout is not KeyLayout.PLAIN
+        or decoder.layout is not StoreKeyLayout.PLAIN
         or table.materialized_topics
         or table.name in joined
     ):
@@ -129,7 +135,7 @@ def _find_matching_rows(
     for number in source.numbers:
         read = read_to_end(config, Partition(source.topic, number))
         for run in chain.from_iterable(runs for runs, _ in read):
-            changed = fold_changelog_to_rows(KeyLayout.PLAIN, run.keys, run.values)
+            changed = fold_changelog_to_rows(StoreKeyLayout.PLAIN, run.keys, run.values)
             rows |= {(number, each): changed[each] for each in encodings & changed.keys()}
     return {place: row for place, row in rows.items() if row is not None}
 
@@ -137,7 +143,10 @@ def _find_matching_rows(
 def _locate_new_row(
     table: StoredTable, source: TableChangelogSource, key: str
 ) -> tuple[int, bytes]:
-    """Return the partition and store key that a record with this key would give a new row."""
+    """Return the partition and the store key for a new table entry with this key.
+
+    The partition is the one to which a record with this key would be sent.
+    """
     codec, encodings = table.create_codec(), [*iter_key_encodings(key)]
     if key[:1] in {"[", "{", '"'}:
         encodings.reverse()  # prefer the JSON reading over a string
@@ -162,7 +171,9 @@ def _encode_row(table: StoredTable, store_key: bytes, before: bytes | None, valu
     except ValueError:
         raw = next(iter_key_encodings(value))
     try:
-        parsed = codec.decode_value(raw) if declared is None else declared.parse_operator_json(raw)
+        parsed = (
+            codec.decode_value(raw) if declared is None else declared.parse_user_entered_json(raw)
+        )
         if declared is None and codec.values.value_type is None:
             parsed = convert_keys_to_declared_types(codec.values.annotation, parsed)
         row = codec.encode_value(parsed)
@@ -226,7 +237,9 @@ def _check_table_not_standby_copy(app_id: str, table: str, metadata: MetadataRec
 
 
 def apply_state_edit(app: Any, change: StateEdit, state: StoppedAppState) -> None:
-    """Write the edit to the changelog in a transaction. Blocks.
+    """Write the edit to the changelog in a transaction.
+
+    This call does blocking I/O.
 
     Raises:
         OutcomeUnknown: whether it was written is not known; check with ``onceflow state get``.
@@ -244,7 +257,7 @@ def apply_state_edit(app: Any, change: StateEdit, state: StoppedAppState) -> Non
             f"The state of {app_id} cannot be changed now: {'; '.join(blockers)}. Nothing was "
             "changed."
         )
-    for incarnation in find_owners_to_fence(state):
+    for incarnation in find_worker_instances_to_fence(state):
         for each in transactional_ids(app_id, incarnation):
             fence_transactional_id(config, each, FENCE_S_MAX)
     records = [OutgoingRecord(*change.partition, change.key, change.row)]
@@ -255,12 +268,12 @@ def apply_state_edit(app: Any, change: StateEdit, state: StoppedAppState) -> Non
         correction_record = encode_backup_record(*build_correction_record(change.table, correction))
         records.append(OutgoingRecord(offset_backup_topic_name(app_id), 0, *correction_record))
 
-    def lock_offsets(producer: TransactionalProducer) -> None:
+    def recommit_offsets_and_check_no_worker(producer: TransactionalProducer) -> None:
         rows = [(p, int(each.offset or 0), each.metadata) for p, each in sorted(committed.items())]
         producer.send_offsets(rows, get_non_member_metadata(config, app_id))
         with closing(CommittedOffsetReader(config)) as offsets:
             now = offsets.read_blocking(
-                app_id, frozenset(committed), OffsetStability.LATEST, ADMIN_S_MAX
+                app_id, frozenset(committed), OffsetReadConsistency.LATEST, ADMIN_S_MAX
             )
         if asyncio.run(_count_group_members(config, app_id)) or now != committed:
             raise DataAtRisk(
@@ -268,10 +281,10 @@ def apply_state_edit(app: Any, change: StateEdit, state: StoppedAppState) -> Non
                 "changed. Stop all workers, and run the command again."
             )
 
-    with CommandTxnWriter(config, transactional_id(app_id, RESET_WRITER_NAME)) as writer:
+    with CliTransactionWriter(config, transactional_id(app_id, RESET_WRITER_NAME)) as writer:
         writer.take_over()
         try:
-            writer.write(records, lock_offsets)
+            writer.write(records, recommit_offsets_and_check_no_worker)
         except OnceflowError:
             with suppress(Unreachable):
                 fence_earlier_reset(app)  # abort now, so readers need not wait

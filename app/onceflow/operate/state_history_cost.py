@@ -41,7 +41,9 @@ class StateHistoryCost:
 def estimate_history_cost(
     config: ClientConfig, changelogs: Iterable[str], keep_ms: int
 ) -> StateHistoryCost:
-    """Estimate the cost of retaining ``keep_ms`` of state history. Blocks.
+    """Estimate the cost of retaining ``keep_ms`` of state history.
+
+    This call does blocking I/O.
 
     Raises:
         OnceflowError: Kafka does not respond.
@@ -64,9 +66,10 @@ def estimate_history_cost(
 async def _fetch_last_hour_offsets(
     config: ClientConfig, changelogs: Iterable[str]
 ) -> tuple[dict[Partition, int], dict[Partition, int]]:
-    """Return the changelogs' offsets of one hour ago, and their current end offsets.
+    """Return the range of offsets that each changelog partition received in the last hour.
 
-    The first result omits the partitions that were not written in the last hour.
+    The result is two dicts: the start offsets and the end offsets. The start offsets omit the
+    partitions that were not written in the last hour.
     """
     with closing(KafkaAdmin(config)) as admin:
         found = await admin.describe_topics(changelogs)

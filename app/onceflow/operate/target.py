@@ -12,9 +12,9 @@ import logging
 from dataclasses import dataclass
 from typing import Any, cast
 
-from onceflow.decisions.commit.takeover import ResetPolicy
+from onceflow.decisions.commit.takeover import OffsetResetPolicy
 from onceflow.engine.adapter.transport import Transport
-from onceflow.engine.runtime.runtime import Runtime, get_runtime
+from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.errors import ConfigError
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.settings import BROKER_VARIABLE, Settings, bootstrap_of
@@ -28,24 +28,24 @@ class CommandTarget:
 
     config: ClientConfig
     settings: Settings
-    runtime: Runtime | None
+    runtime: EngineRuntime | None
 
     @property
     def app(self) -> Any:
         """The application, or None if the command was run without one."""
         return None if self.runtime is None else self.runtime.app
 
-    def get_reset_policy(self, topic: str) -> ResetPolicy:
+    def get_reset_policy(self, topic: str) -> OffsetResetPolicy:
         """Return where a partition of a topic starts if it has no committed offset.
 
         Materialized topics always start at their first record.
         """
         if self.runtime is None or topic in self.runtime.state_registry.materialized_topics:
-            return ResetPolicy.EARLIEST
+            return OffsetResetPolicy.EARLIEST
         return self.runtime.context.reset_policy
 
 
-def prepare_runtime(app: Any) -> Runtime:
+def prepare_runtime(app: Any) -> EngineRuntime:
     """Import all of an application's agents and tables, and return its unstarted runtime."""
     if not isinstance(app.transport, Transport):
         raise ConfigError(

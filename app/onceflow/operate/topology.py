@@ -63,7 +63,7 @@ def _escape_mermaid(text: str) -> str:
     return text.replace("&", "&amp;").replace('"', "&quot;").replace("<", "&lt;")
 
 
-class ResourceType(StrEnum):
+class AclResourceType(StrEnum):
     """The type of resource that an ACL applies to."""
 
     TOPIC = "topic"
@@ -90,7 +90,7 @@ class AclNeededBy(StrEnum):
 class RequiredAcl:
     """An ACL that the application's principal needs."""
 
-    resource: ResourceType
+    resource: AclResourceType
     name: str
     pattern: AclPatternType
     operations: tuple[str, ...]
@@ -138,14 +138,14 @@ def list_required_resources(topology: Topology, settings: Settings) -> KafkaReso
         (
             *(acl for topic in topics for acl in _list_topic_acls(topic, needs)),
             RequiredAcl(
-                ResourceType.GROUP,
+                AclResourceType.GROUP,
                 topology.app,
                 AclPatternType.LITERAL,
                 ("DESCRIBE", "READ"),
                 "group membership and transactional offset commits",
             ),
             RequiredAcl(
-                ResourceType.TRANSACTIONAL_ID,
+                AclResourceType.TRANSACTIONAL_ID,
                 prefix,
                 AclPatternType.PREFIXED,
                 ("DESCRIBE", "WRITE"),
@@ -186,7 +186,7 @@ def _list_topic_acls(topic: TopicNode, operations_of: _OperationsByRole) -> Iter
     needs = [operations_of[role] for role in topic.roles]
     operations = {"DESCRIBE", "DESCRIBE_CONFIGS"}.union(*(each for each, _ in needs))
     user = AclNeededBy.COMMANDS if TopicRole.REPLAYED in topic.roles else AclNeededBy.WORKERS
-    kind, name, literal = ResourceType.TOPIC, topic.name, AclPatternType.LITERAL
+    kind, name, literal = AclResourceType.TOPIC, topic.name, AclPatternType.LITERAL
     yield RequiredAcl(
         kind, name, literal, tuple(sorted(operations)), "; ".join(w for _, w in needs), user
     )
@@ -196,11 +196,12 @@ def _list_topic_acls(topic: TopicNode, operations_of: _OperationsByRole) -> Iter
 
 
 def _list_upgrade_acls(own: str, old: str) -> Iterator[RequiredAcl]:
-    """Yield the ACLs that a new version needs to shadow an old one and take over from it.
+    """Yield the ACLs that a new version needs for a blue/green upgrade.
 
-    The old version's code is not available, so its tables are covered by a prefix.
+    The old version's code is not available, so the names of its changelog topics are unknown. A
+    prefixed ACL covers these topics instead.
     """
-    kind, literal = ResourceType.TOPIC, AclPatternType.LITERAL
+    kind, literal = AclResourceType.TOPIC, AclPatternType.LITERAL
     operations = ("DESCRIBE", "READ", "WRITE")
     yield RequiredAcl(
         kind,
@@ -219,13 +220,13 @@ def _list_upgrade_acls(own: str, old: str) -> Iterator[RequiredAcl]:
         kind, f"{old}-", AclPatternType.PREFIXED, ("DESCRIBE", "DESCRIBE_CONFIGS", "READ"), why
     )
     yield RequiredAcl(
-        ResourceType.GROUP,
+        AclResourceType.GROUP,
         old,
         literal,
         ("DESCRIBE",),
         f"blue/green upgrade: committed offsets of {old}",
     )
-    ids, writing = ResourceType.TRANSACTIONAL_ID, ("DESCRIBE", "WRITE")
+    ids, writing = AclResourceType.TRANSACTIONAL_ID, ("DESCRIBE", "WRITE")
     for version in (old, own):
         yield RequiredAcl(
             ids,
@@ -238,7 +239,7 @@ def _list_upgrade_acls(own: str, old: str) -> Iterator[RequiredAcl]:
     yield RequiredAcl(
         kind, f"{old}-", AclPatternType.PREFIXED, ("CREATE", "DELETE", "WRITE"), why, commands
     )
-    yield RequiredAcl(ResourceType.GROUP, old, literal, ("DELETE",), why, commands)
+    yield RequiredAcl(AclResourceType.GROUP, old, literal, ("DELETE",), why, commands)
     yield RequiredAcl(
         ids, transactional_id(old, ""), AclPatternType.PREFIXED, writing, why, commands
     )
@@ -253,7 +254,7 @@ def use_prefixed_acls(resources: KafkaResources) -> KafkaResources:
     own = {each.name for each in resources.topics if each.is_own and each.name.startswith(prefix)}
     on_own = [each for each in resources.rights if each.name in own]
     together = RequiredAcl(
-        ResourceType.TOPIC,
+        AclResourceType.TOPIC,
         prefix,
         AclPatternType.PREFIXED,
         tuple(sorted({operation for each in on_own for operation in each.operations})),

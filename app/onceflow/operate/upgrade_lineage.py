@@ -13,17 +13,17 @@ from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, UpgradeRole, Upgra
 from onceflow.engine.clients.upgrade_lineage import (
     AgentNames,
     find_retired_versions,
-    select_inheritable_records,
+    select_records_kept_after_retirement,
 )
 from onceflow.engine.clients.upgrade_metadata import MetadataRecords, find_manifest
 from onceflow.engine.clients.upgrade_role import find_role, find_version_info
-from onceflow.engine.runtime.upgrade_dead_letters import MetadataReader, read_version_lineage
+from onceflow.engine.runtime.upgrade_dead_letters import MetadataReader, read_version_history
 from onceflow.engine.runtime.upgrade_retirement import find_sibling_versions, read_version_metadata
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 
 if TYPE_CHECKING:
-    from onceflow.engine.runtime.wiring import Components
+    from onceflow.engine.runtime.wiring import EngineComponents
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ class AppVersionFamily:
         return {
             key: at
             for metadata in self.notes.values()
-            for key, at in select_inheritable_records(metadata).items()
+            for key, at in select_records_kept_after_retirement(metadata).items()
         }
 
     def list_standbys(self) -> list[str]:
@@ -85,11 +85,13 @@ class AppVersionFamily:
 
 
 async def read_version_family(
-    runtime: Components, *others: str, read: MetadataReader | None = None
+    runtime: EngineComponents, *others: str, read: MetadataReader | None = None
 ) -> AppVersionFamily:
-    """Return the versions of an application, including the metadata records of ``others``.
+    """Read the metadata of all versions of an application from Kafka.
 
-    Without ``read``, do not wait for records that the open transaction of a killed process blocks.
+    ``others`` are the ids of further versions whose metadata records are included. ``read`` is the
+    function that reads one version's metadata. The default function does not wait for the open
+    transaction of a killed process, and omits the records that this transaction blocks.
     """
     own = str(runtime.app.conf.id)
     read_metadata = read or partial(read_version_metadata, runtime.clients, runtime.topic_creator)
@@ -99,32 +101,36 @@ async def read_version_family(
         with suppress(ConfigError):  # The ACLs need not cover them; the lineage is read again.
             metadata[name] = metadata.get(name) or await read_metadata(name)
 
-    async def read_cached(name: str) -> MetadataRecords:
+    async def read_cached_metadata(name: str) -> MetadataRecords:
         if name not in metadata:
             metadata[name] = await read_metadata(name)
         return metadata[name]
 
     metadata.setdefault(own, {})
     for name in filter(None, (*others, runtime.context.settings.predecessor)):
-        await read_cached(name)
+        await read_cached_metadata(name)
     active, seen = own, set[str]()
     while (
         (later := _find_successor(active, metadata))
         and later not in seen
-        and await read_cached(later)
+        and await read_cached_metadata(later)
     ):
         seen.add(active)
         active = later
     if other_version := find_role(metadata[active]).other:
-        await read_cached(other_version)
-    relatives = await read_version_lineage(read_cached, active, metadata[active], {})
+        await read_cached_metadata(other_version)
+    relatives = await read_version_history(read_cached_metadata, active, metadata[active], {})
     return AppVersionFamily(
         active, {name: each.agents for name, each in relatives.items()}, metadata
     )
 
 
 def _find_successor(version: str, metadata: Mapping[str, MetadataRecords]) -> str:
-    """Return the next version in the chain from ``version`` to the active one, or ""."""
+    """Return the id of the version that replaced ``version``, or "" if there is none.
+
+    For a standby, return the other version of its upgrade. Repeated calls thus lead to the active
+    version.
+    """
     for name, theirs in metadata.items():
         if name != version and version in find_retired_versions(theirs):
             return name
@@ -133,13 +139,15 @@ def _find_successor(version: str, metadata: Mapping[str, MetadataRecords]) -> st
 
 
 async def find_standby_copy_blockers(
-    runtime: Components, *, has_same_layout: bool = True
+    runtime: EngineComponents, *, has_same_layout: bool = True
 ) -> list[str]:
-    """Return the reasons why a command must not rewrite this application's state. The state must
-    not change while an upgrade's standby keeps a copy of it. Each reason includes advice.
+    """Return the reasons why a command must not rewrite this application's state.
 
-    ``has_same_layout`` is False if the command changes partition counts, which must also stay
-    equal if this version is the standby.
+    The state must not change while the standby of an upgrade keeps a copy of it. Each reason
+    includes advice.
+
+    Pass ``has_same_layout=False`` if the command changes partition counts. Both versions need equal
+    partition counts, so such a command is blocked for the standby too.
     """
     own, family = str(runtime.app.conf.id), await read_version_family(runtime)
     concerned = [

@@ -23,37 +23,38 @@ import fastavro.read
 from fastavro.schema import SchemaParseException, UnknownType
 
 from onceflow.limits import AVRO_DECIMAL_BYTES_MAX, AVRO_EMPTY_VALUES_MAX, VALUES_PER_BYTE_MAX
-from onceflow.schemas.registered_schema import UNION_TYPE, SchemaText
+from onceflow.schemas.registered_schema import UNION_TYPE, SchemaDefinition
 
 RECORD_TYPES: Final = ("record", "error")
 WRAPPER_NAME: Final = "onceflow_whole"
-"""The name of the one-field record in which a non-record schema is wrapped.
+"""The name of the wrapper record that is put around a schema that is not a record.
 
-The field has the same name.
+The wrapper's only field also has this name.
 """
 
 
 AvroDecoder: TypeAlias = Callable[[bytes, int], tuple[Any, int]]
-"""Takes data and a position; returns the value that begins there, and the position after it.
+"""A function that decodes one Avro value at a given position in the data.
 
-Data that ends too early may give a position beyond its end, or an IndexError.
+It returns the value and the position after the value. If the data is truncated, the function may
+raise IndexError or return a position beyond the end of the data.
 """
 
 _EXACT: Final = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN)
 
 
-def parse_avro(schema: SchemaText) -> tuple[Any, Mapping[str, Any]]:
-    """Return a schema as fastavro parses it, and all its named types."""
+def parse_avro_schema(schema: SchemaDefinition) -> tuple[Any, Mapping[str, Any]]:
+    """Parse an Avro schema with fastavro. Return the schema and all its named types."""
     return _parse_with_references(
         schema, json.loads(schema.text, object_hook=_drop_ignored_schema_keys)
     )
 
 
-def parse_as_record(schema: SchemaText) -> tuple[Any, Mapping[str, Any]]:
-    """Parse like `parse_avro`, but wrap a non-record schema in a record with one field.
+def parse_avro_schema_as_record(schema: SchemaDefinition) -> tuple[Any, Mapping[str, Any]]:
+    """Parse an Avro schema, and wrap it in a one-field record if it is not a record.
 
-    The wrapper does not change the encoding. Without the record, fastavro would parse unions again
-    for each value, and would not find the types that they refer to.
+    The wrapper does not change the encoding. It is needed for fastavro. Without the wrapper,
+    fastavro would parse a union again for each value, and would not find the union's named types.
     """
     document: Any = json.loads(schema.text, object_hook=_drop_ignored_schema_keys)
     if isinstance(document, dict) and cast("dict[str, Any]", document).get("type") in RECORD_TYPES:
@@ -87,7 +88,9 @@ def find_union_record_names(branches: Sequence[Any], named: Mapping[str, Any]) -
     }
 
 
-def _parse_with_references(schema: SchemaText, document: Any) -> tuple[Any, Mapping[str, Any]]:
+def _parse_with_references(
+    schema: SchemaDefinition, document: Any
+) -> tuple[Any, Mapping[str, Any]]:
     named: dict[str, Any] = {}
     # Registries accept defaults of another type, such as null for a string, and so do Java's
     # readers.
@@ -121,7 +124,7 @@ def _is_valid_decimal(members: Mapping[str, Any]) -> bool:
 def create_value_reader(
     schema: Any, named: Mapping[str, Any], start: int
 ) -> Callable[[bytes], Any]:
-    """Return the function that reads a whole value, whose data begins at ``start``.
+    """Return a function that decodes a complete Avro value from its bytes.
 
     Args:
         schema: as ``fastavro.parse_schema`` returns it.
@@ -138,7 +141,7 @@ def create_value_reader(
         else readers.create_reader(schema)
     )
 
-    def read_whole(data: bytes) -> Any:
+    def read_complete_value(data: bytes) -> Any:
         value, end = read(data, start)
         if end != len(data):
             raise ValueError(
@@ -146,11 +149,11 @@ def create_value_reader(
             )
         return value
 
-    def read_bounded(data: bytes) -> Any:
+    def read_with_empty_value_limit(data: bytes) -> Any:
         readers.empty_left = AVRO_EMPTY_VALUES_MAX + VALUES_PER_BYTE_MAX * len(data)
-        return read_whole(data)
+        return read_complete_value(data)
 
-    return read_bounded if readers.has_empty else read_whole
+    return read_with_empty_value_limit if readers.has_empty else read_complete_value
 
 
 def read_long(data: bytes, at: int) -> tuple[int, int]:
@@ -259,7 +262,7 @@ class _AvroReaderFactory:
         self._named_readers: dict[str, AvroDecoder] = {}
         """The readers of records and enums, by type name."""
         self._empty: dict[str, bool] = {}
-        """The cached results of `_is_zero_length`, by record name."""
+        """Caches, by record name, whether a record is encoded in zero bytes."""
 
     def create_reader(self, schema: Any) -> AvroDecoder:
         if isinstance(schema, list):
@@ -313,7 +316,7 @@ class _AvroReaderFactory:
     def _create_record_reader(self, schema: Any) -> AvroDecoder:
         fields: list[tuple[str, AvroDecoder]] = []
 
-        def read(data: bytes, at: int) -> tuple[dict[str, Any], int]:
+        def read_record(data: bytes, at: int) -> tuple[dict[str, Any], int]:
             record: dict[str, Any] = {}
             for name, read_field in fields:
                 record[name], at = read_field(data, at)
@@ -321,7 +324,9 @@ class _AvroReaderFactory:
 
         # A record may contain others of its type.
         types = [field["type"] for field in schema["fields"]]
-        counted = self._named_readers[schema["name"]] = self._limit_zero_length_values(read, types)
+        counted = self._named_readers[schema["name"]] = self._limit_zero_length_values(
+            read_record, types
+        )
         fields += [(field["name"], self.create_reader(field["type"])) for field in schema["fields"]]
         return counted
 
@@ -337,7 +342,7 @@ class _AvroReaderFactory:
             return read
         self.has_empty = True
 
-        def read_counted(data: bytes, at: int) -> tuple[Any, int]:
+        def read_and_count_empty_values(data: bytes, at: int) -> tuple[Any, int]:
             self.empty_left -= empty
             if self.empty_left < 0:
                 raise ValueError(
@@ -346,7 +351,7 @@ class _AvroReaderFactory:
                 )
             return read(data, at)
 
-        return read_counted
+        return read_and_count_empty_values
 
     def _is_zero_length(self, avro_type: Any) -> bool:
         """Return whether values of a type are encoded in zero bytes."""
@@ -369,50 +374,50 @@ class _AvroReaderFactory:
 
 
 def _wrap_with_logical_type(read: AvroDecoder, convert: Any, schema: Any) -> AvroDecoder:
-    def read_converted(data: bytes, at: int) -> tuple[Any, int]:
+    def read_as_logical_type(data: bytes, at: int) -> tuple[Any, int]:
         value, at = read(data, at)
         return convert(value, schema), at
 
-    return read_converted
+    return read_as_logical_type
 
 
 def _wrap_with_type_name(read: AvroDecoder, name: str) -> AvroDecoder:
-    def read_with_type(data: bytes, at: int) -> tuple[Any, int]:
+    def read_record_with_type_name(data: bytes, at: int) -> tuple[Any, int]:
         record, at = read(data, at)
         record[UNION_TYPE] = name
         return record, at
 
-    return read_with_type
+    return read_record_with_type_name
 
 
 def _combine_union_readers(branches: list[AvroDecoder]) -> AvroDecoder:
     by_number = dict(enumerate(branches))
 
-    def read(data: bytes, at: int) -> tuple[Any, int]:
+    def read_union(data: bytes, at: int) -> tuple[Any, int]:
         number, at = read_long(data, at)
         return by_number[number](data, at)
 
-    return read
+    return read_union
 
 
 def _create_enum_reader(symbols: list[str]) -> AvroDecoder:
     by_number = dict(enumerate(symbols))
 
-    def read(data: bytes, at: int) -> tuple[str, int]:
+    def read_enum(data: bytes, at: int) -> tuple[str, int]:
         number, at = read_long(data, at)
         return by_number[number], at
 
-    return read
+    return read_enum
 
 
 def _create_fixed_reader(size: int) -> AvroDecoder:
-    def read(data: bytes, at: int) -> tuple[bytes, int]:
+    def read_fixed(data: bytes, at: int) -> tuple[bytes, int]:
         end = at + size
         if end > len(data):
             raise ValueError("unexpected end of data")
         return data[at:end], end
 
-    return read
+    return read_fixed
 
 
 def _read_block_count(data: bytes, at: int) -> tuple[int, int]:
@@ -424,7 +429,7 @@ def _read_block_count(data: bytes, at: int) -> tuple[int, int]:
 
 
 def _create_array_reader(read_item: AvroDecoder) -> AvroDecoder:
-    def read(data: bytes, at: int) -> tuple[list[Any], int]:
+    def read_array(data: bytes, at: int) -> tuple[list[Any], int]:
         items: list[Any] = []
         count, at = _read_block_count(data, at)
         while count:
@@ -434,11 +439,11 @@ def _create_array_reader(read_item: AvroDecoder) -> AvroDecoder:
             count, at = _read_block_count(data, at)
         return items, at
 
-    return read
+    return read_array
 
 
 def _create_map_reader(read_member: AvroDecoder) -> AvroDecoder:
-    def read(data: bytes, at: int) -> tuple[dict[str, Any], int]:
+    def read_map(data: bytes, at: int) -> tuple[dict[str, Any], int]:
         members: dict[str, Any] = {}
         count, at = _read_block_count(data, at)
         while count:
@@ -448,4 +453,4 @@ def _create_map_reader(read_member: AvroDecoder) -> AvroDecoder:
             count, at = _read_block_count(data, at)
         return members, at
 
-    return read
+    return read_map

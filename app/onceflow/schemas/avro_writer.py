@@ -1,13 +1,14 @@
-"""Writes Avro with fastavro, after rejecting all values that fastavro would change.
+"""Writes Avro with fastavro, and first rejects values that fastavro would alter.
 
-fastavro writes 5.7 as 5 if the schema has a long, and any string as true if it has a boolean. So
-the checks here reject such values, and schemas that would crash the process. Values that fastavro
-rejects itself are not checked, nor are unions, for which it looks for a type that fits.
+For example, fastavro writes 5.7 as 5 if the schema has a long. It writes any string as true if the
+schema has a boolean. This module rejects such values. It also rejects schemas that would crash the
+process. It does not check values that fastavro rejects itself. It does not check unions either,
+because fastavro looks for a type that fits.
 
-If records in a union may contain such unions again, fastavro tries all types of a union, and for
-each of them all types of the unions inside: this takes twice as long with each level of a value.
-Here each part of a value is tried once with each type. fastavro then gets ``(name, value)``, its
-notation for an explicitly selected branch.
+Nested unions of records make fastavro slow. It tries every type of the outer union, and for each
+type it tries every type of the inner unions. The time doubles with each level of a value. This
+module therefore selects the union branches itself, and tries each part of a value only once with
+each type. It passes the selection to fastavro as ``(name, value)``.
 """
 
 from __future__ import annotations
@@ -30,14 +31,14 @@ from onceflow.schemas.avro_reader import (
     WRAPPER_NAME,
     find_union_record_names,
     is_avro_bytes_type,
-    parse_as_record,
+    parse_avro_schema_as_record,
     read_long,
 )
-from onceflow.schemas.registered_schema import UNION_TYPE, SchemaText, SerializerInputForm
+from onceflow.schemas.registered_schema import UNION_TYPE, SchemaDefinition, SerializerInputTypes
 from onceflow.schemas.schema_generation import ModelDescription
 
 ValueCheck: TypeAlias = Callable[[Any], object]
-"""Rejects a value that fastavro would change.
+"""A function that raises for a value that fastavro would silently alter when writing.
 
 It raises ValueError, TypeError, OverflowError or struct.error.
 """
@@ -46,17 +47,20 @@ It raises ValueError, TypeError, OverflowError or struct.error.
 _EMPTY_RECORD: Final[Mapping[str, Any]] = {}
 
 UnionResolver: TypeAlias = Callable[[Any], Any]
-"""Returns a value with its union branches selected; raises ValueError if none fits."""
+"""A function that selects the matching branch of each Avro union in a value.
+
+It returns the value with the selections added. It raises ValueError if no branch of a union fits.
+"""
 
 _NAMED: Final = (*RECORD_TYPES, "enum", "fixed")
 
 
-def create_lossless_check(schema: Any, named: Mapping[str, Any]) -> ValueCheck | None:
+def create_data_loss_check(schema: Any, named: Mapping[str, Any]) -> ValueCheck | None:
     """Return a function that rejects the values that fastavro would silently change.
 
     Return None if the schema needs no such check.
     """
-    return _LosslessCheckFactory(named).create_check(schema)
+    return _DataLossCheckFactory(named).create_check(schema)
 
 
 def _check_integer(value: Any) -> None:
@@ -90,14 +94,14 @@ def _create_float_check(code: str) -> ValueCheck:
     """
     number = Struct(code)
 
-    def check(value: Any) -> None:
+    def check_float(value: Any) -> None:
         packed = number.pack(value)
         if value.__class__ is int and number.unpack(packed)[0] != value:
             raise ValueError(
                 f"{value} cannot be represented exactly as a {8 * number.size}-bit float"
             )
 
-    return check
+    return check_float
 
 
 _PRIMITIVE_CHECKS: Final[Mapping[str, ValueCheck]] = {
@@ -128,7 +132,11 @@ class _DefaultValueCounter:
     def __init__(self, named: Mapping[str, Any]) -> None:
         self._named = named
         self._counts: dict[tuple[str, int], float] = {}
-        """The value counts by (record name, id of the mapping); infinite during the count."""
+        """Caches the number of values in the default of a record.
+
+        The key is the record name and the ``id()`` of the default. An entry is infinite while it is
+        being counted, so that a recursive default exceeds the limit.
+        """
 
     def count(self, schema: Any, value: Any) -> float:
         """Return the number of values in a field's default, including nested values.
@@ -149,9 +157,9 @@ class _DefaultValueCounter:
         members = cast("dict[str, Any]", value)
         if kind == "map":
             return 1 + sum(self.count(known["values"], each) for each in members.values())
-        return self._count_record(known, members) if kind in {"record", "error"} else 1
+        return self._count_values_in_record(known, members) if kind in {"record", "error"} else 1
 
-    def _count_record(self, schema: Any, members: Mapping[str, Any]) -> float:
+    def _count_values_in_record(self, schema: Any, members: Mapping[str, Any]) -> float:
         name: str = schema["name"]
         cache_key = name, id(members)
         if cache_key not in self._counts:
@@ -167,8 +175,8 @@ class _DefaultValueCounter:
         return self._counts[cache_key]
 
 
-class _LosslessCheckFactory:
-    """Creates the value checks for the types of one schema."""
+class _DataLossCheckFactory:
+    """Creates the functions that reject values that fastavro would silently alter."""
 
     def __init__(self, named: Mapping[str, Any]) -> None:
         self._named = named
@@ -193,28 +201,28 @@ class _LosslessCheckFactory:
     def _create_record_check(self, schema: Any) -> ValueCheck | None:
         fields: list[tuple[str, ValueCheck]] = []
 
-        def check(value: Any) -> None:
+        def check_record_fields(value: Any) -> None:
             for name, check_field in fields:
                 # fastavro decides which fields may be missing.
                 if name in value:
                     check_field(value[name])
 
         # A record may contain others of its type.
-        self._records[schema["name"]] = check
+        self._records[schema["name"]] = check_record_fields
         found = ((field["name"], self.create_check(field["type"])) for field in schema["fields"])
         fields += [(name, each) for name, each in found if each is not None]
-        return check
+        return check_record_fields
 
 
 def _create_map_check(check: ValueCheck | None) -> ValueCheck:
-    def check_members(value: Any) -> None:
+    def check_map_values(value: Any) -> None:
         if not isinstance(value, Mapping):
             raise TypeError(f"{value!r:.200} is not a dict")
         if check is not None:
             for each in cast("Mapping[str, Any]", value).values():
                 check(each)
 
-    return check_members
+    return check_map_values
 
 
 def _create_array_check(check: ValueCheck | None) -> ValueCheck:
@@ -229,9 +237,10 @@ def _create_array_check(check: ValueCheck | None) -> ValueCheck:
 
 
 def create_union_resolver(schema: Any, named: Mapping[str, Any]) -> UnionResolver | None:
-    """Return a function that selects a value's union branches.
+    """Return a function that selects the matching branch of each union in a value.
 
-    Returns None if the schema has no nested ambiguous unions, so that fastavro is fast enough.
+    Return None if the schema has no nested ambiguous unions. For such a schema, fastavro's own
+    selection is fast enough.
     """
     search = _AmbiguousUnionScanner(named)
     search.has_ambiguous_union(schema)
@@ -243,9 +252,10 @@ def create_union_resolver(schema: Any, named: Mapping[str, Any]) -> UnionResolve
 
 
 def find_records_sharing_a_union(schema: Any, named: Mapping[str, Any]) -> dict[str, str]:
-    """Return the full names of the records that share a union with other records.
+    """Find the record types that occur in a union together with other record types.
 
-    The keys are the full names, and the names without namespace if these are unambiguous.
+    The result maps names to full names. Each record is listed under its full name. It is also
+    listed under its name without the namespace, if that name is unambiguous.
     """
     search = _AmbiguousUnionScanner(named)
     search.has_ambiguous_union(schema)
@@ -256,7 +266,10 @@ def find_records_sharing_a_union(schema: Any, named: Mapping[str, Any]) -> dict[
 
 
 def _resolve_named_type(schema: Any, named: Mapping[str, Any]) -> tuple[Any, str]:
-    """Resolve a non-union type by name; return its definition and its kind."""
+    """Return the definition of a type and its kind, such as ``record`` or ``array``.
+
+    A type that is given by name is looked up in ``named``. The type must not be a union.
+    """
     found: Any = named.get(schema, schema) if isinstance(schema, str) else schema
     kind: Any = found if isinstance(found, str) else found["type"]
     return found, kind if isinstance(kind, str) else ""
@@ -303,10 +316,10 @@ class _AmbiguousUnionScanner:
 
 
 class _UnionBranchSelector:
-    """Selects the union branches in one value.
+    """Selects the matching branch of each Avro union in one value.
 
-    The ``_match`` methods return whether a part fits a type, and the part with its branches
-    selected.
+    Each ``_match`` method returns a pair. The first item says whether the value fits the type. The
+    second item is the value with its union branches selected.
     """
 
     def __init__(self, named: Mapping[str, Any]) -> None:
@@ -314,7 +327,11 @@ class _UnionBranchSelector:
         self._union_depth = 0
         """The number of unions that enclose the part being matched."""
         self._matches: dict[tuple[int, int], tuple[bool, Any]] = {}
-        """Cached matches by the ids of a record type and a value; both outlive this object."""
+        """Caches the result of matching a value against a record type.
+
+        The key is the ``id()`` of the type and the ``id()`` of the value. The ids stay valid,
+        because the type and the value outlive this selector.
+        """
 
     def resolve(self, schema: Any, value: Any) -> Any:
         """Return a value with all of its union branches selected."""
@@ -409,13 +426,17 @@ def _get_branch_name(branch: Any) -> str:
 
 
 def create_avro_writer(
-    prefix: bytes, schema: SchemaText, model: ModelDescription | None
-) -> tuple[Callable[[Any], bytes], SerializerInputForm]:
-    """Return a function that serializes values, and the `SerializerInputForm` that it expects."""
+    prefix: bytes, schema: SchemaDefinition, model: ModelDescription | None
+) -> tuple[Callable[[Any], bytes], SerializerInputTypes]:
+    """Return a function that serializes values as Avro.
+
+    Also return a `SerializerInputTypes`, which describes the Python values that the function
+    accepts.
+    """
     write_data = cast("Callable[..., None]", fastavro.schemaless_writer)
-    parsed, named = parse_as_record(schema)
+    parsed, named = parse_avro_schema_as_record(schema)
     check_default_value_sizes(named)
-    check, choose = create_lossless_check(parsed, named), create_union_resolver(parsed, named)
+    check, choose = create_data_loss_check(parsed, named), create_union_resolver(parsed, named)
     known = {field["name"]: field["type"] for field in parsed["fields"]}
     is_wrapped = known.keys() == {WRAPPER_NAME} and parsed["name"] == WRAPPER_NAME
     if model is not None and not is_wrapped and (lost := model.fields.keys() - known.keys()):
@@ -439,7 +460,7 @@ def create_avro_writer(
         return prefix + written[read_long(written, len(prefix))[1] :]
 
     converted = (datetime, _assume_utc), (timedelta, _reject_negative_duration)
-    form = SerializerInputForm(
+    form = SerializerInputTypes(
         converted=converted, records=find_records_sharing_a_union(parsed, named)
     )
     if not is_wrapped:

@@ -1,11 +1,12 @@
-"""Validates values against a JSON Schema, in a time that is limited by their length.
+"""Validates values against a JSON Schema, with a limit on the time that this takes.
 
-References within a schema can double the work with every line, whatever the value is. The library
-calls ``get`` on a schema object whenever it applies it, so objects with references count these
-calls.
+The limit on validation steps depends on the length of the value. It is needed because references
+within a schema can double the work with every line of the schema. The jsonschema library calls
+``get`` on a schema object whenever it applies that object. So schema objects with references count
+their ``get`` calls.
 
-Patterns are not matched with Python's ``re``, as the library would do, because it has no timeout:
-60 characters keep some patterns busy for years, and block the whole process.
+Patterns are matched with a timeout. The library would use Python's ``re``, which has no timeout.
+With some patterns, matching 60 characters takes years and blocks the whole process.
 """
 
 from __future__ import annotations
@@ -26,10 +27,10 @@ from jsonschema.protocols import Validator
 from referencing.jsonschema import DRAFT7, specification_with
 
 from onceflow.limits import JSON_SCHEMA_PATTERNS_S_MAX, JSON_SCHEMA_STEPS_PER_BYTE_MAX
-from onceflow.schemas.registered_schema import SchemaText
+from onceflow.schemas.registered_schema import SchemaDefinition
 
 _extend = cast("Callable[[type, Mapping[str, object]], type[Validator]]", validators.extend)
-"""`jsonschema.validators.extend`, which has no annotations."""
+"""A typed alias of `jsonschema.validators.extend`, which has no type annotations."""
 
 _REFERENCES = {"$ref", "$dynamicRef", "$recursiveRef"}
 _SHORT_BYTES = 100
@@ -47,23 +48,23 @@ class TimedPatternMatcher:
         self.left_s = JSON_SCHEMA_PATTERNS_S_MAX
 
     def extend_validator(self, kind: Any) -> Any:
-        """Return a validator class like ``kind`` that matches patterns through this object."""
+        """Return a subclass of the validator ``kind`` that matches patterns with a timeout."""
         further = kind.VALIDATORS["additionalProperties"]
 
-        def pattern(_: Any, wanted: str, value: Any, __: Any) -> Iterator[Any]:
-            if isinstance(value, str) and not self._matches(wanted, value):
+        def validate_pattern(_: Any, wanted: str, value: Any, __: Any) -> Iterator[Any]:
+            if isinstance(value, str) and not self._matches_pattern(wanted, value):
                 text = f"{value!r} does not match {wanted!r}"
                 yield jsonschema.ValidationError(text)
 
-        def pattern_properties(
+        def validate_pattern_properties(
             validator: Any, schemas: Mapping[str, Any], value: Any, _: Any
         ) -> Iterator[Any]:
             for wanted, schema in schemas.items():
                 for name, member in _get_object_items(value):
-                    if self._matches(wanted, name):
+                    if self._matches_pattern(wanted, name):
                         yield from validator.descend(member, schema, path=name, schema_path=wanted)
 
-        def additional_properties(
+        def validate_additional_properties(
             validator: Any, allowed: Any, value: Any, schema: Any
         ) -> Iterator[Any]:
             if isinstance(value, dict) and value.keys() <= schema.get("properties", {}).keys():
@@ -73,19 +74,19 @@ class TimedPatternMatcher:
                 value = {
                     name: member
                     for name, member in _get_object_items(value)
-                    if not any(self._matches(wanted, name) for wanted in patterns)
+                    if not any(self._matches_pattern(wanted, name) for wanted in patterns)
                 }
                 schema = {"properties": schema.get("properties", {})}
             return further(validator, allowed, value, schema) or iter(())
 
         own = {
-            "pattern": pattern,
-            "patternProperties": pattern_properties,
-            "additionalProperties": additional_properties,
+            "pattern": validate_pattern,
+            "patternProperties": validate_pattern_properties,
+            "additionalProperties": validate_additional_properties,
         }
         return _extend(kind, own)
 
-    def _matches(self, pattern: str, text: str) -> bool:
+    def _matches_pattern(self, pattern: str, text: str) -> bool:
         begun_s = thread_time()
         try:
             return regex.search(pattern, text, timeout=max(self.left_s, 0.001)) is not None
@@ -109,7 +110,7 @@ class _ValidationStepBudget:
         self.left = inf
 
 
-class _CountingSchemaNode(dict[str, Any]):
+class _StepCountingSchemaDict(dict[str, Any]):
     """A JSON Schema object that contains a reference, and counts how often it is used.
 
     Each lookup takes one step from the validation budget. It raises when the budget is used up.
@@ -129,36 +130,45 @@ class _CountingSchemaNode(dict[str, Any]):
         return super().get(key, default)
 
 
-def create_json_validator(schema: SchemaText) -> Callable[[bytes], None]:
-    """Return a function that validates JSON against a schema; it may raise any exception.
+def create_json_validator(schema: SchemaDefinition) -> Callable[[bytes], None]:
+    """Return a function that validates JSON against a schema.
+
+    The returned function may raise any type of exception for invalid JSON.
 
     Raises:
         ValueError, TypeError, AttributeError, RecursionError: the schema cannot be read.
     """
     steps = _ValidationStepBudget()
 
-    def wrap_references(members: dict[str, Any]) -> dict[str, Any]:
+    def add_step_counter_to_references(members: dict[str, Any]) -> dict[str, Any]:
         if members.keys().isdisjoint(_REFERENCES):
             return members
-        found = _CountingSchemaNode(members)
+        found = _StepCountingSchemaDict(members)
         found.steps = steps
         return found
 
-    def read(text: str) -> tuple[Any, str]:
-        """Parse a schema; return it without its ``$schema`` key, and that key's value.
+    def parse_schema(text: str) -> tuple[Any, str]:
+        """Parse a schema, and return it together with the value of its ``$schema`` key.
 
-        The key is removed because it would make the library select another validator class.
+        The key is removed from the schema, because it would make the library select another
+        validator class.
         """
-        document: Any = json.loads(text, object_hook=wrap_references)
+        document: Any = json.loads(text, object_hook=add_step_counter_to_references)
         is_bare = isinstance(document, bool)
         return document, "" if is_bare else document.pop("$schema", "")
 
-    document, draft = read(schema.text)
-    referred = {name: _create_resource(*read(text)) for name, text in schema.references.items()}
+    document, draft = parse_schema(schema.text)
+    referred = {
+        name: _create_referenceable_schema(*parse_schema(text))
+        for name, text in schema.references.items()
+    }
     # Their names are relative to the "$id" of the schema that refers to them, as "$ref" is.
     base_uris = {
         "",
-        *(each.id() or "" for each in (_create_resource(document, draft), *referred.values())),
+        *(
+            each.id() or ""
+            for each in (_create_referenceable_schema(document, draft), *referred.values())
+        ),
     }
     resources = [(urljoin(at, name), each) for name, each in referred.items() for at in base_uris]
     patterns = TimedPatternMatcher()
@@ -167,17 +177,17 @@ def create_json_validator(schema: SchemaText) -> Callable[[bytes], None]:
     kind = _extend(patterns.extend_validator(kind), {"multipleOf": _validate_multiple_of})
     validator = kind(document, registry=registry)
 
-    def check(text: bytes) -> None:
+    def validate_json(text: bytes) -> None:
         patterns.reset_budget()
         steps.left = JSON_SCHEMA_STEPS_PER_BYTE_MAX * (_SHORT_BYTES + len(text))
         error = next(validator.iter_errors(json.loads(text)), None)
         if error is not None:
             raise ValueError(f"{error.json_path}: {error.message}")
 
-    return check
+    return validate_json
 
 
-def _create_resource(document: Any, draft: str) -> Any:
+def _create_referenceable_schema(document: Any, draft: str) -> Any:
     return specification_with(draft, default=DRAFT7).create_resource(document)
 
 

@@ -78,7 +78,7 @@ class _ProtoParser:
         self._at += 1
         return word
 
-    def _accept_token(self, word: str) -> bool:
+    def _consume_token_if_equal(self, word: str) -> bool:
         """Consume the next token if it equals ``word``; return whether it did."""
         if self._tokens[self._at] != word:
             return False
@@ -119,8 +119,8 @@ class _ProtoParser:
     def _parse_block(self, statement: Callable[[str], None]) -> None:
         """Read a block; ``statement`` is called with the first word of each statement."""
         self._expect_token("{")
-        while not self._accept_token("}"):
-            if not self._accept_token(";"):
+        while not self._consume_token_if_equal("}"):
+            if not self._consume_token_if_equal(";"):
                 statement(self._next_token())
 
     def parse_file(self, file: Any) -> Any:
@@ -156,27 +156,30 @@ class _ProtoParser:
         self._is_proto3 = file.syntax == "proto3"
 
     def _parse_import(self, file: Any) -> None:
-        if self._accept_token("option"):  # It only has options.
+        if self._consume_token_if_equal("option"):  # It only has options.
             self._skip_statement()
             return
-        if self._accept_token("public"):
+        if self._consume_token_if_equal("public"):
             file.public_dependency.append(len(file.dependency))
         else:
-            self._accept_token("weak")
+            self._consume_token_if_equal("weak")
         file.dependency.append(self._parse_string())
         self._expect_token(";")
 
     def _parse_option(self, options: Any) -> None:
-        """Parse an option, and set it on ``options`` if it affects values."""
+        """Parse an option, and store it in ``options``.
+
+        Options that do not affect how values are read or written are skipped.
+        """
         name = ""
-        while not self._accept_token("="):
+        while not self._consume_token_if_equal("="):
             name += self._next_token()
         begin, depth = self._at, 0
         while depth or self._tokens[self._at] not in {";", ",", "]"}:
             word = self._next_token()
             depth += (word in {"{", "["}) - (word in {"}", "]"})
         text = " ".join(self._tokens[begin : self._at])
-        self._accept_token(";")
+        self._consume_token_if_equal(";")
         found = _OPTION.fullmatch(name)
         if found is None or found[3] not in {None, f"({_DECIMALS})"}:
             return
@@ -199,7 +202,7 @@ class _ProtoParser:
             raise ValueError(f"cannot parse the option {name}: {error}") from error
 
     def _parse_message(self, message: Any) -> None:
-        def statement(word: str) -> None:
+        def parse_message_statement(word: str) -> None:
             match word:
                 case "message":
                     self._parse_message(message.nested_type.add(name=self._next_token()))
@@ -216,7 +219,7 @@ class _ProtoParser:
                 case _:
                     self._parse_field(message, word)
 
-        self._parse_block(statement)
+        self._parse_block(parse_message_statement)
         # A proto3 optional field gets a synthetic oneof, which follows the declared ones.
         for field in message.field:
             if field.proto3_optional:
@@ -227,13 +230,13 @@ class _ProtoParser:
         index = len(message.oneof_decl)
         oneof = message.oneof_decl.add(name=self._next_token())
 
-        def statement(word: str) -> None:
+        def parse_oneof_statement(word: str) -> None:
             if word == "option":
                 self._parse_option(oneof.options)
             else:
                 self._parse_field(message, word).oneof_index = index
 
-        self._parse_block(statement)
+        self._parse_block(parse_oneof_statement)
 
     def _parse_field(self, message: Any, word: str) -> Any:
         label = _LABELS.get(word)
@@ -243,7 +246,7 @@ class _ProtoParser:
         if kind == "group":
             group = message.nested_type.add(name=self._next_token())
             field.type, field.type_name, field.name = 10, group.name, group.name.lower()
-        elif kind == "map" and self._accept_token("<"):
+        elif kind == "map" and self._consume_token_if_equal("<"):
             entry = message.nested_type.add()
             entry.options.map_entry = True
             _set_field_type(entry.field.add(name="key", number=1, label=1), self._next_token())
@@ -259,7 +262,7 @@ class _ProtoParser:
         self._expect_token("=")
         field.number = int(self._next_token(), 0)
         field.proto3_optional = self._is_proto3 and word == "optional"
-        if self._accept_token("["):
+        if self._consume_token_if_equal("["):
             self._parse_field_options(field)
         if group is None:
             self._expect_token(";")
@@ -268,17 +271,20 @@ class _ProtoParser:
         return field
 
     def _parse_field_options(self, field: Any) -> None:
-        """Parse a field's options; ``default`` and ``json_name`` go on the field itself."""
-        while not self._accept_token("]"):
-            if self._accept_token("default"):
+        """Parse the options of a field.
+
+        ``default`` and ``json_name`` are stored on the field descriptor, not among its options.
+        """
+        while not self._consume_token_if_equal("]"):
+            if self._consume_token_if_equal("default"):
                 self._expect_token("=")
                 field.default_value = self._parse_default(field.type)
-            elif self._accept_token("json_name"):
+            elif self._consume_token_if_equal("json_name"):
                 self._expect_token("=")
                 field.json_name = self._parse_string()
             else:
                 self._parse_option(field.options)
-            self._accept_token(",")
+            self._consume_token_if_equal(",")
 
     def _parse_default(self, kind: int) -> str:
         """Parse a field's default value into the string form that descriptors use."""
@@ -290,7 +296,7 @@ class _ProtoParser:
         return str(int(word, 0)) if word.lstrip("-").startswith(("0x", "0X")) else word
 
     def _parse_enum(self, enum: Any) -> None:
-        def statement(word: str) -> None:
+        def parse_enum_statement(word: str) -> None:
             if word == "option":
                 self._parse_option(enum.options)
                 return
@@ -299,11 +305,11 @@ class _ProtoParser:
                 return
             self._expect_token("=")
             enum.value.add(name=word, number=int(self._next_token(), 0))
-            if self._accept_token("["):
+            if self._consume_token_if_equal("["):
                 self._parse_field_options(descriptor_pb2.FieldDescriptorProto())
             self._expect_token(";")
 
-        self._parse_block(statement)
+        self._parse_block(parse_enum_statement)
 
 
 def _set_field_type(field: Any, kind: str) -> None:

@@ -17,7 +17,10 @@ from onceflow.schemas.avro_reader import decode_decimal
 from onceflow.schemas.proto_parser import load_decimal_scale_extension
 
 FieldEncoder: TypeAlias = Callable[[Any], Any]
-"""Converts a plain value for a field; may raise any exception if the value does not fit."""
+"""A function that converts a plain Python value for use in a Protobuf field.
+
+It may raise any exception if the value does not fit the field.
+"""
 
 _GOOGLE_PREFIX: Final = "google.protobuf."
 _WRAPPERS: Final = {
@@ -34,7 +37,7 @@ _WRAPPERS: Final = {
         "Float": None,
     }.items()
 }
-"""Maps each of Google's wrapper messages to the Python type that it is chosen for.
+"""Maps each of Google's wrapper messages to the Python type that it wraps by default.
 
 For example, a plain ``str`` is written as a ``StringValue``. None means that the wrapper is never
 chosen automatically.
@@ -53,7 +56,7 @@ _STRUCT: Final = f"{_GOOGLE_PREFIX}Struct"
 _NUMBERS: Final = {_STRUCT, f"{_GOOGLE_PREFIX}Value", f"{_GOOGLE_PREFIX}ListValue"}
 
 FieldDecoder: TypeAlias = Callable[[Any, "FieldBudget"], Any]
-"""Converts the value of a field to a plain value."""
+"""A function that converts the value of a Protobuf field to a plain Python value."""
 
 _CONVERSION_ERRORS: Final = (ValueError, TypeError, ArithmeticError, json_format.Error)
 
@@ -77,9 +80,10 @@ def get_well_known_decoder(kind: Any) -> Callable[[Any], Any] | None:
 
 
 def get_field_encoder(field: Any) -> FieldEncoder | None:
-    """Return a function that converts a plain value for a field; None if it needs no change.
+    """Return a function that converts a plain Python value for a Protobuf field.
 
-    Ordinary messages also yield None; see `get_well_known_decoder`.
+    Return None if values need no conversion. Also return None if the field holds an ordinary
+    message, that is, a message that is not one of the well-known types.
     """
     kind = field.message_type
     if kind is None:
@@ -212,8 +216,11 @@ def _message_to_json(message: Any) -> Any:
 
 
 def _json_to_message(kind: Any, value: Any) -> Any:
-    """Build one of Google's well-known messages from a value that `_message_to_json` returns."""
-    if _is_constructor_input(kind, value):
+    """Build one of Google's well-known messages from its JSON form.
+
+    This is the inverse of `_message_to_json`.
+    """
+    if _is_message_or_dict_of_its_fields(kind, value):
         return value
     message: Any = message_factory.GetMessageClass(kind)()
     if isinstance(value, datetime):
@@ -235,7 +242,7 @@ def _json_to_message(kind: Any, value: Any) -> Any:
     return json_format.ParseDict(cast("dict[str, Any]", value), message, descriptor_pool=pool)
 
 
-def _is_constructor_input(kind: Any, value: Any) -> bool:
+def _is_message_or_dict_of_its_fields(kind: Any, value: Any) -> bool:
     """Return whether a value is already a message, or a dict of the message's fields."""
     if isinstance(value, dict) and value and kind.full_name != _STRUCT:
         return cast("dict[object, object]", value).keys() <= set(kind.fields_by_name)
@@ -268,7 +275,10 @@ _ENCODERS: Final[Mapping[str, FieldEncoder]] = {
 
 
 class FieldBudget:
-    """Limits how many fields, including unset ones, a value may expand to when it is decoded."""
+    """Limits the number of fields that decoding one value may produce.
+
+    Unset fields count too.
+    """
 
     def __init__(self, limit: int) -> None:
         self._left = self._limit = limit
@@ -283,10 +293,10 @@ class FieldBudget:
 
 
 class MessageReaderCache(dict[Any, FieldDecoder]):
-    """Maps message descriptors to functions that convert a message to plain values.
+    """Caches, for each message type, a function that converts messages to plain values.
 
-    An absent field gets its default from the schema, or None. A field without presence has its
-    default value, as in proto3.
+    An absent field gets the default that the schema declares, or None if there is no default. A
+    field that does not track presence gets the default value of its type, as in proto3.
     """
 
     def __missing__(self, kind: Any) -> FieldDecoder:
@@ -305,7 +315,7 @@ class MessageReaderCache(dict[Any, FieldDecoder]):
             for each in kind.fields
         ]
 
-        def read(message: Any, budget: FieldBudget) -> dict[str, Any]:
+        def read_message(message: Any, budget: FieldBudget) -> dict[str, Any]:
             budget.take(len(fields))
             found: dict[str, Any] = {}
             for name, has_presence, read_field in fields:
@@ -316,7 +326,7 @@ class MessageReaderCache(dict[Any, FieldDecoder]):
                     found[name] = value if read_field is None else read_field(value, budget)
             return found
 
-        return read
+        return read_message
 
     def _create_field_reader(self, field: Any) -> FieldDecoder | None:
         if is_map(field):
@@ -341,10 +351,13 @@ class MessageReaderCache(dict[Any, FieldDecoder]):
             return None
         if (read := get_well_known_decoder(kind)) is not None:
             return lambda value, _: read(value)
-        return partial(self._read_lazily, kind)
+        return partial(self._read_nested_message, kind)
 
-    def _read_lazily(self, kind: Any, value: Any, budget: FieldBudget) -> Any:
-        """Read a nested message, creating its reader on first use because it may be recursive."""
+    def _read_nested_message(self, kind: Any, value: Any, budget: FieldBudget) -> Any:
+        """Read a nested message.
+
+        The reader is created on first use, because the message type may be recursive.
+        """
         return self[kind](value, budget)
 
 
@@ -365,7 +378,7 @@ class MessageEncoderCache(dict[Any, FieldEncoder]):
         ]
         unions = [[own.name for own in each.fields] for each in kind.oneofs if len(each.fields) > 1]
 
-        def make(members: Any) -> Any:
+        def encode_message(members: Any) -> Any:
             if members.__class__ is not dict:
                 return members
             for union in unions:
@@ -383,7 +396,7 @@ class MessageEncoderCache(dict[Any, FieldEncoder]):
                     changed[name] = made
             return members | changed if changed else members
 
-        return make
+        return encode_message
 
     def _create_field_encoder(self, field: Any) -> FieldEncoder | None:
         if is_map(field):
@@ -396,9 +409,11 @@ class MessageEncoderCache(dict[Any, FieldEncoder]):
         if (make := get_field_encoder(field)) is not None or field.message_type is None:
             return make
         kind = field.message_type
-        return partial(self._encode_lazily, kind) if kind in self._needing_conversion else None
+        return (
+            partial(self._encode_nested_message, kind) if kind in self._needing_conversion else None
+        )
 
-    def _encode_lazily(self, kind: Any, value: Any) -> Any:
+    def _encode_nested_message(self, kind: Any, value: Any) -> Any:
         return self[kind](value)
 
 
@@ -431,7 +446,7 @@ def _find_messages_to_convert(root: Any) -> set[Any]:
 
 
 def _has_schema_default(field: Any) -> bool:
-    """Return whether an absent field is read as a default that the schema declares."""
+    """Return whether the schema declares a default to use when this field is absent."""
     return field.has_default_value and field.containing_oneof is None
 
 

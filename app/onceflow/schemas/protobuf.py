@@ -1,8 +1,10 @@
 """Reads and writes Protobuf messages in the Schema Registry wire format.
 
-After the schema id, a value has the message indexes, which locate its message in the file. A
-message is read by a generated class, or as a mapping. A class may be newer than the schema with
-which its messages are written; fields that the schema lacks are rejected.
+In this format, the schema id is followed by message indexes. The indexes identify the message type
+within the ``.proto`` file.
+
+A message is read into a generated class, or into a mapping. A generated class may be newer than the
+schema that is used for writing. A message is then rejected if it has fields that the schema lacks.
 """
 
 from __future__ import annotations
@@ -46,9 +48,10 @@ _BUILTIN_IMPORTS: Final = {
     "google/type/": "google.type.",
     "confluent/": "confluent_kafka.schema_registry.confluent.",
 }
-"""Maps the directories that schemas may import without a reference to Python packages.
+"""Maps the directories of built-in ``.proto`` files to their Python packages.
 
-Confluent's registry and clients have a list of them (KNOWN_DEPENDENCIES in ProtobufSchema.java).
+A schema may import these files without a registry reference. Confluent's registry and clients list
+the files as KNOWN_DEPENDENCIES in ProtobufSchema.java.
 """
 
 _HIDDEN_MAP: Final = re.compile(r"\bmap\s*<")
@@ -84,7 +87,7 @@ def has_fields_missing_from_schema(found: Any, wanted: Any) -> bool:
 
 
 def find_fields_missing_from_schema(message: Any, wanted: Any) -> list[str]:
-    """Return the fields of a message that a schema lacks or has with another type."""
+    """Return the fields of a message that are missing from a schema or differ in type."""
     lost: list[str] = []
     for field, value in message.ListFields():
         known = wanted.fields_by_number.get(field.number)
@@ -155,8 +158,10 @@ class ProtobufSchema:
                 self._add_file(_load_builtin_file(name), imports)
         self._pool.Add(file)
 
-    def locate_message(self, value: bytes, at: int, wanted: str | None = None) -> tuple[Any, int]:
-        """Return the descriptor of the message in a value, and the position of its first byte."""
+    def read_message_type_and_start(
+        self, value: bytes, at: int, wanted: str | None = None
+    ) -> tuple[Any, int]:
+        """Return the message type of an encoded value, and where the message's bytes begin."""
         length = value[at]
         if not length:
             return self._messages[0], at + 1
@@ -175,19 +180,20 @@ class ProtobufSchema:
         for _ in range(depth):
             index, at = read_long(value, at)
             indexes.append(index)
-        found = [self._find_message_by_indexes(indexes, self._list_nested_like_java)]
+        found = [self._find_message_by_indexes(indexes, self._list_nested_messages_in_java_order)]
         if self._hides_maps:
             found.append(self._find_message_by_indexes(indexes, _list_nested_messages))
         kinds = [each for each in found if each is not None and not each.GetOptions().map_entry]
         if not kinds:
             raise ValueError(f"the schema has no message at index {indexes}")
-        return _disambiguate_message(kinds, wanted, value[at:]), at
+        return _choose_message_type_for_bytes(kinds, wanted, value[at:]), at
 
-    def _list_nested_like_java(self, kind: Any) -> list[Any]:
-        """List nested messages as Java numbers them, which is also how this module writes them.
+    def _list_nested_messages_in_java_order(self, kind: Any) -> list[Any]:
+        """List the nested message types in the order in which Java clients number them.
 
-        Java counts those in the text, where ``map<…>`` is not a message. Producers in Python and Go
-        count the entry message of each map as well.
+        This module uses Java's numbering when it writes. Java counts only the messages that are
+        declared in the schema text, so ``map<…>`` does not count. Producers in Python and Go also
+        count the entry message of each map.
         """
         inner = _list_nested_messages(kind)
         return [each for each in inner if not (self._hides_maps and each.GetOptions().map_entry)]
@@ -205,12 +211,14 @@ class ProtobufSchema:
         return found
 
     def read(self, value: bytes, at: int) -> Any:
-        """Decode a value into a dict, or into the wrapped value for a wrapper message.
+        """Decode a Protobuf value into a dict.
+
+        For a wrapper message such as ``StringValue``, return the wrapped value instead.
 
         Raises:
             ValueError, IndexError, KeyError: the schema has no such message, or it does not fit.
         """
-        kind, at = self.locate_message(value, at)
+        kind, at = self.read_message_type_and_start(value, at)
         budget = FieldBudget(VALUES_PER_BYTE_MAX * (_SHORT_BYTES + len(value)))
         return self._readers[kind](parse_message(self._get_message_class(kind), value[at:]), budget)
 
@@ -219,8 +227,11 @@ class ProtobufSchema:
             self._classes[kind] = message_factory.GetMessageClass(kind)
         return self._classes[kind]
 
-    def find_message(self, name: str | None) -> tuple[Any, bytes]:
-        """Return the class of a message (None: the first one), and its encoded message indexes."""
+    def find_message_class_and_indexes(self, name: str | None) -> tuple[Any, bytes]:
+        """Return the class of the named message type, and its encoded message indexes.
+
+        If ``name`` is None, the first message type in the schema is used.
+        """
         messages = self._messages
         if name is not None:
             messages = [self._pool.FindMessageTypeByName(name)]
@@ -234,9 +245,11 @@ class ProtobufSchema:
         while kind is not None:
             outer = kind.containing_type
             indexes.append(
-                (self._messages if outer is None else self._list_nested_like_java(outer)).index(
-                    kind
-                )
+                (
+                    self._messages
+                    if outer is None
+                    else self._list_nested_messages_in_java_order(outer)
+                ).index(kind)
             )
             kind = outer
         # The first message is by far the most common, and has a one-byte short form.
@@ -248,14 +261,14 @@ class ProtobufSchema:
         The function takes dicts and messages. It also takes bare values if the schema consists of
         wrapper messages, as Kafka Connect's key schemas do.
         """
-        dynamic, indexes = self.find_message(name)
+        dynamic, indexes = self.find_message_class_and_indexes(name)
         wanted, make = (
             dynamic.DESCRIPTOR,
             MessageEncoderCache(dynamic.DESCRIPTOR)[dynamic.DESCRIPTOR],
         )
         before, lacks = prefix + indexes, {wanted: False}
 
-        def write(value: Any) -> bytes:
+        def write_message(value: Any) -> bytes:
             if isinstance(value, dict):
                 return before + dynamic(**make(value)).SerializeToString(deterministic=True)
             if not isinstance(value, Message):
@@ -273,13 +286,13 @@ class ProtobufSchema:
                 raise ValueError(f"the schema lacks these fields of the message: {', '.join(lost)}")
             return before + message.SerializeToString(deterministic=True)
 
-        return write
+        return write_message
 
     def _encode_wrapped_scalar(self, wanted: Any, value: Any) -> bytes:
         name = find_wrapper_message_name(value)
         if not is_wrapper_message(wanted) or name is None:
             raise TypeError(f"{value!r:.100} is not a {wanted.full_name}")
-        wrapper, indexes = self.find_message(name)
+        wrapper, indexes = self.find_message_class_and_indexes(name)
         return indexes + wrapper(value=value).SerializeToString()
 
 
@@ -291,7 +304,7 @@ def is_builtin_import(name: str) -> bool:
     return name.startswith(tuple(_BUILTIN_IMPORTS))
 
 
-def _disambiguate_message(kinds: list[Any], wanted: str | None, content: bytes) -> Any:
+def _choose_message_type_for_bytes(kinds: list[Any], wanted: str | None, content: bytes) -> Any:
     """Decide which of several candidate message types these bytes have.
 
     Producers number nested messages differently, so the same message indexes can denote two types.
@@ -350,18 +363,18 @@ def collect_schema_files(message_class: Any) -> dict[str, str]:
     """
     files: dict[str, str] = {}
 
-    def add(file: Any) -> None:
+    def add_file_and_imports(file: Any) -> None:
         for each in file.dependencies:
             if each.name not in files and not is_builtin_import(each.name):
-                add(each)
+                add_file_and_imports(each)
         files[file.name] = base64.b64encode(file.serialized_pb).decode()
 
-    add(message_class.DESCRIPTOR.file)
+    add_file_and_imports(message_class.DESCRIPTOR.file)
     return files
 
 
 def list_imports(text: str) -> list[str]:
-    """Return the names of the files that a schema needs references to."""
+    """Return the names of the files that a schema imports, except built-in files."""
     return [
         name
         for name in _load_file_descriptor(text, _FILE).dependency
@@ -387,9 +400,10 @@ def _load_file_descriptor(text: str, name: str) -> Any:
 
 
 def _mark_kafka_connect_maps(message: Any) -> None:
-    """Set the ``map_entry`` option that Kafka Connect's converter omits from its maps.
+    """Set the ``map_entry`` option on the map types that Kafka Connect has generated.
 
-    Connect itself recognizes them by name and fields (isMapDescriptor in ProtobufData.java).
+    Connect's converter omits the option. Connect recognizes its maps by their names and fields
+    instead (isMapDescriptor in ProtobufData.java).
     """
     for inner in message.nested_type:
         names = [field.name for field in inner.field]

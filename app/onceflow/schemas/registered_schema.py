@@ -27,7 +27,7 @@ NO_RULES: Final[Mapping[str, Any]] = MappingProxyType({})
 
 SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 UNION_TYPE: Final = "-type"
-"""The dict key that names the record type of a value in an Avro union of several records.
+"""The dict key that says which record type a value of an Avro union has.
 
 fastavro uses the same key. No field can have this name.
 """
@@ -39,8 +39,8 @@ _NUMBER_BYTES: Final = 5
 _GUID_BYTES: Final = 17
 
 
-class SchemaText(NamedTuple):
-    """A schema as the registry has it.
+class SchemaDefinition(NamedTuple):
+    """The text, references and rules of a schema, as stored in the Schema Registry.
 
     Fields:
         kind: `AVRO`, `PROTOBUF` or `JSON`.
@@ -58,17 +58,20 @@ class RegisteredSchema(NamedTuple):
     """A schema and its id in the registry."""
 
     number: int
-    schema: SchemaText
+    schema: SchemaDefinition
 
 
-class SchemaUsage(StrEnum):
-    """Whether a schema is used to write or to read; the values are the registry's rule modes."""
+class SchemaAccessMode(StrEnum):
+    """Whether a schema is used for writing or for reading.
+
+    The enum values are the rule modes of the Schema Registry.
+    """
 
     WRITE = "WRITE"
     READ = "READ"
 
 
-def find_required_data_rule(rules: Mapping[str, Any], use: SchemaUsage) -> str | None:
+def find_required_data_rule(rules: Mapping[str, Any], use: SchemaAccessMode) -> str | None:
     """Return the name and type of the first data contract rule that clients must apply.
 
     Return None if the schema has no such rule.
@@ -86,15 +89,15 @@ def find_required_data_rule(rules: Mapping[str, Any], use: SchemaUsage) -> str |
     )
 
 
-def _is_rule_required(rule: Mapping[str, Any], use: SchemaUsage) -> bool:
+def _is_rule_required(rule: Mapping[str, Any], use: SchemaAccessMode) -> bool:
     if rule.get("disabled") or rule.get("mode") not in {use, "WRITEREAD"}:
         return False
     # "ERROR,NONE" lets readers without a key continue; they get the encrypted value.
     when_it_fails = (rule.get("onFailure") or "ERROR").split(",")[-1]
-    return use is SchemaUsage.WRITE or when_it_fails != "NONE"
+    return use is SchemaAccessMode.WRITE or when_it_fails != "NONE"
 
 
-class SerializerInputForm(NamedTuple):
+class SerializerInputTypes(NamedTuple):
     """Describes which Python values a serialization format accepts.
 
     Fields:
@@ -110,7 +113,7 @@ class SerializerInputForm(NamedTuple):
 
 
 def encode_schema_prefix(number: int) -> bytes:
-    """Return the prefix of values that are written with this schema."""
+    """Return the bytes that identify this schema at the start of an encoded value."""
     return b"\0" + number.to_bytes(4, "big")
 
 
@@ -142,14 +145,16 @@ def prepend_header_schema_ids(
     The header is removed, because it no longer describes the record.
     """
     for index, own in enumerate(headers):
-        if own and (named := _find_header_prefix(own, name)) is not None:
+        if own and (named := _find_schema_prefix_in_headers(own, name)) is not None:
             part = parts[index]
             if part is not None:
                 parts[index] = named + part
             headers[index] = [each for each in own if each[0] != name]
 
 
-def _find_header_prefix(headers: Sequence[tuple[str, bytes | None]], name: str) -> bytes | None:
+def _find_schema_prefix_in_headers(
+    headers: Sequence[tuple[str, bytes | None]], name: str
+) -> bytes | None:
     # A program that passes headers on adds its own after them.
     found = next((value for each, value in reversed(headers) if each == name), None)
     return found if found and get_schema_prefix(found) is not None else None

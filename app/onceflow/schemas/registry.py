@@ -16,13 +16,13 @@ from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError, Unreachable
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.observe.redaction import has_unescaped_login
+from onceflow.observe.redaction import has_unescaped_url_credentials
 from onceflow.schemas.registered_schema import (
     AVRO,
     NO_RULES,
     PROTOBUF,
     RegisteredSchema,
-    SchemaText,
+    SchemaDefinition,
 )
 
 log = EventLogger(__name__)
@@ -69,7 +69,10 @@ class RegistryClient:
         self._is_in_memory = url.startswith("mock://")
         self._registered: dict[str, Any] = {}
         self._has_authenticated = env.was_restarted
-        """Whether the credentials have worked, so that a rejected login is retried."""
+        """Whether the registry has accepted the credentials before.
+
+        If so, a rejected login is treated as temporary and is retried.
+        """
         options: dict[str, object] = {"url": url, "timeout": _REQUEST_TIMEOUT_S, "max.retries": 0}
         # The client would otherwise keep the first latest schema of a subject forever.
         options["cache.latest.ttl.sec"] = 0
@@ -106,53 +109,64 @@ class RegistryClient:
         probe = self._client.get_schema_types
         if self._is_in_memory:
             probe = self._client.get_subjects
-        if self._request(probe) is None:
+        if self._call_registry(probe) is None:
             raise ConfigError(
                 f"There is no schema registry at {self.address}: the server responds, but does not "
                 "serve /schemas/types. No records were processed. Check the URL in "
                 "schema_registry; for Apicurio, it ends in /apis/ccompat/v7."
             )
 
-    def fetch_by_prefix(self, prefix: bytes) -> SchemaText | None:
-        """Return the schema that a value's leading id or GUID refers to, or None.
+    def fetch_by_prefix(self, prefix: bytes) -> SchemaDefinition | None:
+        """Fetch the schema that is identified by the id or GUID at the start of a value.
 
-        Raises the same errors as `check_connection`.
+        Return None if the registry has no such schema. Raises the same errors as
+        `check_connection`.
         """
         if len(prefix) > _NUMBER_BYTES:
             guid = str(UUID(bytes=prefix[1:]))
             # Registries without GUIDs do not know this request either.
-            found = self._request(lambda: self._client.get_schema_by_guid(guid), is_known=False)
+            found = self._call_registry(
+                lambda: self._client.get_schema_by_guid(guid), is_known=False
+            )
         else:
             number = int.from_bytes(prefix[1:], "big")
             if number > _NUMBER_MAX:
                 return None
-            found = self._request(lambda: self._client.get_schema(number))
-        return None if found is None else self._to_schema_text(found)
+            found = self._call_registry(lambda: self._client.get_schema(number))
+        return None if found is None else self._to_schema_definition(found)
 
     def fetch_latest(self, subject: str) -> RegisteredSchema | None:
-        """Return a subject's latest schema, or None; raises like `check_connection`."""
-        found = self._request(lambda: self._client.get_latest_version(subject))
+        """Fetch the latest schema of a subject. Return None if the subject has no schema.
+
+        Raises the same errors as `check_connection`.
+        """
+        found = self._call_registry(lambda: self._client.get_latest_version(subject))
         return (
             None
             if found is None
-            else RegisteredSchema(found.schema_id, self._to_schema_text(found.schema))
+            else RegisteredSchema(found.schema_id, self._to_schema_definition(found.schema))
         )
 
     def register(self, subject: str, kind: str, text: str) -> int:
-        """Register a schema under a subject, unless it is already there; return its id.
+        """Register a schema under a subject, and return the schema id.
 
-        The files that a Protobuf schema imports must be registered first, with their names as
-        subjects, as Confluent's serializers do.
+        A schema that is already registered keeps its id.
+
+        The files that a Protobuf schema imports must be registered first. Each file's name is its
+        subject, as with Confluent's serializers.
         """
         schema = self._registered[subject] = self._to_client_schema(kind, text)
-        return self._request(lambda: self._client.register_schema(subject, schema))
+        return self._call_registry(lambda: self._client.register_schema(subject, schema))
 
     def is_compatible(self, subject: str, kind: str, text: str) -> bool:
-        """Return whether a subject accepts a schema; raises like `check_connection`."""
+        """Return whether the registry would accept this schema for a subject.
+
+        Raises the same errors as `check_connection`.
+        """
         schema = self._to_client_schema(kind, text)
         # Apicurio cannot check schemas with imports, but can look up registered ones.
         return any(
-            self._request(lambda check=check: check(subject, schema))
+            self._call_registry(lambda check=check: check(subject, schema))
             for check in (self._client.lookup_schema, self._client.test_compatibility)
         )
 
@@ -166,7 +180,7 @@ class RegistryClient:
         references = [
             self._library.SchemaReference(name, name, found.version)
             for name in names
-            if (found := self._request(lambda name=name: self._fetch_imported_file(name)))
+            if (found := self._call_registry(lambda name=name: self._fetch_imported_file(name)))
             is not None
         ]
         return self._library.Schema(text, kind, references)
@@ -180,17 +194,17 @@ class RegistryClient:
             return self._client.lookup_schema(name, self._registered[name])
         return self._client.get_latest_version(name)
 
-    def _to_schema_text(self, schema: Any) -> SchemaText:
+    def _to_schema_definition(self, schema: Any) -> SchemaDefinition:
         references: dict[str, str] = {}
         self._collect_references(schema, references)
         rules = NO_RULES if schema.rule_set is None else schema.rule_set.to_dict()
         # Registries omit the schema type for Avro.
-        return SchemaText(schema.schema_type or AVRO, schema.schema_str, references, rules)
+        return SchemaDefinition(schema.schema_type or AVRO, schema.schema_str, references, rules)
 
     def _collect_references(self, schema: Any, references: dict[str, str]) -> None:
         for each in schema.references or ():
             if each.name not in references:
-                found = self._request(
+                found = self._call_registry(
                     lambda each=each: self._client.get_version(each.subject, each.version)
                 )
                 if found is None:
@@ -201,11 +215,14 @@ class RegistryClient:
                 self._collect_references(found.schema, references)
                 references[each.name] = found.schema.schema_str
 
-    def _request(self, call: Callable[[], Any], *, is_known: bool = True) -> Any:
-        """Call the registry; return its response, or None if the object does not exist.
+    def _call_registry(self, call: Callable[[], Any], *, is_known: bool = True) -> Any:
+        """Send a request to the registry, and return the response.
 
-        ``is_known`` means that every registry supports the request. A 404 without the registry's
-        error code then comes from something else, such as a proxy.
+        Return None if the requested object does not exist.
+
+        ``is_known`` means that every registry supports the request. For such a request, a 404
+        response without a registry error code is an error. It must come from another server, such
+        as a proxy.
         """
         try:
             response = call()
@@ -214,7 +231,7 @@ class RegistryClient:
             if error.http_status_code == _NOT_FOUND and (has_reason or not is_known):
                 return None
             raise self._translate_error(error) from error
-        except (OSError, ValueError, self._transport_error) as error:
+        except (OSError, ValueError, self._transport_error_class) as error:
             raise Unreachable(
                 f"The schema registry {self.address} is unavailable: "
                 f"{error or type(error).__name__}. Records that need it wait and do not count as "
@@ -224,7 +241,7 @@ class RegistryClient:
         return response
 
     @property
-    def _transport_error(self) -> type[Exception]:
+    def _transport_error_class(self) -> type[Exception]:
         from confluent_kafka.schema_registry.common import _httpx_compat  # noqa: PLC0415
 
         return _httpx_compat.httpx.HTTPError
@@ -255,7 +272,9 @@ def _check_registry_urls(urls: str) -> None:
     """
     for url in urls.split(","):
         try:
-            is_readable = urlsplit(url).port != 0 and "://" in url and not has_unescaped_login(url)
+            is_readable = (
+                urlsplit(url).port != 0 and "://" in url and not has_unescaped_url_credentials(url)
+            )
         except ValueError:
             is_readable = False
         if not is_readable:

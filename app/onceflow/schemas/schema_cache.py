@@ -20,9 +20,9 @@ from onceflow.schemas.registered_schema import (
     JSON,
     PROTOBUF,
     RegisteredSchema,
-    SchemaText,
-    SchemaUsage,
-    SerializerInputForm,
+    SchemaAccessMode,
+    SchemaDefinition,
+    SerializerInputTypes,
     collect_schema_prefixes,
     encode_schema_prefix,
     find_required_data_rule,
@@ -31,7 +31,7 @@ from onceflow.schemas.registered_schema import (
 from onceflow.schemas.schema_generation import (
     ModelDescriber,
     ModelDescription,
-    get_json_value_form,
+    get_json_writer_input_types,
     has_bytes_fields,
 )
 
@@ -74,9 +74,9 @@ class SchemaWriterSpec(NamedTuple):
     message: Any
     describe: ModelDescriber
     write_json: Callable[[Any], bytes]
-    plain: Callable[[Any, SerializerInputForm], Any] = lambda value, _: value
+    plain: Callable[[Any, SerializerInputTypes], Any] = lambda value, _: value
 
-    def generate_schema(self, latest: SchemaText | None) -> str | None:
+    def generate_schema(self, latest: SchemaDefinition | None) -> str | None:
         """Generate the schema of the declared class; return None if that is not possible.
 
         Args:
@@ -166,16 +166,17 @@ class SchemaCache:
             self._registry = None
 
     def find_unknown_schema_prefixes(self, values: Iterable[bytes | None]) -> set[bytes]:
-        """Return the prefixes of values for which no schema is known.
+        """Return the schema id prefixes in these values whose schemas are not in the cache.
 
-        These include prefixes that the registry did not know: it may know them by now.
+        A prefix is returned even if an earlier lookup failed, because its schema may have been
+        registered since then.
         """
         return collect_schema_prefixes(values) - self.readers.keys()
 
     def fetch_schema(self, prefix: bytes) -> None:
-        """Fetch the schema of a prefix from the registry. Blocks.
+        """Fetch the schema for a schema id prefix, and cache it. This call blocks.
 
-        Prefixes without a usable schema are remembered, with the reason.
+        If there is no usable schema, the reason is stored for later error messages.
         """
         self._unusable.pop(prefix, None)
         try:
@@ -195,14 +196,14 @@ class SchemaCache:
             self._unusable.clear()
         self._unusable[prefix] = why
 
-    def _add_schema(self, prefix: bytes, schema: SchemaText) -> None:
+    def _add_schema(self, prefix: bytes, schema: SchemaDefinition) -> None:
         at = len(prefix)
-        if rule := find_required_data_rule(schema.rules, SchemaUsage.READ):
+        if rule := find_required_data_rule(schema.rules, SchemaAccessMode.READ):
             raise ValueError(f"it has the rule {rule}, and onceflow does not execute schema rules")
         if schema.kind == AVRO:
-            from onceflow.schemas.avro_reader import create_value_reader, parse_avro  # noqa: PLC0415 - quick starts
+            from onceflow.schemas.avro_reader import create_value_reader, parse_avro_schema  # noqa: PLC0415 - quick starts
 
-            parsed, named = parse_avro(schema)
+            parsed, named = parse_avro_schema(schema)
             self.readers[prefix] = create_value_reader(parsed, named, at)
         elif schema.kind == PROTOBUF:
             from onceflow.schemas.protobuf import ProtobufSchema  # noqa: PLC0415 - quick starts
@@ -223,11 +224,16 @@ class SchemaCache:
             ValueError: the value's schema was not fetched, or the value does not fit it. The other
                 `SCHEMA_READ_ERRORS` are possible too.
         """
-        reader = self.readers.get(value[:5]) or self.readers[self.require_known_prefix(value)]
+        reader = (
+            self.readers.get(value[:5]) or self.readers[self.get_prefix_of_cached_schema(value)]
+        )
         return reader(value)
 
-    def require_known_prefix(self, value: bytes) -> bytes:
-        """Return a value's prefix; raise ValueError unless its schema has been fetched."""
+    def get_prefix_of_cached_schema(self, value: bytes) -> bytes:
+        """Return the schema id prefix of a value.
+
+        Raise ValueError if the value has no prefix, or if its schema has not been fetched.
+        """
         prefix = get_schema_prefix(value)
         if prefix is None:
             raise ValueError(
@@ -241,7 +247,7 @@ class SchemaCache:
         return prefix
 
     def check_no_required_data_rules(
-        self, spec: SchemaWriterSpec, uses: frozenset[SchemaUsage]
+        self, spec: SchemaWriterSpec, uses: frozenset[SchemaAccessMode]
     ) -> None:
         """Check that no schema has a rule that clients would have to apply. Blocks."""
         try:
@@ -254,14 +260,14 @@ class SchemaCache:
             _reject_required_data_rule(found, subject, use)
 
     def create_writer(self, spec: SchemaWriterSpec) -> Callable[[Any], bytes]:
-        """Return the function that writes values of a topic. Blocks.
+        """Return a function that serializes the keys or values of a topic. This call blocks.
 
-        It takes plain values, or messages of the spec's class.
+        The function takes plain values, or Protobuf messages of the class that ``spec`` names.
         """
         subject = spec.resolve_subject(self.subjects)
         found = self.registry.fetch_latest(subject)
         # A new schema of the subject inherits the rules of the latest one.
-        _reject_required_data_rule(found, subject, SchemaUsage.WRITE)
+        _reject_required_data_rule(found, subject, SchemaAccessMode.WRITE)
         # A schema that was registered manually may have types that are never generated from a
         # class.
         allowed = self.registration == "allow"
@@ -272,7 +278,7 @@ class SchemaCache:
                 self.registry.register(name, spec.kind, file)
             number = self.registry.register(subject, spec.kind, text)
             return _create_format_writer(
-                RegisteredSchema(number, SchemaText(spec.kind, text, imports)), spec
+                RegisteredSchema(number, SchemaDefinition(spec.kind, text, imports)), spec
             )
         if found is None or found.schema.kind != spec.kind:
             what = "no schema" if found is None else f"a schema of type {found.schema.kind}"
@@ -292,7 +298,7 @@ class SchemaCache:
 
 
 def _reject_required_data_rule(
-    found: RegisteredSchema | None, subject: str, use: SchemaUsage
+    found: RegisteredSchema | None, subject: str, use: SchemaAccessMode
 ) -> None:
     rule = None if found is None else find_required_data_rule(found.schema.rules, use)
     if rule is not None:
@@ -322,25 +328,25 @@ def _create_format_writer(
 
         name = None if spec.message is None else spec.message.DESCRIPTOR.full_name
         schema = ProtobufSchema(found.schema.text, found.schema.references)
-        write, form = schema.create_writer(name, prefix), SerializerInputForm()
+        write, form = schema.create_writer(name, prefix), SerializerInputTypes()
     else:
         write, form = (
             _create_json_writer(prefix, found.schema, spec.write_json),
-            get_json_value_form(found.schema),
+            get_json_writer_input_types(found.schema),
         )
     return lambda value: write(plain(value, form))
 
 
 def _create_json_writer(
-    prefix: bytes, schema: SchemaText, write_json: Callable[[Any], bytes]
+    prefix: bytes, schema: SchemaDefinition, write_json: Callable[[Any], bytes]
 ) -> Callable[[Any], bytes]:
     from onceflow.schemas.json_validation import create_json_validator  # noqa: PLC0415 - quick starts
 
     check = create_json_validator(schema)
 
-    def write(value: Any) -> bytes:
+    def write_validated_json(value: Any) -> bytes:
         text = write_json(value)
         check(text)
         return prefix + text
 
-    return write
+    return write_validated_json

@@ -15,10 +15,10 @@ from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias, Union, cast, get_args, get_origin
 
 from onceflow.errors import ConfigError
-from onceflow.schemas.registered_schema import SCALARS, SchemaText, SerializerInputForm
+from onceflow.schemas.registered_schema import SCALARS, SchemaDefinition, SerializerInputTypes
 
 REQUIRED: Final = object()
-"""The sentinel default of a field that has no default."""
+"""A sentinel that marks a field as having no default value."""
 
 
 _AVRO: Final[Mapping[Any, Any]] = {
@@ -43,7 +43,10 @@ _JSON: Final[Mapping[Any, Any]] = {
 _SCALARS: Final = (str, int, float, bool)
 _BYTES = re.compile(r'"connect\.type"\s*:\s*"bytes"|"contentEncoding"\s*:\s*"base64"').search
 BytesRestorer: TypeAlias = Callable[[Any], Any]
-"""Decodes the base64 strings in a value to bytes; raises ValueError if one is invalid."""
+"""A function that decodes the base64 strings in a value to bytes.
+
+It raises ValueError if a string is not valid base64.
+"""
 
 
 class ModelField(NamedTuple):
@@ -61,7 +64,10 @@ class ModelDescription(NamedTuple):
 
 
 ModelDescriber: TypeAlias = Callable[[Any], ModelDescription | None]
-"""Describes the class of an annotation; returns None for other annotations."""
+"""A function that returns the name and fields of the model class in a type annotation.
+
+It returns None if the annotation is not a model class.
+"""
 
 
 def generate_avro_schema(model: ModelDescription, describe: ModelDescriber) -> str:
@@ -70,7 +76,10 @@ def generate_avro_schema(model: ModelDescription, describe: ModelDescriber) -> s
 
 
 def generate_json_schema(model: ModelDescription, describe: ModelDescriber) -> str:
-    """Return the JSON Schema of a class; raises as `generate_avro_schema`."""
+    """Return the JSON Schema of a class.
+
+    Raises the same errors as `generate_avro_schema`.
+    """
     types_ = _JsonSchemaGenerator(describe)
     schema = {"$schema": "http://json-schema.org/draft-07/schema#", **types_.generate_record(model)}
     if types_.definitions:
@@ -79,9 +88,10 @@ def generate_json_schema(model: ModelDescription, describe: ModelDescriber) -> s
 
 
 def make_json_schema_compatible(text: str, latest: str) -> str:
-    """Adapt a generated JSON Schema so that it is compatible with the latest one of its subject.
+    """Adapt a generated JSON Schema to be compatible with the subject's latest schema.
 
-    If the latest schema allows additional properties, registries reject a successor that does not.
+    If the latest schema allows additional properties, the new schema must allow them too.
+    Registries reject it otherwise.
     """
     match json.loads(latest):
         case {"additionalProperties": False}:
@@ -206,17 +216,17 @@ def _unsupported_type_error(model: ModelDescription, name: str, annotation: Any)
     )
 
 
-def has_bytes_fields(schema: SchemaText) -> bool:
+def has_bytes_fields(schema: SchemaDefinition) -> bool:
     return any(map(_BYTES, (schema.text, *schema.references.values())))
 
 
-def get_json_value_form(schema: SchemaText) -> SerializerInputForm:
+def get_json_writer_input_types(schema: SchemaDefinition) -> SerializerInputTypes:
     """Return which Python values the JSON writer accepts under a given JSON Schema.
 
     Bytes are encoded as base64 if the schema has bytes fields. Otherwise they are rejected.
     """
     convert = _encode_base64 if has_bytes_fields(schema) else _reject_bytes
-    return SerializerInputForm(SCALARS - {bytes}, ((bytes, convert),))
+    return SerializerInputTypes(SCALARS - {bytes}, ((bytes, convert),))
 
 
 def _encode_base64(value: bytes) -> str:
@@ -230,42 +240,45 @@ def _reject_bytes(value: bytes) -> str:
     )
 
 
-def create_bytes_restorer(annotation: Any, describe: ModelDescriber) -> BytesRestorer | None:
-    """Return a function that decodes a type's bytes fields, or None if it has none."""
-    types = _BytesRestorerFactory(describe)
-    restore = types.create_restorer(annotation)
+def create_base64_field_decoder(annotation: Any, describe: ModelDescriber) -> BytesRestorer | None:
+    """Return a function that decodes the bytes fields of a type from base64.
+
+    Return None if the type has no bytes fields.
+    """
+    types = _Base64FieldDecoderFactory(describe)
+    restore = types.create_decoder(annotation)
     return restore if types.has_bytes else None
 
 
-class _BytesRestorerFactory:
+class _Base64FieldDecoderFactory:
     def __init__(self, describe: ModelDescriber) -> None:
         self.has_bytes = False
         self._describe = describe
         self._records: dict[str, dict[str, BytesRestorer]] = {}
 
-    def create_restorer(self, annotation: Any) -> BytesRestorer:
+    def create_decoder(self, annotation: Any) -> BytesRestorer:
         if annotation is bytes:
             self.has_bytes = True
             return _decode_base64
         if (inner := get_optional_type(annotation)) is not None:
-            return self.create_restorer(inner)
+            return self.create_decoder(inner)
         if (inner := get_list_item_type(annotation)) is not None:
-            return partial(_restore_bytes_in_list, self.create_restorer(inner))
+            return partial(_decode_base64_in_list, self.create_decoder(inner))
         if (inner := get_map_value_type(annotation)) is not None:
-            return partial(_restore_bytes_in_map, self.create_restorer(inner))
+            return partial(_decode_base64_in_map, self.create_decoder(inner))
         model = self._describe(annotation)
         return (
             _identity
             if model is None
-            else partial(_restore_bytes_in_fields, self._create_field_restorers(model))
+            else partial(_decode_base64_in_fields, self._create_field_decoders(model))
         )
 
-    def _create_field_restorers(self, model: ModelDescription) -> dict[str, BytesRestorer]:
+    def _create_field_decoders(self, model: ModelDescription) -> dict[str, BytesRestorer]:
         if model.name not in self._records:
             # It may contain itself.
             fields = self._records[model.name] = {}
             for name, field in model.fields.items():
-                restore = self.create_restorer(field.annotation)
+                restore = self.create_decoder(field.annotation)
                 if restore is not _identity:
                     fields[name] = restore
         return self._records[model.name]
@@ -279,17 +292,17 @@ def _decode_base64(text: Any) -> Any:
     return b64decode(text, validate=True) if isinstance(text, str) else text
 
 
-def _restore_bytes_in_list(restore: BytesRestorer, value: Any) -> Any:
+def _decode_base64_in_list(restore: BytesRestorer, value: Any) -> Any:
     return list(map(restore, cast("list[Any]", value))) if isinstance(value, list) else value
 
 
-def _restore_bytes_in_map(restore: BytesRestorer, value: Any) -> Any:
+def _decode_base64_in_map(restore: BytesRestorer, value: Any) -> Any:
     if not isinstance(value, dict):
         return value
     return {name: restore(each) for name, each in cast("dict[str, Any]", value).items()}
 
 
-def _restore_bytes_in_fields(fields: dict[str, BytesRestorer], value: Any) -> Any:
+def _decode_base64_in_fields(fields: dict[str, BytesRestorer], value: Any) -> Any:
     if not isinstance(value, dict):
         return value
     members = cast("dict[str, Any]", value)

@@ -1,4 +1,7 @@
-"""The simulated environment, whose operations apply to the current simulated process."""
+"""The environment of a simulation: virtual clocks, threads and Kafka clients.
+
+Each operation applies to the simulated process that is currently running.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +50,7 @@ class SimulatedEnvironment(Environment):
         self.monotonic = self._monotonic
         self.time = lambda: scheduler.current.time()  # noqa: PLW0108 - the process changes
         self.sleep = scheduler.sleep
-        self.modified_at = _modified_at
+        self.modified_at = _get_fake_modification_time
         self.hostname = lambda: "simulated-host"
         self.clock_read_s = 0.000001
         self.on_reach: list[Callable[[str], None]] = []
@@ -107,13 +110,14 @@ class SimulatedEnvironment(Environment):
                     os.close(descriptor)
 
     def register_database(self, database: LocalDatabase) -> None:
-        self._scheduler.current.on_exit.append(partial(self._crash_database, database))
+        self._scheduler.current.on_exit.append(partial(self._simulate_state_store_crash, database))
 
-    def _crash_database(self, database: LocalDatabase) -> None:
-        """Close a store of a killed process, and leave its files as the crash would.
+    def _simulate_state_store_crash(self, database: LocalDatabase) -> None:
+        """Close the state store of a killed process, and leave its files as a crash would.
 
-        RocksDB must be closed before this process can open it again, and closing flushes it. So
-        the files are copied first, and the copy takes the place of the flushed store.
+        RocksDB must be closed before it can be opened again in the same real process. But closing
+        flushes the buffered writes, which a crash would lose. So the files are copied before the
+        store is closed, and the copy then replaces the flushed store.
         """
         if not database.is_open:
             return
@@ -153,7 +157,7 @@ class SimulatedEnvironment(Environment):
             process.kill()
 
 
-def _modified_at(path: Path) -> float:
+def _get_fake_modification_time(path: Path) -> float:
     """Return a modification time of 0, so that every existing file seems old.
 
     Real file times cannot be compared with the virtual clock.

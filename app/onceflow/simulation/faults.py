@@ -1,8 +1,11 @@
-"""The faults of a simulated run: drawn from a seed, and injected at chosen times or points.
+"""Chooses random faults for a simulated run, and injects them.
 
-A fault is plain data, so that a failing run can be repeated with fewer of them. Most faults wait
-for a named point in the commit protocol, because uniformly drawn times rarely fall between two
-steps that are a millisecond apart.
+The seed determines the faults. A fault is plain data, so that a failing run can be repeated with
+fewer faults.
+
+A fault is injected at a chosen time, or when a worker reaches a named point in the commit protocol.
+Most faults use a named point, because a random time rarely falls between two steps that are a
+millisecond apart.
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ class FaultKind(StrEnum):
     COMMIT_REQUEST_LOST = "commit_request_lost"
     COMMIT_RESPONSE_LOST = "commit_response_lost"
     COMMIT_REQUEST_LATE = "commit_request_late"
-    """The client retries an EndTxn request, and the original arrives afterwards."""
+    """An EndTxn request is delayed, and reaches the broker after the client's retry."""
     UNKNOWN_COMMIT = "unknown_commit"
     """The broker commits, but no response arrives before the client times out."""
     UNKNOWN_ABORT = "unknown_abort"
@@ -90,7 +93,10 @@ SKEW_S: Final = 20.0
 _LOSS: Final = 0.1
 _AT_POINT_PROBABILITY: Final = 0.7
 _DURATIONS_S: Final = (0.02, 0.02, 0.2, 0.2, 0.2, 1.0, 1.0, 4.0, 4.0, 12.0)
-"""The default fault durations, from below a commit interval to above a session timeout."""
+"""The durations from which a fault's duration is drawn by default.
+
+The shortest is less than a commit interval. The longest is more than a session timeout.
+"""
 
 _LONG_DURATIONS_S: Final = {
     FaultKind.PAUSE: (0.2, 1.0, 4.0, 8.0, 12.0, 12.0, 35.0),
@@ -100,7 +106,7 @@ _LONG_DURATIONS_S: Final = {
     FaultKind.UNKNOWN_COMMIT: (COMMIT_S_MAX + 2,),
     FaultKind.UNKNOWN_ABORT: (COMMIT_S_MAX + 2,),
 }
-"""The possible durations of the kinds of fault that do not use the defaults.
+"""The longer durations that some kinds of fault use instead of the default durations.
 
 These faults matter most when they last longer than a restart or a timeout.
 """
@@ -148,13 +154,16 @@ def inject_faults(
     The faults target the given workers, or all workers by default.
     """
     targets = workers or simulation.workers
-    injections = [_FaultInjection(simulation, fault, databases, targets) for fault in faults]
+    injections = [_FaultInjector(simulation, fault, databases, targets) for fault in faults]
     for thread in [simulation.spawn(each.run, "fault") for each in injections]:
         thread.join()
 
 
-class _FaultInjection:
-    """Runs one fault: waits for its time or point, applies it, and repairs it."""
+class _FaultInjector:
+    """Injects one fault into a simulation.
+
+    It waits for the fault's time or crash point, applies the fault, and later repairs it.
+    """
 
     def __init__(
         self,
@@ -194,7 +203,7 @@ class _FaultInjection:
     def _begin_fault(self, worker: SimulatedWorker) -> None:
         """Apply the fault to a worker.
 
-        If this is called on the worker's own thread, it may block or never return.
+        On the worker's own thread, this call may block or never return.
         """
         self._begun.set()
         self._simulation.scheduler.trace("fault", self._fault.kind.value, worker.name)
@@ -240,11 +249,13 @@ class _FaultInjection:
                     return nothing, nothing
                 return partial(network.isolate, process), partial(network.heal, process)
             case FaultKind.LOSSY_NETWORK:
-                return _create_set_and_reset_actions([network], "loss", _LOSS, 0.0)
+                return _create_attribute_toggle_actions([network], "loss", _LOSS, 0.0)
             case FaultKind.SINK_OUTAGE:
-                return _create_set_and_reset_actions(self._databases, "is_available", False, True)
+                return _create_attribute_toggle_actions(
+                    self._databases, "is_available", False, True
+                )
             case FaultKind.LOSSY_SINK:
-                return _create_set_and_reset_actions(self._databases, "loss", _LOSS * 3, 0.0)
+                return _create_attribute_toggle_actions(self._databases, "loss", _LOSS * 3, 0.0)
             case FaultKind.CLOCK_AHEAD | FaultKind.CLOCK_BEHIND:
                 skew_s = SKEW_S if kind is FaultKind.CLOCK_AHEAD else -SKEW_S
                 return partial(worker.set_clock_skew, skew_s), partial(worker.set_clock_skew, 0.0)
@@ -258,11 +269,11 @@ class _FaultInjection:
         end()
 
 
-def _create_set_and_reset_actions(
+def _create_attribute_toggle_actions(
     targets: Sequence[object], attribute: str, during: object, after: object
 ) -> tuple[Callable[[], object], Callable[[], object]]:
-    def assign(value: object) -> None:
+    def set_attribute_on_targets(value: object) -> None:
         for target in targets:
             setattr(target, attribute, value)
 
-    return partial(assign, during), partial(assign, after)
+    return partial(set_attribute_on_targets, during), partial(set_attribute_on_targets, after)

@@ -39,15 +39,15 @@ def _redirect_when_simulated(
 ) -> Callable[..., Any]:
     """Return a function that calls `simulated` on a simulated thread, and `real` elsewhere."""
 
-    def call(*args: Any) -> Any:
-        is_simulated = _active and _active[-1].is_in_control
+    def call_real_or_simulated(*args: Any) -> Any:
+        is_simulated = _active and _active[-1].is_caller_the_running_thread
         return simulated(*args) if is_simulated else real(*args)
 
-    call.__name__ = call.__qualname__ = real.__name__
-    return call
+    call_real_or_simulated.__name__ = call_real_or_simulated.__qualname__ = real.__name__
+    return call_real_or_simulated
 
 
-def _sleep(seconds: float) -> None:
+def _sleep_in_virtual_time(seconds: float) -> None:
     _active[-1].sleep(float(seconds))
 
 
@@ -62,7 +62,7 @@ _SIMULATED: Final[dict[Callable[..., Any], Callable[..., Any]]] = {
     time.monotonic_ns: lambda: int(env.monotonic() * 1e9),
     time.perf_counter_ns: lambda: int(env.monotonic() * 1e9),
     time.time_ns: lambda: int(env.time() * 1e9),
-    time.sleep: _sleep,
+    time.sleep: _sleep_in_virtual_time,
     os.urandom: _simulated_urandom,
     asyncio.new_event_loop: lambda: VirtualLoop(_active[-1].current),  # for asyncio.run
 }

@@ -36,7 +36,10 @@ class _WakeupSelector:
 
 
 class _HashByCreationOrder:
-    """Hashes by order of creation, so that a set of futures has the same order in every run."""
+    """A mixin that hashes objects by their order of creation.
+
+    A set of futures then has the same iteration order in every run.
+    """
 
     number: int
 

@@ -26,8 +26,10 @@ from pathlib import Path
 from typing import IO, Any, Final, NoReturn, cast
 
 RUNS_PER_CHILD: Final = 40
-"""The number of runs per forked child. Forking costs as much as a small run, but each run leaks
-threads and a few megabytes.
+"""The number of simulations that one forked child process runs.
+
+A child runs several, because forking costs as much as a small simulation. The number is limited,
+because each simulation leaks threads and a few megabytes.
 """
 
 _SCRATCH: Final = "ONCEFLOW_SIMULATION_DIRECTORY"

@@ -30,7 +30,10 @@ START_WALL_S: Final = 1_800_000_000.0
 """The Unix time at which every run starts."""
 
 _UPTIME_S: Final = 10_000.0
-"""The monotonic clock at the start of a run. On a real machine it is never close to zero."""
+"""The value of the monotonic clock at the start of a simulation.
+
+The value is large, because the clock of a real machine is never close to zero.
+"""
 
 HANG_S: Final = 120.0
 """The real time after which a simulated thread is considered to hang.
@@ -44,7 +47,7 @@ class SimulationError(Exception):
 
 
 class _SchedulerShutdown(BaseException):
-    """Unwinds the threads that are still blocked when the scheduler is closed."""
+    """Raised in each blocked thread when the scheduler closes, so that the thread ends."""
 
 
 class Timer:
@@ -176,7 +179,7 @@ class SimulatedProcess:
 
     def call_later(self, delay_s: float, callback: Callable[..., object], *args: object) -> Timer:
         """Schedule a non-blocking callback; it is dropped if the process is killed first."""
-        return self.scheduler.enqueue(delay_s, Timer(self, callback, args))
+        return self.scheduler.enqueue_timer(delay_s, Timer(self, callback, args))
 
     def spawn(self, target: Callable[[], object], name: str) -> SimulatedThread:
         """Run a blocking function on a new thread of this process."""
@@ -185,7 +188,10 @@ class SimulatedProcess:
         return thread
 
     def kill(self) -> None:
-        """Kill the process. Called from one of its own threads, this never returns."""
+        """Kill the process.
+
+        If one of the process's own threads makes this call, the call never returns.
+        """
         if self.is_alive:
             self.is_alive = False
             self.scheduler.trace("exit", self.name, self.exit_code)
@@ -194,7 +200,10 @@ class SimulatedProcess:
         self.scheduler.yield_if_stopped()
 
     def pause(self) -> None:
-        """Suspend the process. Called from one of its threads, this waits for `resume`."""
+        """Suspend the process.
+
+        If one of the process's own threads makes this call, the call blocks until `resume`.
+        """
         self.is_paused = True
         self.scheduler.yield_if_stopped()
 
@@ -202,7 +211,7 @@ class SimulatedProcess:
         self.is_paused = False
         held, self.held_timers = self.held_timers, []
         for timer in held:
-            self.scheduler.enqueue(0.0, timer)
+            self.scheduler.enqueue_timer(0.0, timer)
 
 
 class Scheduler:
@@ -254,18 +263,24 @@ class Scheduler:
         return self._digest.hexdigest()[:16]
 
     @property
-    def is_in_control(self) -> bool:
+    def is_caller_the_running_thread(self) -> bool:
         """Whether the calling thread is the simulated thread that is running."""
         return self._main is not None and self.running.native.ident == threading.get_ident()
 
     def get_random(self, stream: str) -> Random:
-        """Return the random generator with this name, which is independent of the others."""
+        """Return the random number generator with this name.
+
+        Generators with different names are independent of each other.
+        """
         if stream not in self._streams:
             self._streams[stream] = Random(f"{self.seed} {stream}")  # noqa: S311 - must repeat
         return self._streams[stream]
 
     def trace(self, *event: object) -> None:
-        """Record an event of the run in the hash that verifies that runs repeat exactly."""
+        """Add an event to the hash of this simulation run.
+
+        Two runs are compared by their hashes to verify that they repeat exactly.
+        """
         text = f"{self.now:.6f} {self.current.name} {event!r}"
         self._digest.update(text.encode())
         for listener in self.on_trace:
@@ -285,22 +300,24 @@ class Scheduler:
 
     def call_later(self, delay_s: float, callback: Callable[..., object], *args: object) -> Timer:
         """Schedule a non-blocking callback that belongs to no process."""
-        return self.enqueue(delay_s, Timer(self._outside, callback, args))
+        return self.enqueue_timer(delay_s, Timer(self._outside, callback, args))
 
     def sleep(self, timeout_s: float | None) -> None:
         """Block the running thread for some seconds, or until `wake` is called for it."""
         if self._is_closed:
             raise _SchedulerShutdown
-        if self._is_in_callback or not self.is_in_control:
+        if self._is_in_callback or not self.is_caller_the_running_thread:
             raise SimulationError("Only a simulated thread can wait in virtual time.")
         self._waits += 1
         thread = self.running
         if timeout_s is not None:
-            thread.wakeup = self.enqueue(timeout_s, Timer(thread.process, None, thread=thread))
+            thread.wakeup = self.enqueue_timer(
+                timeout_s, Timer(thread.process, None, thread=thread)
+            )
         self._switch_thread(thread)
 
     def run(self, main: Callable[[], T]) -> T:
-        """Run the simulation until ``main``, which gets its own simulated thread, returns.
+        """Run ``main`` on a new simulated thread, and simulate until it returns.
 
         Raises:
             SimulationError: The run is deadlocked, or hangs in real time.
@@ -321,7 +338,10 @@ class Scheduler:
         return thread.result.result()
 
     def close(self) -> None:
-        """Unwind the threads that are still blocked; optional if the process exits next."""
+        """End the threads that are still blocked.
+
+        This call is not needed if the real process is about to exit.
+        """
         self._is_closed = True
         for thread in [*self._blocked]:
             self.running, self.current = thread, thread.process
@@ -335,7 +355,7 @@ class Scheduler:
         """End the run with an error as soon as the running thread blocks."""
         self._error = self._error or error
 
-    def enqueue(self, delay_s: float, timer: Timer) -> Timer:
+    def enqueue_timer(self, delay_s: float, timer: Timer) -> Timer:
         heappush(self._timers, (self.now + max(delay_s, 0.0), next(self._sequence), timer))
         return timer
 
@@ -344,7 +364,7 @@ class Scheduler:
         if thread.wakeup is not None:
             thread.wakeup.cancel()
         delay_s = self._jitter() * self.wakeup_delay_s
-        thread.wakeup = self.enqueue(delay_s, Timer(thread.process, None, thread=thread))
+        thread.wakeup = self.enqueue_timer(delay_s, Timer(thread.process, None, thread=thread))
 
     def spend_cpu_time(self, seconds: float) -> None:
         """Advance virtual time by some CPU work; other threads may run meanwhile."""
@@ -358,7 +378,7 @@ class Scheduler:
             self.sleep(0.0)
 
     def finish_thread(self, thread: SimulatedThread) -> None:
-        """Pass control on from a thread whose target has returned or raised."""
+        """Switch to the next thread after the function of ``thread`` has returned or raised."""
         if self._is_closed:
             return
         if thread is self._main:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
 from onceflow.environment import use_environment
-from onceflow.observe.logs import EventLine
+from onceflow.observe.logs import StructuredLogMessage
 from onceflow.simulation.environment import SimulatedEnvironment
 from onceflow.simulation.kafka import Cluster, CommittedTransaction
 from onceflow.simulation.library_patches import make_libraries_deterministic
@@ -95,7 +95,7 @@ class Simulation:
             SimulationError: The run is deadlocked, or hangs in real time.
         """
 
-        def main() -> T:
+        def run_scenario_and_shut_down() -> T:
             try:
                 return scenario()
             finally:
@@ -108,7 +108,7 @@ class Simulation:
             if gc.isenabled():  # when it runs depends on what the process has allocated before
                 gc.disable()
                 stack.callback(gc.enable)
-            return self.scheduler.run(main)
+            return self.scheduler.run(run_scenario_and_shut_down)
 
     def add_worker(self, make_app: Callable[[], Any], prefix: str = "worker") -> SimulatedWorker:
         """Add a worker without starting it. Each of its processes calls `make_app`."""
@@ -138,7 +138,9 @@ class Simulation:
         return process.spawn(target, name)
 
     def run_command(self, command: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Run a coroutine function in a process of its own, as a command would. Blocks.
+        """Run a coroutine function in a new simulated process, like a CLI command.
+
+        This call blocks until the function has finished.
 
         Raises:
             CommandKilled: A fault has killed that process.
@@ -150,12 +152,12 @@ class Simulation:
         ended = self.scheduler.create_event()
         process.on_exit.append(ended.set)
 
-        def main() -> T:
+        def run_command_on_new_loop() -> T:
             with closing(VirtualLoop(process)) as loop:
                 asyncio.set_event_loop(loop)
                 return loop.run_until_complete(command())
 
-        thread = process.spawn(main, "event-loop")
+        thread = process.spawn(run_command_on_new_loop, "event-loop")
         thread.result.add_done_callback(lambda _: ended.set())
         ended.wait()
         process.kill()
@@ -181,7 +183,7 @@ class Simulation:
         self.scheduler.trace("committed records", records)
 
     def _count_log_event(self, record: logging.LogRecord) -> None:
-        if isinstance(record.msg, EventLine):
+        if isinstance(record.msg, StructuredLogMessage):
             self.scheduler.trace("log", record.msg.event.value)
             self.scheduler.count_path(f"log.{record.msg.event.value}")
 

@@ -30,7 +30,7 @@ from onceflow.limits import OUTBOX_UNTOLD_MAX, PREPARE_S_MAX
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.outbox import OnRefused, OutboxRun, OutboxSink, ProgressMoved, RefusedMessage
 from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Participant, Standing
-from onceflow.sinks.rows import Delete, to_row_items
+from onceflow.sinks.rows import Delete, to_rows_or_deletions
 from onceflow.sinks.sql_outbox import decode_outbox_message, encode_outbox_messages
 
 if TYPE_CHECKING:
@@ -52,7 +52,11 @@ _NO_MARKER: Final = MarkerRow(CommitEpoch(0), Standing.ACTIVE)
 
 @dataclass(slots=True)
 class _DatabaseRequest(Generic[T]):
-    """One call of a sink. ``can_be_late`` is set if it may arrive after its client has gone."""
+    """A request that a sink sends to the simulated database.
+
+    If ``can_be_late`` is set, the request may arrive after its client was killed or has
+    disconnected.
+    """
 
     effect: Callable[[], T]
     can_be_late: bool = False
@@ -63,7 +67,11 @@ class _DatabaseRequest(Generic[T]):
 
 @dataclass(slots=True)
 class _SinkBookkeepingTables:
-    """The bookkeeping that the database stores for one sink name in one scope."""
+    """The internal tables that the simulated database keeps for one sink.
+
+    They hold the sink's prepared transactions, marker rows, outbox offsets and rejected messages.
+    Each application has its own tables.
+    """
 
     prepared: dict[BranchId, list[Any]] = field(default_factory=dict[BranchId, list[Any]])
     preparing: dict[BranchId, _DatabaseRequest[None]] = field(default_factory=dict[BranchId, Any])
@@ -140,7 +148,7 @@ class SimulatedDatabase:
         return kind(self, name or self.name)
 
     def connect(self, scope: Scope, sink_name: str) -> _SinkBookkeepingTables:
-        """Return the tables of a sink, after one round trip."""
+        """Simulate one network round trip, and return the internal tables of a sink."""
         self._scheduler.sleep(2 * self._draw_latency_s())
         if not self.is_available:
             raise Unreachable(f"The simulated database {self.name} is unavailable.")
@@ -152,7 +160,7 @@ class SimulatedDatabase:
         Both kinds of simulated sink use the outbox message format.
         """
         rows: list[tuple[tuple[str, ...], bool, tuple[Any, ...]]] = []
-        for item in to_row_items(value):
+        for item in to_rows_or_deletions(value):
             if isinstance(item, Delete):
                 rows.append((("key",), True, (_to_builtin(item.key),)))
             elif self._columns is None or all(name in self._columns for name in item):
@@ -162,7 +170,11 @@ class SimulatedDatabase:
         return encode_outbox_messages(rows)
 
     def decode_and_check_rows(self, messages: Sequence[bytes], culprit: int | None) -> list[Any]:
-        """Decode messages into rows; raise `RowsRefused` with ``culprit`` if one is invalid."""
+        """Decode outbox messages into rows, and check the rows against the constraints.
+
+        Raise `RowsRefused` if a message or a row is invalid. ``culprit`` is the index that this
+        error may report as the cause.
+        """
         try:
             rows = [
                 Delete(values[0])
@@ -190,16 +202,16 @@ class SimulatedDatabase:
         responded = scheduler.create_event()
         is_lost = self.loss > 0 and self._random.random() < self.loss
 
-        def arrive() -> None:
+        def on_request_arrival() -> None:
             is_abandoned = is_lost or not client.is_alive
             if request.can_be_late and is_abandoned and self._random.random() < 1 / 2:
                 scheduler.count_path("sink.request_late")
-                scheduler.call_later(self._random.choice(_LATE_S), self._execute, request)
+                scheduler.call_later(self._random.choice(_LATE_S), self._execute_request, request)
             else:
-                self._execute(request)
+                self._execute_request(request)
             scheduler.call_later(self._draw_latency_s(), responded.set)
 
-        scheduler.call_later(self._draw_latency_s(), arrive)
+        scheduler.call_later(self._draw_latency_s(), on_request_arrival)
         if not responded.wait(PREPARE_S_MAX) or is_lost:
             scheduler.count_path("sink.response_lost")
             raise ParticipantUnavailable(f"the connection to database {self.name} broke")
@@ -207,7 +219,7 @@ class SimulatedDatabase:
             raise request.error
         return cast("T", request.result)
 
-    def _execute(self, request: _DatabaseRequest[Any]) -> None:
+    def _execute_request(self, request: _DatabaseRequest[Any]) -> None:
         if request.is_cancelled:
             request.error = ParticipantUnavailable("another worker ended the session")
         elif not self.is_available:
@@ -243,7 +255,7 @@ class SimulatedTwoPhaseSink(Participant):
         database, tables = self._database, self._tables
         payloads = [each.payload for each in rows]
 
-        def effect() -> None:
+        def prepare_in_database() -> None:
             tables.preparing.pop(branch, None)
             written = [
                 row
@@ -256,13 +268,13 @@ class SimulatedTwoPhaseSink(Participant):
                 raise Superseded(f"the marker row in {database.name} does not allow this epoch")
             tables.prepared[branch] = written
 
-        request = tables.preparing[branch] = _DatabaseRequest(effect, can_be_late=True)
+        request = tables.preparing[branch] = _DatabaseRequest(prepare_in_database, can_be_late=True)
         database.call(request)
 
     def commit(self, branch: BranchId) -> FinishOutcome:
         database, tables = self._database, self._tables
 
-        def effect() -> FinishOutcome:
+        def commit_in_database() -> FinishOutcome:
             if branch in tables.prepared:
                 database.rows.extend(tables.prepared.pop(branch))
                 tables.markers[branch.incarnation] = MarkerRow(branch.commit_epoch, Standing.ACTIVE)
@@ -270,18 +282,18 @@ class SimulatedTwoPhaseSink(Participant):
             is_done = marker is not None and marker.commit_epoch == branch.commit_epoch
             return FinishOutcome.DONE if is_done else FinishOutcome.MISSING
 
-        return database.call(_DatabaseRequest(effect))
+        return database.call(_DatabaseRequest(commit_in_database))
 
     def roll_back(self, branch: BranchId) -> None:
         tables = self._tables
 
-        def effect() -> None:
+        def roll_back_in_database() -> None:
             # The PostgreSQL sink first ends the session whose PREPARE may still be in flight.
             if branch in tables.preparing:
                 tables.preparing.pop(branch).is_cancelled = True
             tables.prepared.pop(branch, None)
 
-        self._database.call(_DatabaseRequest(effect))
+        self._database.call(_DatabaseRequest(roll_back_in_database))
 
     def branches(self) -> list[BranchId]:
         return self._database.call(_DatabaseRequest(lambda: list(self._tables.prepared)))
@@ -292,21 +304,21 @@ class SimulatedTwoPhaseSink(Participant):
     def raise_marker(self, incarnation: Incarnation) -> None:
         tables = self._tables
 
-        def effect() -> None:
+        def fence_worker_in_database() -> None:
             tables.check_marker_is_unlocked(incarnation)
             marker = tables.markers.get(incarnation, _NO_MARKER)
             tables.markers[incarnation] = MarkerRow(marker.commit_epoch, Standing.RAISED)
 
-        self._database.call(_DatabaseRequest(effect))
+        self._database.call(_DatabaseRequest(fence_worker_in_database))
 
     def delete_bookkeeping(self) -> bool:
         markers = self._tables.markers
 
-        def effect() -> None:
+        def delete_unfenced_marker_rows() -> None:
             for each in [each for each in markers if markers[each].raised is Standing.ACTIVE]:
                 del markers[each]
 
-        self._database.call(_DatabaseRequest(effect))
+        self._database.call(_DatabaseRequest(delete_unfenced_marker_rows))
         return True
 
     def close(self) -> None:
@@ -316,7 +328,8 @@ class SimulatedTwoPhaseSink(Participant):
 class SimulatedOutboxSink(OutboxSink):
     """A sink that applies outbox messages to a `SimulatedDatabase`.
 
-    A local transaction takes no locks. Its progress rows are compared again when it commits.
+    The sink's database transactions take no locks. Instead, a transaction checks the stored outbox
+    offsets a second time when it commits.
     """
 
     system = "a simulated database"
@@ -343,7 +356,7 @@ class SimulatedOutboxSink(OutboxSink):
         self._transaction = None
         database, runs = self._database, list(runs)
 
-        def effect() -> list[Any]:
+        def check_progress_and_decode_rows() -> list[Any]:
             self._compute_next_progress(runs)
             return [
                 row
@@ -355,7 +368,7 @@ class SimulatedOutboxSink(OutboxSink):
                 )
             ]
 
-        self._transaction = (runs, database.call(_DatabaseRequest(effect)))
+        self._transaction = (runs, database.call(_DatabaseRequest(check_progress_and_decode_rows)))
 
     def commit(self) -> None:
         if self._transaction is None:
@@ -363,7 +376,7 @@ class SimulatedOutboxSink(OutboxSink):
         (runs, rows), self._transaction = self._transaction, None
         database, tables = self._database, self._tables
 
-        def effect() -> None:
+        def commit_in_database() -> None:
             tables.progress = self._compute_next_progress(runs)
             database.rows.extend(rows)
             tables.rejected.extend(
@@ -372,22 +385,22 @@ class SimulatedOutboxSink(OutboxSink):
                 if (why := run.refusal) is not None
             )
 
-        database.call(_DatabaseRequest(effect, can_be_late=True))
+        database.call(_DatabaseRequest(commit_in_database, can_be_late=True))
 
     def untold(self, numbers: AbstractSet[int]) -> list[RefusedMessage]:
-        def effect() -> list[RefusedMessage]:
+        def select_rejected_messages() -> list[RefusedMessage]:
             wanted = [each for each in self._tables.rejected if each.number in numbers]
             return sorted(wanted, key=lambda each: (each.number, each.offset))[:OUTBOX_UNTOLD_MAX]
 
-        return self._database.call(_DatabaseRequest(effect))
+        return self._database.call(_DatabaseRequest(select_rejected_messages))
 
     def told(self, messages: Sequence[RefusedMessage]) -> None:
         tables, places = self._tables, {each.place for each in messages}
 
-        def effect() -> None:
+        def remove_rejected_messages() -> None:
             tables.rejected = [each for each in tables.rejected if each.place not in places]
 
-        self._database.call(_DatabaseRequest(effect))
+        self._database.call(_DatabaseRequest(remove_rejected_messages))
 
     def delete_bookkeeping(self) -> bool:
         self._database.call(_DatabaseRequest(self._tables.progress.clear))

@@ -73,13 +73,13 @@ class ThreadPool(Executor):
     def _run_worker(self) -> None:
         while self._calls or not self._is_shut_down:
             if self._calls:
-                _run_into_future(*self._calls.popleft())
+                _run_and_set_future_result(*self._calls.popleft())
             else:
                 self._idle.append(submitted := self._process.scheduler.create_event())
                 submitted.wait()
 
 
-def _run_into_future(future: Future[Any], call: Callable[[], object]) -> None:
+def _run_and_set_future_result(future: Future[Any], call: Callable[[], object]) -> None:
     if future.set_running_or_notify_cancel():
         try:
             result = call()

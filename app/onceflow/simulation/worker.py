@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
-from onceflow.engine.runtime.runtime import Runtime, get_runtime
+from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.environment import env
 from onceflow.errors import OnceflowError
 from onceflow.simulation.loop import VirtualLoop
@@ -27,9 +27,10 @@ The delay grows quadratically with the number of crashes. This keeps crash loops
 """
 
 _NAMES: Final = "names"
-"""The name of the subdirectory in which a worker stores its name files.
+"""The subdirectory of the data directory that holds the files with worker names.
 
-Copies of the data directory skip it, because a name is tied to its file's inode.
+Copies of the data directory skip this subdirectory, because a worker name is tied to the inode of
+its file.
 """
 
 
@@ -91,7 +92,7 @@ class SimulatedWorker:
         return self.name
 
     @property
-    def runtime(self) -> Runtime | None:
+    def runtime(self) -> EngineRuntime | None:
         """The engine of the current process."""
         return None if self.app is None else get_runtime(self.app)
 
@@ -110,7 +111,10 @@ class SimulatedWorker:
         process.spawn(partial(self._run_process, process), "event-loop")
 
     def kill(self) -> None:
-        """Send SIGKILL. Called from one of the worker's own threads, this never returns."""
+        """Send SIGKILL to the worker.
+
+        If one of the worker's own threads makes this call, the call never returns.
+        """
         if self.process is not None:
             self.process.kill()
 
@@ -149,12 +153,19 @@ class SimulatedWorker:
 
     def back_up_disk(self) -> None:
         """Kill the worker, and copy its data directory before the next process starts."""
-        self._disk_changes.append(partial(_replace_directory, self._backup, self.directory))
+        self._disk_changes.append(
+            partial(_replace_directory, self._backup_directory, self.directory)
+        )
         self.kill()
 
     def restore_disk(self) -> None:
-        """Kill the worker, and let the next process start with the outdated copy."""
-        self._disk_changes.append(partial(_replace_directory, self.directory, self._backup))
+        """Kill the worker, and restore its data directory before the next process starts.
+
+        The directory is restored from the outdated copy that `back_up_disk` made.
+        """
+        self._disk_changes.append(
+            partial(_replace_directory, self.directory, self._backup_directory)
+        )
         self.kill()
 
     def call(self, function: Callable[[Any], Coroutine[Any, Any, T]], timeout_s: float) -> T:
@@ -167,12 +178,12 @@ class SimulatedWorker:
         if process is None or loop is None or app is None:
             raise WorkerUnavailable(f"{self.name} is not running")
 
-        async def run() -> T:
+        async def await_function() -> T:
             return await function(app)
 
         done = self._scheduler.create_event()
         process.on_exit.append(done.set)
-        self._retained_objects.append(coroutine := run())
+        self._retained_objects.append(coroutine := await_function())
         future = asyncio.run_coroutine_threadsafe(coroutine, loop)
         future.add_done_callback(lambda _: done.set())
         done.wait(timeout_s)
@@ -182,7 +193,7 @@ class SimulatedWorker:
         return future.result()
 
     @property
-    def _backup(self) -> Path:
+    def _backup_directory(self) -> Path:
         return self.directory.with_name(f"{self.name}-backup")
 
     def _run_process(self, process: SimulatedProcess) -> None:
@@ -216,11 +227,11 @@ class SimulatedWorker:
         runtime.tune_process = lambda: None
         exit_with_error = runtime.context.exit_with_error
 
-        def record_and_exit(error: BaseException, exit_code: int) -> None:
+        def record_error_and_exit(error: BaseException, exit_code: int) -> None:
             self._error = error
             exit_with_error(error, exit_code)
 
-        runtime.context.exit_with_error = record_and_exit
+        runtime.context.exit_with_error = record_error_and_exit
 
     def _on_thread_error(self, process: SimulatedProcess, error: BaseException) -> None:
         """Terminate the process after an unhandled exception in one of its threads."""
@@ -252,11 +263,14 @@ class SimulatedWorker:
 async def _run_app(app: Any, terminated: asyncio.Event) -> None:
     """Run an app until SIGTERM or a crash, as Faust's worker does."""
 
-    async def run() -> None:
+    async def run_until_stopped() -> None:
         await app.start()
         await app.wait_until_stopped()
 
-    running, signalled = asyncio.ensure_future(run()), asyncio.ensure_future(terminated.wait())
+    running, signalled = (
+        asyncio.ensure_future(run_until_stopped()),
+        asyncio.ensure_future(terminated.wait()),
+    )
     await asyncio.wait([running, signalled], return_when=asyncio.FIRST_COMPLETED)
     if running.done():
         running.result()
@@ -266,7 +280,10 @@ async def _run_app(app: Any, terminated: asyncio.Event) -> None:
 
 
 def _replace_directory(target: Path, source: Path) -> None:
-    """Replace a data directory's contents with a copy of another's, except worker names."""
+    """Replace the contents of the data directory ``target`` with a copy of ``source``.
+
+    The files with worker names are neither deleted nor copied.
+    """
     for entry in [*target.iterdir()] if target.exists() else ():
         if entry.name != _NAMES:
             shutil.rmtree(entry) if entry.is_dir() else entry.unlink()

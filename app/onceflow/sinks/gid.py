@@ -1,9 +1,10 @@
-"""Global transaction ids (gids) of branches in external systems, and the sink names within them.
+"""Builds and parses the global ids (gids) of prepared sink transactions.
 
-A gid names one branch of one epoch of one participant: ``of1.`` + scope + ``.`` + incarnation +
-``.`` + commit epoch + ``.`` + name of the participant. It fits the 64 bytes of MySQL's
-XA identifiers; PostgreSQL takes 199. A name that does not have exactly this form is not ours and is
-never touched: several applications may share a server, and people prepare transactions manually.
+A gid identifies the transaction (branch) that one sink has prepared for one epoch: ``of1.`` + scope
++ ``.`` + incarnation + ``.`` + commit epoch + ``.`` + name of the participant. It fits the 64 bytes
+of MySQL's XA identifiers; PostgreSQL takes 199. A name that does not have exactly this form is not
+ours and is never touched: several applications may share a server, and people prepare transactions
+manually.
 
 Releases with different gid formats would neither commit nor roll back each other's branches. So the
 format may change only while nothing is in doubt.
@@ -64,7 +65,10 @@ class Scope:
 
     @property
     def gid_prefix(self) -> str:
-        """The common prefix of all gids in this scope, including the trailing dot."""
+        """The prefix that the ids of all prepared transactions in this scope share.
+
+        The prefix includes the trailing dot.
+        """
         return f"{_VERSION}.{self.scope}."
 
 
@@ -80,12 +84,13 @@ def validate_sink_name(name: str) -> str:
 
 
 def derive_sink_name(kind: str, *identity: str) -> str:
-    """Return the default name of a sink, which is the same in every process.
+    """Return the default name of a sink. The name is the same in every process.
 
     Args:
         kind: a short word for the system, such as ``pg``.
-        identity: distinguishes the sinks of an application, such as the table; no secrets, and
-            nothing that changes when a server moves, because branches are found by the name.
+        identity: a string that distinguishes this sink from the application's other sinks, such as
+            the table name. It must not contain secrets. It must not change when a server moves,
+            because prepared transactions are found by the sink's name.
     """
     digest = hashlib.sha256("\0".join(identity).encode()).hexdigest()
     return validate_sink_name(f"{kind}_{digest[:8]}")

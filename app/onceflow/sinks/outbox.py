@@ -1,11 +1,11 @@
 """The protocol of outbox sinks, which write rows exactly once after the Kafka commit.
 
 Outbox sinks serve systems that do not support two-phase commit. A yielded value is encoded into
-*messages* that join the epoch's Kafka transaction, in the topic ``<app>-<name>-outbox``. They are
-applied later, in the order of their partition, each run of them in one local transaction of the
-target together with its *progress row*: a compare-and-set from the expected offset to the next one.
-Even if several workers apply the same message, or apply it late, the compare-and-set lets it
-through once.
+*messages* that join the epoch's Kafka transaction, in the topic ``<app>-<name>-outbox``. The
+messages are applied to the target system later, in offset order. Each batch of messages is applied
+in one local transaction of the target. That transaction also updates the *progress row*, which
+stores the partition's next offset. The update is a compare-and-set. So a message takes effect only
+once, even if several workers apply it or a worker applies it late.
 
 This module defines the protocol. The engine decides when each method is called.
 ``onceflow.testing.outbox_contract`` tests an implementation against each rule.
@@ -29,12 +29,18 @@ from onceflow.sinks.participant import EncodedRows
 
 
 class OnRefused(StrEnum):
-    """The policy for rows that the target rejects, long after their input record was committed."""
+    """What an outbox sink does with a row that the target system rejects.
+
+    The rejection happens after the row's input record has been committed.
+    """
 
     DEAD_LETTER = "dead_letter"
     """Store rejected rows in ``onceflow_refused``, and copy them to the dead-letter queue."""
     STOP = "stop"
-    """Exit with code 1 at a rejected row, and again at each start until it is fixed."""
+    """Exit with code 1 when a row is rejected.
+
+    The worker exits again at every start until the cause is fixed.
+    """
 
 
 class ProgressMoved(ParticipantUnavailable):
@@ -69,7 +75,7 @@ class OutboxRun:
     refusal: str | None = None
 
     def __post_init__(self) -> None:
-        """Check the run's invariants."""
+        """Check that the offsets and the messages are consistent."""
         invariant(
             self.next_offset > self.offsets[-1] >= self.offsets[0] >= (self.expected or 0)
             and len(self.offsets) == len(self.messages)

@@ -3,8 +3,9 @@
 A *participant* is one configured sink that can prepare. A *branch* is the work of one commit epoch
 in a participant: one transaction of the external system that writes the rows and ends with a
 compare-and-set of the *marker row*. The branch is then prepared: durable, invisible, and finished
-later by any worker that knows Kafka's decision. The marker row is the proof of commit, and its
-``raised`` field fences a paused process after another worker has taken over its partitions.
+later by any worker that knows Kafka's decision. The marker row records the last commit of one
+worker instance (incarnation), so it proves that a branch was committed. Its ``raised`` field fences
+a paused process after another worker has taken over that process's partitions.
 
 Marker rows of dead incarnations are kept, about 200 bytes for each. An incarnation may be alive
 even if no commit marker in Kafka names it: a worker without partitions still needs its row. Only an
@@ -38,7 +39,10 @@ class Standing(StrEnum):
 
     ACTIVE = "active"
     RAISED = "raised"
-    """Fenced: another worker took over its partitions, so all its later prepares fail."""
+    """The worker instance is fenced, because another worker took over its partitions.
+
+    All its later attempts to prepare a transaction fail.
+    """
 
 
 class FinishOutcome(StrEnum):
@@ -51,11 +55,15 @@ class FinishOutcome(StrEnum):
     """
 
     DONE = "done"
-    """The branch is committed, by this call or earlier, as the marker row proves."""
+    """The prepared transaction is committed, either by this call or by an earlier call.
+
+    An earlier commit is recognized by the epoch that the sink has stored for the worker instance.
+    """
     MISSING = "missing"
-    """The branch is neither prepared nor recorded in the marker row. Its rows were lost outside the
-    protocol, for example by restoring a backup. An operator must investigate this heuristic
-    outcome.
+    """The sink has no prepared transaction with this id, and no record of its commit.
+
+    The rows were lost outside the protocol, for example because a backup was restored. An operator
+    must investigate this heuristic outcome.
     """
 
 
@@ -69,7 +77,10 @@ class MarkerRow:
     """
 
     commit_epoch: CommitEpoch
-    """The epoch of the instance's last committed branch in this sink; 0 if there is none."""
+    """The epoch of the last transaction that the worker instance committed in this sink.
+
+    It is 0 if the instance has not committed any transaction.
+    """
     raised: Standing
 
 
@@ -86,7 +97,10 @@ class EncodedRows(NamedTuple):
     rows: int
     """The number of rows."""
     size_bytes: int
-    """The approximate size of the rows, by which the engine limits an epoch."""
+    """The approximate size of the rows in bytes.
+
+    The worker uses it to limit the size of a transaction.
+    """
     payload: Any
     """The encoded rows, which only the sink that encoded them can read."""
 
@@ -244,4 +258,7 @@ class Participant(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """Close all connections, even dead ones, without error; keep prepared transactions."""
+        """Close all connections. This must not raise, even if a connection is broken.
+
+        Prepared transactions must remain.
+        """

@@ -30,7 +30,7 @@ from onceflow.columns.external_form import (
     SerializedFieldSet,
     json_default,
     may_contain_custom_objects,
-    object_to_columns,
+    object_to_database_row,
 )
 from onceflow.columns.parquet_encoding import table_to_rows
 from onceflow.columns.type_inspection import get_field_values, has_fields, is_pydantic_class
@@ -61,7 +61,10 @@ It is used only to detect these values, which the faster encoders write as null.
 
 _PACKED: Final = msgspec.msgpack.Encoder(enc_hook=_to_json_or_str)
 _NOT_FINITE: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
-"""Matches NaN and infinity in msgpack. Strings cannot match, but integers may."""
+"""Matches the msgpack encoding of NaN and infinity.
+
+The bytes of an integer may match by accident. The bytes of a string cannot match.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,12 +79,12 @@ class Delete:
     key: Any
 
 
-def to_row_items(value: object) -> Sequence[Row | Delete]:
+def to_rows_or_deletions(value: object) -> Sequence[Row | Delete]:
     if not is_row_collection(value):
-        return [_to_row_item(value)]
+        return [_to_row_or_deletion(value)]
     if is_columnar(value):
         return table_to_rows(value)
-    return [_to_row_item(each) for each in cast("Sequence[object]", value)]
+    return [_to_row_or_deletion(each) for each in cast("Sequence[object]", value)]
 
 
 def is_row_collection(value: object) -> bool:
@@ -93,7 +96,7 @@ def is_row_collection(value: object) -> bool:
     return is_list or is_columnar(cast("object", value))
 
 
-def _to_row_item(value: object) -> Row | Delete:
+def _to_row_or_deletion(value: object) -> Row | Delete:
     if isinstance(value, Delete):
         return value
     if isinstance(value, Mapping):
@@ -102,7 +105,7 @@ def _to_row_item(value: object) -> Row | Delete:
     for as_mapping in ("asdict", "_asdict"):
         if hasattr(value, as_mapping):
             return cast("Row", getattr(value, as_mapping)())
-    columns = object_to_columns(value)
+    columns = object_to_database_row(value)
     if columns is not None:
         return columns
     raise SerializationError(
@@ -112,8 +115,8 @@ def _to_row_item(value: object) -> Row | Delete:
     )
 
 
-def sink_not_open_error(sink: str) -> ConfigError:
-    """Return the error of a sink that is used before it is open."""
+def build_sink_not_open_error(sink: str) -> ConfigError:
+    """Return the error to raise when a sink is used before it has been opened."""
     return ConfigError(
         f"the {sink} was used before it was opened. Pass it to an agent (sink=[...]), or call "
         "open() first."
@@ -138,7 +141,10 @@ def format_column_definitions(
 def resolve_key_columns(
     key: str | Sequence[str] | None, table: str, create_table: Mapping[str, str] | None
 ) -> tuple[str, ...]:
-    """Return the columns of a sink's ``key``; none for a sink that appends."""
+    """Convert a sink's ``key`` argument to a tuple of column names.
+
+    The tuple is empty if the sink has no key, and so only appends rows.
+    """
     columns = (key,) if isinstance(key, str) else tuple(key or ())
     unknown = [name for name in columns if create_table is not None and name not in create_table]
     if unknown:
@@ -213,21 +219,28 @@ class RowValidator:
                 )
 
     def extract_delete_key(self, delete: Delete) -> tuple[Any, ...]:
-        """Return the values of a deletion's key; raises as `extract_key_values`."""
+        """Return the key values of a `Delete`.
+
+        Raises the same errors as `extract_key_values`.
+        """
         return extract_key_values(delete, self.key, self.table)
 
 
 def needs_json_storage(value: object) -> bool:
-    """Return whether a value can be stored only as JSON, like a container or an object."""
+    """Return whether a value can be stored only as JSON.
+
+    This is true for containers, and for objects with fields.
+    """
     cls = value.__class__
     is_container = issubclass(cls, dict | list | tuple | set | frozenset)
     return is_container or has_fields(cls) or hasattr(cls, "__json__")
 
 
 def prepare_for_msgspec(value: Any) -> Any:
-    """Convert a value to its external form if msgspec would encode it differently.
+    """Convert a value to plain data if it contains a pydantic dataclass.
 
-    msgspec would write the fields of a pydantic dataclass itself, without its serializer.
+    Otherwise msgspec would encode the dataclass's fields directly, and bypass pydantic's
+    serializer.
     """
     is_affected = may_contain_custom_objects(value) and _has_pydantic_dataclass(value)
     return PlainDataConverter(SerializedFieldSet.ALL)(value) if is_affected else value
@@ -244,14 +257,17 @@ def _has_pydantic_dataclass(value: Any) -> bool:
     return members is not None and _has_pydantic_dataclass(members)
 
 
-def to_checked_json(value: object, encoded: bytes) -> str:
-    """Return the JSON text of a value; raises as `reject_non_finite_floats`."""
+def to_json_text_rejecting_nan(value: object, encoded: bytes) -> str:
+    """Return ``encoded``, the JSON encoding of a value, as a string.
+
+    Raise SerializationError if the value contains NaN or infinity, which JSON cannot represent.
+    """
     reject_non_finite_floats(value, encoded)
     return encoded.decode()
 
 
 def reject_non_finite_floats(value: object, encoded: bytes) -> None:
-    """Raise SerializationError if a value's JSON encoding lost a NaN or an infinity.
+    """Raise SerializationError if a value that was encoded as JSON has NaN or infinity.
 
     JSON has neither infinity nor NaN, and encoders silently write null for them.
     """
@@ -279,7 +295,10 @@ def _may_contain_non_finite_float(value: object) -> bool:
 T = TypeVar("T")
 
 REJECTED_SEARCH_S_MAX: Final = 1.0
-"""The time limit of the search for rejected rows, during which processing is paused."""
+"""The time limit for finding out which rows a database rejects.
+
+Processing is paused during this search.
+"""
 
 
 def bisect_rejected_rows(
@@ -287,16 +306,18 @@ def bisect_rejected_rows(
     write: Callable[[Sequence[EncodedRows]], T | None],
     is_of_columns: Callable[[T], bool],
 ) -> Iterator[tuple[int, T]]:
-    """Yield (index, reason) for each rejected row, within `REJECTED_SEARCH_S_MAX`.
+    """Find the rows that the database rejects. Yield (index, reason) for each such row.
 
-    Each row is tried after all accepted rows before it.
+    The search stops after `REJECTED_SEARCH_S_MAX`. A row is tried only after all earlier accepted
+    rows have been written.
 
     Args:
         rows: the epoch's rows for the sink.
-        write: writes some rows, and returns None. If the database rejects them, it undoes the write
-            and returns the reason.
-        is_of_columns: returns whether a reason holds for all rows with the same columns, as when
-            the table lacks one. These rows are then not tried.
+        write: a function that writes some rows and returns None. If the database rejects the rows,
+            the function undoes the write and returns the reason.
+        is_of_columns: a function that returns whether a reason applies to all rows with the same
+            columns. An example is a column that the table lacks. Such rows are reported without
+            being tried.
     """
     until_s = env.monotonic() + REJECTED_SEARCH_S_MAX
     left = list(enumerate(rows))
@@ -314,15 +335,19 @@ def bisect_rejected_rows(
             yield number, reason
             at += 1
             if is_of_columns(reason):
-                columns = _get_yield_columns(row)
+                columns = _get_encoded_column_names(row)
                 yield from (
-                    (n, reason) for n, each in left[at:] if _get_yield_columns(each) == columns
+                    (n, reason)
+                    for n, each in left[at:]
+                    if _get_encoded_column_names(each) == columns
                 )
-                left[at:] = [each for each in left[at:] if _get_yield_columns(each[1]) != columns]
+                left[at:] = [
+                    each for each in left[at:] if _get_encoded_column_names(each[1]) != columns
+                ]
                 step = len(left)
 
 
-def _get_yield_columns(row: EncodedRows) -> object:
+def _get_encoded_column_names(row: EncodedRows) -> object:
     """Return the column names in the encoded rows of one yielded value."""
     if isinstance(row.payload, list):
         return [shape.columns for shape, _ in cast("list[Any]", row.payload)]

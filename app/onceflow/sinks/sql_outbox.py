@@ -1,8 +1,9 @@
 """The shared parts of SQL outbox sinks: the message format, and the bookkeeping tables.
 
-A message is msgpack: a version and *pieces*. A piece is rows with the same columns, or keys of rows
-to be deleted. Values are plain msgpack types that the sink can write without further conversion.
-Long yields become several messages, so that none comes near the brokers' size limit.
+A message is encoded with msgpack. It has a version and a list of row groups. A row group holds rows
+with the same columns, or the keys of rows to delete. Values are plain msgpack types that the sink
+can write without further conversion. A large yielded value is split into several messages, so that
+no message comes near the brokers' size limit.
 
 The statements that read and change the tables of progress and of rejected messages are here as
 well. A subclass for a database adds how statements run, how transactions begin and end, and how
@@ -67,7 +68,9 @@ _VERSIONS: Final = msgspec.msgpack.Decoder(_MessageVersion)
 def encode_outbox_messages(
     rows: Iterable[tuple[tuple[str, ...], bool, tuple[Any, ...]]],
 ) -> EncodedRows:
-    """Encode rows, given as (columns, whether it is a deletion, values), as outbox messages.
+    """Encode rows as outbox messages.
+
+    Each row is a tuple of its column names, whether it is a deletion, and its values.
 
     Raises:
         SerializationError: a value is not a plain msgpack type, or a number is too large.
@@ -118,7 +121,10 @@ def decode_outbox_message(message: bytes) -> Sequence[OutboxRowGroup]:
 
 
 def outbox_message_to_json(message: bytes) -> bytes:
-    """Return a message as human-readable JSON, with bytes in base64; empty if undecodable."""
+    """Convert an outbox message to human-readable JSON, with bytes in base64.
+
+    The result is empty if the message cannot be decoded.
+    """
     try:
         return msgspec.json.encode(decode_outbox_message(message))
     except (LaterVersion, SerializationError):
@@ -129,7 +135,10 @@ _SIZED: Final = frozenset({str, bytes})
 
 
 class SqlOutbox(OutboxSink):
-    """An outbox sink that keeps its progress and rejected messages in two SQL tables."""
+    """The base class of outbox sinks for SQL databases.
+
+    It keeps the applied outbox offsets in one table, and the rejected messages in another table.
+    """
 
     def __init__(
         self,
@@ -153,7 +162,7 @@ class SqlOutbox(OutboxSink):
         self._rejected_table = "onceflow_refused"
 
     @abstractmethod
-    def _execute_standalone(
+    def _execute_in_own_transaction(
         self, statement: str, values: Sequence[object]
     ) -> list[tuple[Any, ...]]:
         """Run a statement in a transaction of its own, and return its rows.
@@ -166,7 +175,7 @@ class SqlOutbox(OutboxSink):
         """Run a statement in the open transaction, and return how many rows it changed."""
 
     @abstractmethod
-    def _apply_run(self, run: OutboxRun) -> None:
+    def _write_message_batch(self, run: OutboxRun) -> None:
         """Write the rows of consecutive outbox messages in the open transaction."""
 
     @abstractmethod
@@ -174,14 +183,14 @@ class SqlOutbox(OutboxSink):
         """Roll back the open transaction, if there is one."""
 
     def progress(self) -> dict[int, Progress]:
-        rows = self._execute_standalone(
+        rows = self._execute_in_own_transaction(
             f"SELECT number, topic_id, next_offset FROM {self._progress_table}"
             " WHERE scope = ? AND sink = ?",
             [self._scope, self.name],
         )
         return {number: Progress(topic_id, offset) for number, topic_id, offset in rows}
 
-    def _write_runs(self, runs: Sequence[OutboxRun]) -> None:
+    def _write_batches_and_offsets(self, runs: Sequence[OutboxRun]) -> None:
         """Write batches of outbox messages and their new offsets in the open transaction.
 
         The offsets are updated first, in partition order. This lock order keeps two workers from
@@ -191,7 +200,7 @@ class SqlOutbox(OutboxSink):
             self._advance_stored_offset(run)
         for run in runs:
             if run.refusal is None:
-                self._apply_run(run)
+                self._write_message_batch(run)
             else:
                 self._store_rejected_message(run, run.refusal)
 
@@ -235,7 +244,7 @@ class SqlOutbox(OutboxSink):
             return []
         # The numbers are inlined, because SQLite limits the parameters of a statement.
         ours = ", ".join(str(int(number)) for number in sorted(numbers))
-        rows = self._execute_standalone(
+        rows = self._execute_in_own_transaction(
             f"SELECT topic_id, number, log_offset, error, message FROM {self._rejected_table}"
             f" WHERE scope = ? AND sink = ? AND NOT is_told AND number IN ({ours})"
             " ORDER BY number, log_offset LIMIT ?",
@@ -247,7 +256,7 @@ class SqlOutbox(OutboxSink):
         if not messages:
             return
         places = " OR ".join(["(topic_id = ? AND number = ? AND log_offset = ?)"] * len(messages))
-        self._execute_standalone(
+        self._execute_in_own_transaction(
             f"UPDATE {self._rejected_table} SET is_told = true"
             f" WHERE scope = ? AND sink = ? AND ({places})",
             [self._scope, self.name, *[part for each in messages for part in each.place]],
@@ -256,17 +265,17 @@ class SqlOutbox(OutboxSink):
     def delete_bookkeeping(self) -> bool:
         for table in (self._progress_table, self._rejected_table):
             statement = f"DELETE FROM {table} WHERE scope = ? AND sink = ?"
-            self._execute_standalone(statement, [self._scope, self.name])
+            self._execute_in_own_transaction(statement, [self._scope, self.name])
         return True
 
-    def _rejected_error(self, why: object, culprit: int | None) -> RowsRefused:
+    def _build_rows_rejected_error(self, why: object, culprit: int | None) -> RowsRefused:
         return RowsRefused(
             f"{self._place} rejected a row for table {self._table}: {why}. No rows of the same "
             "batch were written.",
             culprit=culprit,
         )
 
-    def _unavailable_error(self, why: object) -> ParticipantUnavailable:
+    def _build_unavailable_error(self, why: object) -> ParticipantUnavailable:
         return ParticipantUnavailable(
             f"an operation on {self._place} failed: {why}. No data is lost: the rows stay in "
             "Kafka, and the operation will be retried."

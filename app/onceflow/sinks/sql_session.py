@@ -63,7 +63,7 @@ class SqlSession(ABC, Generic[E]):
 
     @abstractmethod
     def is_lost(self) -> bool:
-        """Whether the last call left no usable connection."""
+        """Return whether the session has no usable connection after the last call."""
 
     @abstractmethod
     def disconnect(self) -> None:
@@ -81,7 +81,7 @@ class SqlSession(ABC, Generic[E]):
         return self._deadline_s - env.monotonic()
 
     @contextmanager
-    def connect_for_checks(self, table: str) -> Generator[None]:
+    def connect_for_startup_checks(self, table: str) -> Generator[None]:
         """Connect to the database for the startup checks of a server and a table.
 
         The checks run inside the ``with`` block. If they fail, the connection is closed.
@@ -115,7 +115,9 @@ class SqlSession(ABC, Generic[E]):
             on_failure.pop_all()
 
     def call_with_retries(self, attempt: Callable[[], T], should_retry: Callable[[E], bool]) -> T:
-        """Retry an idempotent call over lost connections until it succeeds or the deadline passes.
+        """Call an idempotent function, and retry it if the connection is lost.
+
+        The retries end when the call succeeds or the deadline passes.
 
         Args:
             attempt: the call.
@@ -137,7 +139,7 @@ class SqlSession(ABC, Generic[E]):
                     else self._get_error_unless_retriable(error, should_retry)
                 )
                 if final_error is not None:
-                    raise self.unavailable_error(final_error) from final_error
+                    raise self.build_unavailable_error(final_error) from final_error
             env.sleep(pause_s)
             pause_s = min(2 * pause_s, PARTICIPANT_CALL_RETRY_S_MAX)
 
@@ -155,8 +157,11 @@ class SqlSession(ABC, Generic[E]):
         self.disconnect()
         return None
 
-    def unavailable_error(self, error: E) -> ParticipantUnavailable:
-        """Wrap a driver error in `ParticipantUnavailable`, and close a lost connection."""
+    def build_unavailable_error(self, error: E) -> ParticipantUnavailable:
+        """Wrap a driver error in `ParticipantUnavailable`.
+
+        If the connection is lost, it is also closed.
+        """
         if self.is_lost():
             self.disconnect()
         return ParticipantUnavailable(
@@ -193,7 +198,7 @@ class SqlSession(ABC, Generic[E]):
             self.disconnect()
         return found
 
-    def rejected_error(self, table: str, found: Mapping[int | None, E]) -> RowsRefused:
+    def build_rows_rejected_error(self, table: str, found: Mapping[int | None, E]) -> RowsRefused:
         """Build the `RowsRefused` error for the yielded values that the database rejected.
 
         ``found`` maps the index of each rejected value to the database's error.

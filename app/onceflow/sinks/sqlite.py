@@ -48,13 +48,13 @@ from onceflow.sinks.rows import (
     Delete,
     Row,
     RowValidator,
+    build_sink_not_open_error,
     format_column_definitions,
     needs_json_storage,
     prepare_for_msgspec,
     quote_identifier,
-    sink_not_open_error,
-    to_checked_json,
-    to_row_items,
+    to_json_text_rejecting_nan,
+    to_rows_or_deletions,
 )
 from onceflow.sinks.sql_outbox import (
     OutboxRowGroup,
@@ -97,7 +97,7 @@ class SqliteRowEncoder:
         self._validator = RowValidator(table, self._affinities, required, key)
 
     def encode(self, value: object) -> EncodedRows:
-        return encode_outbox_messages(self._check_and_convert_rows(to_row_items(value)))
+        return encode_outbox_messages(self._check_and_convert_rows(to_rows_or_deletions(value)))
 
     def _check_and_convert_rows(
         self, rows: Sequence[Row | Delete]
@@ -131,7 +131,7 @@ class SqliteRowEncoder:
             fitted = (
                 plain
                 if affinity is None or plain is None
-                else _fit_to_affinity(affinity, plain, value)
+                else _convert_losslessly_for_affinity(affinity, plain, value)
             )
             if fitted is None and plain is not None:
                 better = "INTEGER" if type(plain) is int else "TEXT"
@@ -144,7 +144,9 @@ class SqliteRowEncoder:
 
 
 def get_column_affinity(type_name: str) -> ColumnAffinity | None:
-    """Return the affinity of a declared column type; None if it converts nothing (BLOB).
+    """Return the type affinity of a declared column type.
+
+    Return None for BLOB affinity, with which SQLite converts no values.
 
     Source: https://www.sqlite.org/datatype3.html 3.1
     """
@@ -159,10 +161,10 @@ def get_column_affinity(type_name: str) -> ColumnAffinity | None:
     return ColumnAffinity.REAL if is_real else ColumnAffinity.NUMERIC
 
 
-def _fit_to_affinity(affinity: ColumnAffinity, plain: Any, value: object) -> Any:
-    """Return a form of a value that a column of this affinity stores unchanged.
+def _convert_losslessly_for_affinity(affinity: ColumnAffinity, plain: Any, value: object) -> Any:
+    """Convert a value so that a column of this affinity stores it without loss.
 
-    Return None if SQLite would alter the value in every form.
+    Return None if there is no such conversion.
     """
     if type(plain) is float:
         # SQLite's own text would be shorter, so that two keys might become one.
@@ -179,9 +181,10 @@ def _fit_to_affinity(affinity: ColumnAffinity, plain: Any, value: object) -> Any
 
 
 def _is_text_preserved(affinity: ColumnAffinity, text: str, value: object) -> bool:
-    """Return whether a numeric column preserves a string.
+    """Return whether a numeric column would store a string without changing it.
 
-    For a Decimal, the numeric value must survive; for other values, every character must.
+    SQLite converts a string that looks like a number. If the string came from a Decimal, only the
+    numeric value must stay the same. Otherwise every character must stay the same.
     """
     if _NUMBER.fullmatch(text.strip()) is None:
         return True
@@ -222,10 +225,10 @@ def _encode_json(value: object) -> str:
     try:
         value = prepare_for_msgspec(value)
         try:
-            return to_checked_json(value, _JSON(value))
+            return to_json_text_rejecting_nan(value, _JSON(value))
         except TypeError:  # msgspec sorts only keys that are strings
             value = msgspec.to_builtins(value, str_keys=True, enc_hook=json_default)
-            return to_checked_json(value, _JSON(value))
+            return to_json_text_rejecting_nan(value, _JSON(value))
     except (TypeError, ValueError, SerializationError) as error:
         raise SerializationError(
             f"accepts a list or dict only if it can be serialized as JSON: {error}."
@@ -253,7 +256,10 @@ _CONVERSIONS: Final[tuple[tuple[Any, Callable[[Any], Any]], ...]] = (
     (tuple, _encode_json),
     (Mapping, _encode_json),
 )
-"""The converters for non-SQLite types and their subclasses; the first match applies."""
+"""The converters for Python types that SQLite cannot store directly.
+
+A converter also applies to subclasses of its type. The first converter that matches is used.
+"""
 
 
 _VERSION_MIN: Final = (3, 24)
@@ -339,7 +345,7 @@ class SQLite(SqlOutbox):
 
     def encode(self, value: object) -> EncodedRows:
         if self._encoder is None:
-            raise sink_not_open_error(f"sink of table {self._table}")
+            raise build_sink_not_open_error(f"sink of table {self._table}")
         return self._encoder.encode(value)
 
     def open(self, scope: Scope) -> str:
@@ -418,7 +424,7 @@ class SQLite(SqlOutbox):
             (self._table,),
         ).fetchall()
         if not found:
-            raise self._table_error(
+            raise self._build_table_config_error(
                 "does not exist. Create the table, or let the sink create it with "
                 "create_table={column: type}."
             )
@@ -435,16 +441,18 @@ class SQLite(SqlOutbox):
         for name, kind in (self._create_table or {}).items():
             wanted = kind.split()[0].upper() if kind.split() else ""
             if name not in have or wanted != (have[name].upper().split() or [""])[0]:
-                raise self._table_error(
+                raise self._build_table_config_error(
                     f"exists, but its column {name!r} is {have.get(name, 'missing')!r}, whereas "
                     f"create_table declares {kind!r}. Alter the table, or change create_table."
                 )
         self._check_upsert_key(connection, {name: pk for name, *_, pk in found})
         every = OutboxRowGroup(tuple(have), is_delete=False, rows=[])
         try:
-            connection.execute(f"EXPLAIN {self._get_statement(every)}", [None] * len(have))
+            connection.execute(
+                f"EXPLAIN {self._get_insert_or_delete_statement(every)}", [None] * len(have)
+            )
         except sqlite3.OperationalError as error:
-            raise self._table_error(f"cannot be written: {error}.") from error
+            raise self._build_table_config_error(f"cannot be written: {error}.") from error
         return columns
 
     def _check_upsert_key(self, connection: sqlite3.Connection, primary: dict[str, int]) -> None:
@@ -457,13 +465,13 @@ class SQLite(SqlOutbox):
             keys.append({name for (name,) in named})
         if self._key and set(self._key) not in keys:
             listed = ", ".join(map(quote_identifier, self._key))
-            raise self._table_error(
+            raise self._build_table_config_error(
                 f"has no primary key or unique index on exactly ({listed}), which upserts "
                 f"require. Run CREATE UNIQUE INDEX ... ON {quote_identifier(self._table)} "
                 f"({listed})."
             )
 
-    def _table_error(self, problem: str) -> ConfigError:
+    def _build_table_config_error(self, problem: str) -> ConfigError:
         return ConfigError(
             f"table {self._table} in {self._path} {problem} No records were processed."
         )
@@ -483,7 +491,7 @@ class SQLite(SqlOutbox):
             connection.execute(_WITH_FOREIGN_KEYS)
         return self._connection
 
-    def _execute_standalone(
+    def _execute_in_own_transaction(
         self, statement: str, values: Sequence[object]
     ) -> list[tuple[Any, ...]]:
         try:
@@ -499,25 +507,25 @@ class SQLite(SqlOutbox):
         try:
             self._roll_back_write()
             self._get_connection().execute("BEGIN IMMEDIATE")
-            self._write_runs(runs)
+            self._write_batches_and_offsets(runs)
         except (LaterVersion, RowsRefused):
             self._roll_back_write()
             raise
         except sqlite3.Error as error:
             raise self._close_after_error(error) from error
 
-    def _apply_run(self, run: OutboxRun) -> None:
+    def _write_message_batch(self, run: OutboxRun) -> None:
         connection = self._get_connection()
         for index, message in enumerate(run.messages):
             try:
                 for piece in decode_outbox_message(message):
                     self._write_row_group(connection, piece)
             except (*_DATA_ERRORS, SerializationError) as error:
-                raise self._rejected_error(error, index) from error
+                raise self._build_rows_rejected_error(error, index) from error
 
     def _write_row_group(self, connection: sqlite3.Connection, piece: OutboxRowGroup) -> None:
         """Write rows with the same columns."""
-        statement = self._get_statement(piece)
+        statement = self._get_insert_or_delete_statement(piece)
         try:
             connection.executemany(statement, piece.rows)
         except sqlite3.OperationalError as error:
@@ -530,7 +538,7 @@ class SQLite(SqlOutbox):
                 fresh.execute(f"EXPLAIN {statement}", [None] * len(piece.columns))
             raise sqlite3.DataError(str(error)) from error
 
-    def _get_statement(self, piece: OutboxRowGroup) -> str:
+    def _get_insert_or_delete_statement(self, piece: OutboxRowGroup) -> str:
         known = self._statements.get((piece.columns, piece.is_delete))
         if known is not None:
             return known
@@ -557,7 +565,7 @@ class SQLite(SqlOutbox):
             self._get_connection().execute("COMMIT")
         except _DATA_ERRORS as error:
             self._roll_back_write()
-            raise self._rejected_error(error, None) from error
+            raise self._build_rows_rejected_error(error, None) from error
         except sqlite3.Error as error:
             raise self._close_after_error(error) from error
 
@@ -574,4 +582,4 @@ class SQLite(SqlOutbox):
     def _close_after_error(self, error: sqlite3.Error) -> ParticipantUnavailable:
         # A new connection finds out whether the transaction was committed.
         self.close()
-        return self._unavailable_error(error)
+        return self._build_unavailable_error(error)

@@ -1,6 +1,8 @@
-"""Local state: one RocksDB per task, written only after Kafka has committed.
+"""Local state stores: one RocksDB database per task.
 
-The only importer of rocksdict. Kafka's changelog is the truth, and this package is a cache of it
-that is never ahead. Whenever something here cannot be trusted, it is wiped and rebuilt, and the
-reason is reported. Imports no Kafka client and no Faust.
+A store is written only after Kafka has committed. The changelog in Kafka is the source of truth. A
+store is a cache of the changelog, and is never ahead of it. A store that cannot be trusted is wiped
+and rebuilt, and the reason is reported.
+
+Only this package imports rocksdict. It imports no Kafka client and no Faust.
 """

@@ -5,7 +5,7 @@ called ``default`` too. All writes go without write-ahead log, see ``task_store`
 lock back only when the last handle, iterator and family object is gone, so ``close`` drops all of
 them, and every iteration must end with the store.
 
-rocksdict raises bare ``Exception`` with the text of a RocksDB ``Status`` ("IO error: ...",
+rocksdict raises bare ``Exception`` with the text of a RocksDB ``ReplicaStatus`` ("IO error: ...",
 "Corruption: ..."), so the text decides which error is raised here. Every call into rocksdict that
 can fail is in a ``try`` whose handler raises ``translate_rocksdb_error(...)``; nothing outside this
 package sees a rocksdict error.
@@ -57,15 +57,17 @@ _MISSING = "No such file or directory"
 
 
 def translate_rocksdb_error(error: Exception, path: Path) -> Exception:
-    """Return the onceflow error to raise for a rocksdict ``error`` in the store at ``path``.
+    """Convert an error from rocksdict to the onceflow error that should be raised.
 
-    Also empties the frames that ``error`` has passed through: a cursor kept alive by a traceback
-    would keep RocksDB's lock, and the store could not be opened again while the error is handled.
+    ``path`` is the store's directory. This function also clears the frames in the error's
+    traceback. Otherwise the traceback could keep a cursor alive, and the cursor would keep
+    RocksDB's lock. The store could then not be reopened while the error is handled.
 
     Returns:
-        ConfigError: the store is open elsewhere. TaskCorrupted: files are damaged or missing, wipe
-        and restore. StorageFailed: the disk is full, read-only or broken. An error that is not from
-        RocksDB (a programming error, an interrupt) is returned as it is.
+        ConfigError if the store is open elsewhere. TaskCorrupted if files are damaged or missing;
+        the store must then be wiped and restored. StorageFailed if the disk is full, read-only or
+        broken. An error that is not from RocksDB, such as a programming error or an interrupt, is
+        returned unchanged.
     """
     traceback.clear_frames(error.__traceback__)
     text = str(error)
@@ -98,8 +100,9 @@ def build_store_locked_error(path: Path, details: str) -> ConfigError:
 
 
 _MEMTABLE_SHARE = 4
-"""The memory budget is divided by this number to get the memtables' share. The rest goes to the
-block cache, which helps reads more.
+"""The divisor for the memtables' part of the memory budget: 4 means a quarter.
+
+The rest of the budget goes to the block cache, where it speeds up reads more.
 """
 
 _STALL_STEP_S = 0.001
@@ -120,8 +123,10 @@ memtables stay in the CPU cache: a random insert takes 0.8 us, against 1.7 us at
 """
 
 _FILTER_SHARE = 0.01
-"""The size of a memtable's Bloom filter, as a fraction of the memtable. Most lookups miss the
-memtable, and without a filter these misses take a tenth of the time of an agent whose keys are new.
+"""The size of a memtable's Bloom filter, as a fraction of the memtable's size.
+
+Most lookups do not find their key in the memtable. Without a filter, these misses take a tenth of
+the time of an agent that mostly sees new keys.
 """
 
 _FILTERS_SHARE = 4
@@ -139,16 +144,21 @@ memtables long before that.
 _L0_MERGE_FILES = 8
 _L1_BYTES = 16 * 1024 * 1024
 _FILE_BYTES = 8 * 1024 * 1024
-"""The shape of the LSM tree. Level 1 is as large as the data that one compaction merges into it;
-with RocksDB's default of 256 MB, every compaction rewrites the whole table. Measured with 12 tables
-of 16 MB, this takes 1.1 instead of 1.8 us of CPU time per row, with a third of the stalls.
+"""The target size of an SST file. With the constants above, it shapes the LSM tree.
+
+Level 1 is kept as small as the data that one compaction merges into it. With RocksDB's default of
+256 MB, every compaction would rewrite the whole table. Measured with 12 tables of 16 MB, these
+settings reduce the CPU time per row from 1.8 to 1.1 us. They reduce the stalls to a third.
 """
 
 _L1_BYTES_MAX = 64 * 1024 * 1024
 _L1_TOTAL_BYTES = 512 * 1024 * 1024
-"""Maximum size of level 1 per table, and for all tables together. A larger level 1 saves a level: a
-busy table of 0.8 GB rewrites 250 instead of 550 bytes per changed 80-byte row. But with few writes,
-each compaction rewrites that level for a few rows, a cost that grows with the number of tables.
+"""The maximum size of RocksDB's level 1, summed over all tables.
+
+``_L1_BYTES_MAX`` is the maximum for one table. A larger level 1 lets a table have one level fewer.
+A busy table of 0.8 GB then rewrites 250 instead of 550 bytes for each changed 80-byte row. But if
+there are few writes, each compaction rewrites all of level 1 for a few rows. That cost grows with
+the number of tables.
 """
 
 _RESERVED_FILES = 10
@@ -159,12 +169,17 @@ _FILE_GROWTH = 2
 
 _L0_SLOWDOWN_FILES = 32
 _L0_STOP_FILES = 64
-"""The numbers of level-0 files at which RocksDB slows down and stops writes. They are above the
-defaults, because files are small and a delayed write delays the whole worker.
+"""The number of level-0 files at which RocksDB stops writes.
+
+At ``_L0_SLOWDOWN_FILES``, it slows writes down. Both limits are above RocksDB's defaults, because
+the files are small, and because a delayed write delays the whole worker.
 """
 
 BLOOM_BITS = 10
-"""Bits per key of the filters: 1 % of the reads of missing keys go to disk."""
+"""The number of Bloom filter bits per key.
+
+With this size, only 1 % of the lookups of missing keys go to disk.
+"""
 
 
 class StoreMemoryBudget:
@@ -214,11 +229,18 @@ class StoreMemoryBudget:
         """Maps each open store's ``flush`` function to its ``flush_if_old`` function."""
         self._checked_ms: int | None = None
         self._registry_lock: Final = env.lock()
-        """Stores are added on the event loop and removed on the thread that closes them, while a
-        restoring thread iterates over all of them."""
+        """Protects the collection of open stores, which several threads use.
+
+        The event loop adds stores. The thread that closes a store removes it. A restore thread
+        iterates over all stores.
+        """
 
     def register(self, flush: Callable[[], None], flush_if_old: Callable[[int], None]) -> None:
-        """Add a store, to be flushed when memory is short or its rows are old."""
+        """Register a store, so that the budget can flush it.
+
+        The store is flushed when memory is short, or when its rows have been unflushed for too
+        long.
+        """
         with self._registry_lock:
             self._stores[flush] = flush_if_old
 
@@ -230,10 +252,12 @@ class StoreMemoryBudget:
     def flush_stores_if_needed(self, now_ms: int) -> None:
         """Flush stores if necessary. Every write to any store must end with this call.
 
-        Stores whose oldest unflushed row is due are flushed in the background, idle ones too, which
-        bounds what a killed worker replays. Where memtables exceed their share, all stores are
-        flushed and the caller waits, without holding the GIL: flushes that cannot keep up
-        (a slow disk, a busy machine) must slow the worker down rather than fill its memory.
+        A store is flushed in the background if its oldest unflushed row is too old. This includes
+        idle stores. It limits how much a killed worker must restore from the changelog.
+
+        If the memtables exceed their share of the budget, all stores are flushed. The caller then
+        waits, without holding the GIL. So a slow disk or a busy machine slows the worker down
+        instead of filling its memory.
         """
         is_known, self._checked_ms = now_ms == self._checked_ms, now_ms
         if is_known and self.memtable_bytes() <= self.memtable_bytes_max:
@@ -252,12 +276,15 @@ class StoreMemoryBudget:
 
     @contextmanager
     def force_flush_on_write(self) -> Generator[None, None, None]:
-        """Make the next write of any store flush all its column families, in the background.
+        """Make a write inside the ``with`` block flush all column families of its store.
 
-        rocksdict's ``flush`` flushes one column family, also under ``atomic_flush``: a position
-        could reach the disk without its rows (seen with rocksdict 0.3.29: after a kill the position
-        was there and the tables were empty). A full write buffer flushes all families atomically,
-        so the budget pretends to be full for the duration of one write.
+        The flush is atomic, and runs in the background. rocksdict's own ``flush`` is not safe,
+        because it flushes only one column family, even with ``atomic_flush``. A changelog offset
+        could then reach the disk without its rows. This was seen with rocksdict 0.3.29: after a
+        kill, the offset was stored but the tables were empty.
+
+        A full write buffer does flush all column families atomically. So the budget pretends to be
+        full for one write.
         """
         self._write_buffers.set_buffer_size(1)
         try:
@@ -326,7 +353,10 @@ _Value = TypeVar("_Value")
 
 
 class _OpenTableMap(dict[str, _Value]):
-    """A dict by table name that raises `InvariantViolation` for a table that is not open."""
+    """A dict that is keyed by the names of the open tables.
+
+    Looking up a table that is not open raises `InvariantViolation`.
+    """
 
     def __missing__(self, table: str) -> NoReturn:
         raise InvariantViolation(
@@ -373,8 +403,11 @@ class RocksDatabase:
         except Exception as error:
             raise translate_rocksdb_error(error, self.path) from error
 
-    def wait_flushed(self) -> None:
-        """Wait until a started flush has written all tables, for at most STORE_CLOSE_S_MAX."""
+    def wait_until_flushed(self) -> None:
+        """Wait until the running flush has written all tables to disk.
+
+        The wait ends after STORE_CLOSE_S_MAX at the latest.
+        """
         until_s = monotonic() + limits.STORE_CLOSE_S_MAX
         while self._has_unflushed_rows() and monotonic() < until_s:
             sleep(_FLUSH_STEP_S)

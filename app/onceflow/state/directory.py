@@ -1,4 +1,4 @@
-"""A store's directory: which worker holds it, and whether its files can be trusted and opened.
+"""Locks the directory of a state store, and decides whether its files can be trusted.
 
 Each directory has a marker file, written before RocksDB's files and locked (``flock``) while the
 store is open. The marker makes sure that only directories that onceflow created are ever emptied.
@@ -54,7 +54,7 @@ rebuilt, never converted, because the changelog holds the same rows.
 """
 
 WHOLE_STORE = "*"
-"""Key of a rebuild reason that concerns all tables of a store."""
+"""The key that is used instead of a table name when the whole store must be rebuilt."""
 
 
 class StoreIdentity(NamedTuple):
@@ -92,15 +92,24 @@ class StoreMetadata:
     app: str = ""
     cluster_id: str = ""
     applied_ms: int | None = None
-    """The wall-clock time at which the last epoch was applied; None before the first."""
+    """The wall-clock time at which the last committed transaction was written to the store.
+
+    It is None if no transaction has been written yet.
+    """
     topic_ids: dict[str, str] = field(default_factory=dict[str, str])
     positions: dict[str, int] = field(default_factory=dict[str, int])
-    """Next changelog offset to replay, per table that has rows."""
+    """The next changelog offset to restore, for each table that has rows."""
     as_of_ms: dict[str, int] = field(default_factory=dict[str, int])
-    """For each table that is loaded from its changelog, the time when it was last complete."""
+    """The time at which each table was last caught up with its changelog.
 
-    def complete_as_of_ms(self, table: str) -> int | None:
-        """Return the time at which ``table`` was last complete, or None if it was never written."""
+    Only tables that are being loaded from their changelog have an entry.
+    """
+
+    def get_last_caught_up_ms(self, table: str) -> int | None:
+        """Return the time at which ``table`` was last caught up with its changelog.
+
+        Return None if the table was never written.
+        """
         return self.as_of_ms.get(table, self.applied_ms)
 
 
@@ -149,7 +158,7 @@ def _find_table_rebuild_reason(
             f"the changelog of table {table!r} was deleted and recreated: its topic id is "
             f"{topic_id}, but the store was built from id {stored.topic_ids.get(table)}",
         )
-    as_of_ms = stored.complete_as_of_ms(table)
+    as_of_ms = stored.get_last_caught_up_ms(table)
     if as_of_ms is None or as_of_ms - now_ms > STORE_CLOCK_SKEW_MS:
         return RebuildReason(
             RebuildCause.CLOCK,
@@ -181,18 +190,18 @@ _AS_OF_PREFIX = b"as_of_ms/"
 _NUMBER_BYTES = 8
 
 
-def topic_id_key(table: str) -> bytes:
-    """Return the metadata key of a table's changelog topic id."""
+def build_topic_id_metadata_key(table: str) -> bytes:
+    """Return the metadata key under which the id of a table's changelog topic is stored."""
     return _TOPIC_PREFIX + table.encode()
 
 
-def position_key(table: str) -> bytes:
-    """Return the metadata key of a table's next changelog offset."""
+def build_changelog_offset_key(table: str) -> bytes:
+    """Return the metadata key under which a table's next changelog offset is stored."""
     return _POSITION_PREFIX + table.encode()
 
 
-def as_of_time_key(table: str) -> bytes:
-    """Return the metadata key of the time when a table was last caught up with its changelog."""
+def build_caught_up_time_key(table: str) -> bytes:
+    """Return the metadata key that stores when a table last caught up with its changelog."""
     return _AS_OF_PREFIX + table.encode()
 
 
@@ -205,7 +214,7 @@ def decode_metadata(rows: Iterable[tuple[bytes, bytes]]) -> StoreMetadata:
     """Decode the metadata of a store.
 
     Raises:
-        TaskCorrupted: a row is not as this module writes it. Wipe and restore.
+        TaskCorrupted: a metadata row is malformed. The store must be wiped and restored.
     """
     found = StoreMetadata()
     for key, value in rows:
@@ -237,7 +246,10 @@ def _decode_number(key: bytes, value: bytes) -> int:
 
 
 MARKER_NAME = "onceflow-store.json"
-"""Name of the marker file in a store's directory."""
+"""The name of the file that marks a directory as a state store.
+
+The file is locked while the store is open.
+"""
 
 
 def require_writable_directory(path: Path, chosen_by: str) -> None:
@@ -245,7 +257,8 @@ def require_writable_directory(path: Path, chosen_by: str) -> None:
 
     Args:
         path: the directory.
-        chosen_by: options or variables that choose another directory, for the message.
+        chosen_by: the options or variables that select this directory. The error message names
+            them.
     """
     try:
         path.mkdir(parents=True, exist_ok=True)
@@ -261,11 +274,12 @@ def require_writable_directory(path: Path, chosen_by: str) -> None:
 
 
 class StoreDirectory:
-    """A store's directory, held by this process until ``release``.
+    """The directory of a state store. This process locks it until ``release`` is called.
 
     Raises:
-        ConfigError: it is held by another process, or it holds files that are not a store's.
-        StorageFailed: it cannot be created or written.
+        ConfigError: another process has locked the directory, or the directory contains files that
+            do not belong to a store.
+        StorageFailed: the directory cannot be created or written.
     """
 
     def __init__(self, path: Path) -> None:
@@ -274,8 +288,12 @@ class StoreDirectory:
             self._marker_fd = self._acquire_lock()
 
     def find_rebuild_reason(self) -> RebuildReason | None:
-        """Return why the store must be rebuilt without being opened, or None."""
-        marker = self._read_marker()
+        """Return the reason why the store must be rebuilt, or None if none is found.
+
+        This check runs before RocksDB is opened. It detects another format version, and damaged or
+        missing files.
+        """
+        marker = self._read_marker_file()
         version = marker.get("format")
         if version != FORMAT_VERSION:
             return RebuildReason(
@@ -291,13 +309,16 @@ class StoreDirectory:
         return None
 
     def mark_opened(self) -> None:
-        """Record that RocksDB's files exist, so that a store that lost them does not look new."""
-        if not self._read_marker().get("opened"):
-            self._write_marker({"format": FORMAT_VERSION, "opened": True})
+        """Record that RocksDB has created its files in this directory.
+
+        If the files disappear later, the store then counts as damaged instead of new.
+        """
+        if not self._read_marker_file().get("opened"):
+            self._write_marker_file({"format": FORMAT_VERSION, "opened": True})
 
     def mark_damaged(self, text: str) -> None:
         """Record in the marker file that files are damaged, so that the next open wipes them."""
-        self._write_marker({"format": FORMAT_VERSION, "opened": True, "damage": text})
+        self._write_marker_file({"format": FORMAT_VERSION, "opened": True, "damage": text})
 
     def wipe(self) -> None:
         """Delete all files except the marker file, and reset the marker's contents. The marker file
@@ -311,7 +332,7 @@ class StoreDirectory:
                     shutil.rmtree(entry)
                 else:
                     entry.unlink()
-        self._write_marker({"format": FORMAT_VERSION})
+        self._write_marker_file({"format": FORMAT_VERSION})
 
     def remove(self) -> None:
         """Remove the directory itself and release the lock."""
@@ -345,13 +366,13 @@ class StoreDirectory:
         self._marker_fd = marker_fd
         try:
             if os.fstat(marker_fd).st_size == 0:
-                self._write_marker({"format": FORMAT_VERSION})
+                self._write_marker_file({"format": FORMAT_VERSION})
         except StorageFailed:
             self.release()
             raise
         return marker_fd
 
-    def _read_marker(self) -> dict[str, object]:
+    def _read_marker_file(self) -> dict[str, object]:
         with _translate_os_errors(self.path):
             text = os.pread(self._marker_fd, 65_536, 0)
         try:
@@ -360,10 +381,11 @@ class StoreDirectory:
             return {"format": None}
         return cast("dict[str, object]", contents) if isinstance(contents, dict) else {}
 
-    def _write_marker(self, contents: dict[str, object]) -> None:
-        """Overwrite the marker in place: replacing the file would lose the lock on it.
+    def _write_marker_file(self, contents: dict[str, object]) -> None:
+        """Overwrite the contents of the store's marker file.
 
-        A half-written marker reads as an unknown format, so that the store is rebuilt.
+        The file is not replaced, because that would lose the lock on it. A half-written file is
+        read as an unknown format version, so the store is then rebuilt.
         """
         with _translate_os_errors(self.path):
             text = orjson.dumps(contents)

@@ -1,6 +1,7 @@
 """Encodes the subscriptions, responses and subscriber lists of foreign-key joins.
 
-Each begins with JSON or plain words, so that people can read the stored rows and sent records.
+Each encoding begins with JSON or plain words, so that people can read the stored rows and sent
+records.
 """
 
 from __future__ import annotations
@@ -10,15 +11,19 @@ from typing import NamedTuple
 import orjson
 
 from onceflow.decisions.joins.table_join import (
+    ForeignKeySubscription,
     KeyRange,
-    Subscription,
     SubscriptionResponseStatus,
     SubscriptionState,
 )
 
 
 class ForeignKeySubscriber(NamedTuple):
-    """A left entry that subscribes to a right key: (right key, left partition, left key)."""
+    """An entry of the left table that refers to a key of the right table.
+
+    In a foreign-key join, this entry is notified when the value of the right key changes. The
+    fields are the right key, the left entry's partition and the left entry's key.
+    """
 
     wanted: bytes
     number: int
@@ -47,31 +52,38 @@ def pack_subscriber(subscriber: ForeignKeySubscriber) -> bytes:
 
 
 def unpack_subscriber(row_key: bytes) -> ForeignKeySubscriber:
-    """Decode the output of `pack_subscriber`."""
+    """Decode a store key that `pack_subscriber` has encoded into a `ForeignKeySubscriber`."""
     _, right_key, number, key = orjson.loads(row_key)
     return ForeignKeySubscriber(_key_from_json(right_key), number, _key_from_json(key))
 
 
 def subscriber_key_range(right_key: bytes) -> KeyRange:
-    """Return the store key range of all subscribers of a right key."""
+    """Return the range of store keys that holds the subscribers of one right-table key.
+
+    A subscriber is an entry of the left table that refers to this key.
+    """
     start = b'["asks",%b,' % _key_to_json(right_key)
     return start, start[:-1] + b"-"
 
 
 SUBSCRIBER_RANGE: KeyRange = b'["asks",', b'["asks-'
-"""The store key range of all subscribers."""
+"""The range of store keys that holds all subscribers of a foreign-key join."""
 
 PENDING_RANGE: KeyRange = b'["left",', b'["left-'
-"""The store key range of the pending-notification rows, which sort after the subscribers."""
+"""The range of store keys that holds the rows that track unsent notifications.
+
+Such a row exists while some left entries have not been notified of a change in the right table.
+These keys sort after the keys of the subscribers.
+"""
 
 
-def pack_pending_key(right_key: bytes) -> bytes:
+def pack_pending_notification_key(right_key: bytes) -> bytes:
     """Return the store key of the row that tracks unsent notifications for a right key."""
     return b'["left",%b]' % _key_to_json(right_key)
 
 
-def unpack_pending_key(row_key: bytes) -> bytes:
-    """Return the right key that was passed to `pack_pending_key`."""
+def unpack_pending_notification_key(row_key: bytes) -> bytes:
+    """Extract the right-table key from the store key of a pending-notification row."""
     return _key_from_json(orjson.loads(row_key)[1])
 
 
@@ -81,12 +93,16 @@ def pack_key_ranges(key_ranges: tuple[KeyRange, ...]) -> bytes:
 
 
 def unpack_key_ranges(row: bytes) -> tuple[KeyRange, ...]:
-    """Decode the output of `pack_key_ranges`."""
+    """Decode the key ranges that `pack_key_ranges` has encoded."""
     return tuple([(start.encode(), stop.encode()) for start, stop in orjson.loads(row)])
 
 
 def pack_subscription_state(state: SubscriptionState) -> bytes:
-    """Encode a subscription state: a subscription line, a status line and the right value."""
+    """Encode the state of a foreign-key subscription.
+
+    The first line identifies the subscription. The second line has the status of the response. The
+    value from the right table follows.
+    """
     (key, number, version), status, right = state
     return b"%d %d %b\n%b\n%b" % (
         number,
@@ -103,7 +119,7 @@ def unpack_subscription_state(row: bytes) -> SubscriptionState:
     number, version, key = subscription.split(b" ", 2)
     status = _STATUS_BY_WORD[word]
     return SubscriptionState(
-        Subscription(_key_from_json(orjson.loads(key)), int(number), int(version)),
+        ForeignKeySubscription(_key_from_json(orjson.loads(key)), int(number), int(version)),
         status,
         right if status is SubscriptionResponseStatus.FOUND else None,
     )

@@ -1,6 +1,8 @@
-"""The row format of join buffers: a header line with lengths, followed by the encoded values.
+"""The row format of the buffers of stream-stream joins.
 
-So a join need not decode them, and people can still read the stored rows and sent records.
+A row starts with a header line that gives the length of each value. The encoded values follow. With
+this format, a join does not need to decode the values. People can also read the stored rows and the
+sent records.
 """
 
 from __future__ import annotations
@@ -18,15 +20,21 @@ needs no timer.
 
 
 class BufferedRecordBlock(list[BufferedRecord]):
-    """The buffered records of one key and side in one block of time, in arrival order."""
+    """The records that a join has buffered for one key in one time interval.
+
+    All records come from the same side of the join. They are in order of arrival.
+    """
 
     __slots__ = ("size_bytes",)
 
     size_bytes: int
 
 
-def pack_block(block: BufferedRecordBlock) -> bytes:
-    """Encode a block as a line ``[[time, timer name, length], ...]``, followed by the values."""
+def pack_buffered_records(block: BufferedRecordBlock) -> bytes:
+    """Encode a block of buffered join records as one row.
+
+    The row starts with the line ``[[time, timer name, length], ...]``. The values follow.
+    """
     if len(block) == 1 and not block[0][1]:  # the most common case
         at_ms, _, value = block[0]
         return b'[[%d,"",%d]]\n%b' % (at_ms, len(value), value)
@@ -34,8 +42,8 @@ def pack_block(block: BufferedRecordBlock) -> bytes:
     return b"".join([head, b"\n", *[value for _, _, value in block]])
 
 
-def unpack_block(row: bytes) -> BufferedRecordBlock:
-    """Decode the output of `pack_block`."""
+def unpack_buffered_records(row: bytes) -> BufferedRecordBlock:
+    """Decode a stored row into a block of buffered join records."""
     head, _, values = row.partition(b"\n")
     block = BufferedRecordBlock()
     start = 0
@@ -47,16 +55,19 @@ def unpack_block(row: bytes) -> BufferedRecordBlock:
 
 
 def strip_timer_names(row: bytes) -> bytes:
-    """Return an encoded block with the timer names of all its records removed."""
+    """Remove the timer names from the records in an encoded row of a join buffer."""
     if b"/" not in row.partition(b"\n")[0]:  # every timer name contains a slash
         return row
-    block = unpack_block(row)
+    block = unpack_buffered_records(row)
     block[:] = [(at_ms, "", value) for at_ms, _, value in block]
-    return pack_block(block)
+    return pack_buffered_records(block)
 
 
-def pack_pair(left: bytes | None, right: bytes | None) -> bytes:
-    """Encode two values: a line with their lengths (``-`` for a missing value), then the values."""
+def pack_joined_values(left: bytes | None, right: bytes | None) -> bytes:
+    """Encode the left and right values of a join result.
+
+    The first line has the two lengths, with ``-`` for a missing value. The two values follow.
+    """
     if left is None:
         return b"- %d\n%b" % (len(right or b""), right or b"")
     if right is None:
@@ -64,8 +75,8 @@ def pack_pair(left: bytes | None, right: bytes | None) -> bytes:
     return b"%d %d\n%b%b" % (len(left), len(right), left, right)
 
 
-def unpack_pair(value: bytes) -> tuple[bytes | None, bytes | None]:
-    """Decode the output of `pack_pair`."""
+def unpack_joined_values(value: bytes) -> tuple[bytes | None, bytes | None]:
+    """Decode a join result into its left and right values. A missing value is None."""
     head, _, values = value.partition(b"\n")
     first, second = head.split(b" ")
     if first == b"-":

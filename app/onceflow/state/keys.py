@@ -1,4 +1,6 @@
-"""Converts changelog keys to store keys that sort by time, and back, byte for byte.
+"""Converts between changelog keys and store keys.
+
+Store keys sort by time. The conversion is exactly reversible.
 
 Plain tables use the changelog key as it is. A windowed table's changelog key is what Faust writes,
 ``[<inner JSON>,[<start>,<end>]]`` with both bounds as floats in seconds (Faust's key is the tuple
@@ -32,7 +34,7 @@ from onceflow.errors import DeserializationError, invariant
 from onceflow.limits import WINDOW_CODES_MAX
 
 BOUNDS_BYTES = 16
-"""Length of the two encoded bounds that a windowed store key begins with."""
+"""The length of the encoded window start and end at the front of a windowed store key."""
 
 _WHOLE_KEY = b"\x00"
 _FIRST_USUAL = b"[" + _WHOLE_KEY
@@ -47,19 +49,22 @@ _ALL = (1 << 64) - 1
 
 
 class WindowKeyParts(NamedTuple):
-    """The parts of a windowed store key: the inner key's bytes, and the bounds in seconds."""
+    """The parts of a store key in a windowed table.
+
+    ``inner`` is the table key as JSON. The window's start and end are in seconds.
+    """
 
     inner: bytes
     start_s: float
     end_s: float
 
 
-def encode_seconds(seconds: float) -> bytes:
+def encode_sortable_seconds(seconds: float) -> bytes:
     """Encode a finite float exactly, as eight bytes that sort in numeric order.
 
-    Non-negative numbers get their sign bit set, negative ones all bits inverted, which is the
-    customary order-preserving form of IEEE doubles. ``-0.0`` sorts before ``0.0`` and is kept
-    apart.
+    This is the usual order-preserving form of IEEE doubles. A non-negative number gets its sign bit
+    set. A negative number has all its bits inverted. ``-0.0`` stays distinct from ``0.0``, and
+    sorts before it.
     """
     if 0.0 < seconds < math.inf:
         return _DOUBLE.pack(-seconds)  # the same with its sign bit set
@@ -70,28 +75,31 @@ def encode_seconds(seconds: float) -> bytes:
     return _BITS.pack(bits ^ _ALL if bits & _SIGN else bits | _SIGN)
 
 
-def decode_seconds(encoded: bytes) -> float:
-    """Decode the output of ``encode_seconds``."""
+def decode_sortable_seconds(encoded: bytes) -> float:
+    """Decode eight bytes from `encode_sortable_seconds` back to a number of seconds."""
     if encoded[0] & 0x80:  # it is not negative
         return -cast("float", _DOUBLE.unpack(encoded)[0])
     (bits,) = cast("tuple[int]", _BITS.unpack(encoded))
     return cast("float", _DOUBLE.unpack(_BITS.pack(bits ^ _ALL))[0])
 
 
-def window_bounds(start_s: float, end_s: float) -> bytes:
+def encode_window_bounds(start_s: float, end_s: float) -> bytes:
     """Return the 16-byte prefix of a window's store keys. Compute it once per window."""
-    return encode_seconds(start_s) + encode_seconds(end_s)
+    return encode_sortable_seconds(start_s) + encode_sortable_seconds(end_s)
 
 
-def window_key(inner: bytes, start_s: float, end_s: float) -> bytes:
-    """Return the store key of the JSON key ``inner`` in the window ``[start_s, end_s]``."""
-    return encode_seconds(start_s) + encode_seconds(end_s) + inner
+def build_window_store_key(inner: bytes, start_s: float, end_s: float) -> bytes:
+    """Return the store key for a table key in the window ``[start_s, end_s]``.
+
+    ``inner`` is the table key as JSON.
+    """
+    return encode_sortable_seconds(start_s) + encode_sortable_seconds(end_s) + inner
 
 
 def split_window_key(store_key: bytes) -> WindowKeyParts:
     """Split a windowed store key into its inner JSON key and bounds, for either key form."""
-    start_s = decode_seconds(store_key[:8])
-    end_s = decode_seconds(store_key[8:BOUNDS_BYTES])
+    start_s = decode_sortable_seconds(store_key[:8])
+    end_s = decode_sortable_seconds(store_key[8:BOUNDS_BYTES])
     inner = store_key[BOUNDS_BYTES:]
     if inner.startswith(_WHOLE_KEY):
         inner = inner[2 : inner.rindex(b",[")]
@@ -106,19 +114,19 @@ def expired_key_range(table: str, horizon_start_s: float) -> tuple[bytes, bytes]
         table=table,
         horizon_start_s=horizon_start_s,
     )
-    return b"", encode_seconds(horizon_start_s)
+    return b"", encode_sortable_seconds(horizon_start_s)
 
 
 END_OF_TIME_S = 1e300
 """A time later than the start of any window."""
 
-AFTER_WINDOWS_KEY = encode_seconds(END_OF_TIME_S)
-"""A store key that sorts after those of all windows."""
+AFTER_WINDOWS_KEY = encode_sortable_seconds(END_OF_TIME_S)
+"""A store key that sorts after the store keys of all windows."""
 
-GRACE_KEY = window_key(b"null", END_OF_TIME_S, 2 * END_OF_TIME_S)
+GRACE_KEY = build_window_store_key(b"null", END_OF_TIME_S, 2 * END_OF_TIME_S)
 """Store key of the row that records which windows a table has closed permanently."""
 
-SIDES_KEY = window_key(b'"sides"', END_OF_TIME_S, 3 * END_OF_TIME_S)
+SIDES_KEY = build_window_store_key(b'"sides"', END_OF_TIME_S, 3 * END_OF_TIME_S)
 """The store key of the row that records which side of a join each topic is on. It sorts last."""
 
 
@@ -174,7 +182,10 @@ _suffix_of_bounds: dict[bytes, bytes] = {}
 
 
 def _convert_uncached_key(key: bytes, cut: int) -> bytes:
-    """Convert one changelog key, and cache its bounds if they use Faust's spelling."""
+    """Convert one changelog key to a store key.
+
+    The encoded window bounds are cached, if the key writes them exactly as Faust does.
+    """
     suffix = key[cut:]
     bounds = _parse_bounds(key, suffix)
     if _format_bounds_suffix(bounds) != suffix or key[1:2] == _WHOLE_KEY:
@@ -195,7 +206,7 @@ def _parse_bounds(key: bytes, suffix: bytes) -> bytes:
         found = cast("list[object]", parsed)
         numbers = [float(n) for n in found if isinstance(n, int | float) and math.isfinite(n)]
         if len(numbers) == len(found) == 2:  # noqa: PLR2004 - a start and an end
-            return window_bounds(numbers[0], numbers[1])
+            return encode_window_bounds(numbers[0], numbers[1])
     raise DeserializationError(
         f"The changelog key {key[:200]!r} does not have the format of a windowed table "
         "([key,[start,end]]). The entry cannot be restored, and skipping it would lose state. If "
@@ -204,8 +215,8 @@ def _parse_bounds(key: bytes, suffix: bytes) -> bytes:
 
 
 def _format_bounds_suffix(bounds: bytes) -> bytes:
-    """Return the suffix with which Faust writes these bounds in a windowed key."""
-    start, end = decode_seconds(bounds[:8]), decode_seconds(bounds[8:])
+    """Format window bounds as Faust writes them at the end of a key: ``,[start,end]]``."""
+    start, end = decode_sortable_seconds(bounds[:8]), decode_sortable_seconds(bounds[8:])
     return b"," + orjson.dumps([start, end]) + b"]"
 
 
@@ -217,7 +228,10 @@ def _cache_bounds_suffix(bounds: bytes) -> bytes:
 
 
 def to_record_key(key: bytes) -> bytes:
-    """Convert a table key to the record key, by removing the JSON quoting of a string."""
+    """Convert a table key to the key of a Kafka record.
+
+    If the table key is a JSON string, its quoting is removed. Other keys are returned unchanged.
+    """
     if key[:1] != b'"':
         return key
     if b"\\" not in key and len(key) > 1 and key.endswith(b'"'):

@@ -1,8 +1,8 @@
-"""Divides the files that this process may have open among its stores.
+"""Divides the process's limit on open files among its state stores.
 
-A store that has more table files than it may keep open closes and opens one for each row that it
-looks up, which takes more time than the look-up itself. RocksDB says nothing about it. So the
-process takes all descriptors that its user may have, and each store gets an equal part.
+A store may have more SST files than it is allowed to keep open. It must then close one file and
+open another for each lookup, which takes longer than the lookup itself. RocksDB does not report
+this. So the process raises its limit as far as allowed, and gives each store an equal share.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def raise_open_file_limit() -> int:
     return _UNLIMITED if soft == resource.RLIM_INFINITY else soft
 
 
-def files_per_store(allowed: int, stores_max: int) -> int:
+def compute_open_files_per_store(allowed: int, stores_max: int) -> int:
     """Return how many table files each of ``stores_max`` stores may keep open."""
     share = (allowed - OTHER_FILES) // max(1, stores_max)
     return min(STORE_OPEN_FILES_MAX, max(STORE_OPEN_FILES_MIN, share))

@@ -21,12 +21,13 @@ _INDEX_SHARE = 0.01
 """A file's index size as a fraction of the file: about 20 bytes per block of 2 to 4 kB."""
 
 
-class TableSizes(NamedTuple):
-    """The size of a table on disk and in memtables, and its RocksDB statistics.
+class TableStorageStats(NamedTuple):
+    """The sizes of one table on disk and in memory, and other RocksDB statistics.
 
-    ``pending_compaction_bytes`` are still to be rewritten; ``background_errors`` are flushes and
-    compactions that failed since the store was opened. ``index_bytes`` estimates the indexes and
-    filters of its files. Unless these stay in the cache, each look-up reads a whole one.
+    ``pending_compaction_bytes`` is the amount of data that compactions still have to rewrite.
+    ``background_errors`` counts the flushes and compactions that have failed since the store was
+    opened. ``index_bytes`` estimates the size of the indexes and filters in the table's files. If
+    they do not fit in the block cache, each lookup reads a whole index or filter from disk.
     """
 
     sst_bytes: int
@@ -82,29 +83,40 @@ class StoreReader:
     def scan_keys(
         self, table: str, start: bytes | None = None, stop: bytes | None = None
     ) -> Iterator[bytes]:
-        """Iterate over the keys that ``scan`` would return, at half the cost."""
+        """Iterate over the keys with ``start <= key < stop``, in key order.
+
+        This costs half as much as ``scan``, which also returns the values.
+        """
         scan = self._scan_keys(self._families[table], start, stop)
         self._scans.add(scan)
         return scan
 
     def first_key(self, table: str, start: bytes | None = None) -> bytes | None:
-        """Return the lowest key, at or after ``start`` if given; None if there is none."""
+        """Return the lowest key of a table, or None if there is no key.
+
+        If ``start`` is given, only keys at or after ``start`` count.
+        """
         try:
             return _seek_first_key(self._families[table], start)
         except Exception as error:
             raise self._translate_error(error) from error
 
     def last_key(self, table: str, limit: bytes | None = None) -> bytes | None:
-        """Return the highest key, at or before ``limit`` if given; None if there is none."""
+        """Return the highest key of a table, or None if there is no key.
+
+        If ``limit`` is given, only keys at or before ``limit`` count.
+        """
         try:
             return _seek_last_key(self._families[table], limit)
         except Exception as error:
             raise self._translate_error(error) from error
 
-    def read_table_sizes(self) -> dict[str, TableSizes]:
+    def read_table_sizes(self) -> dict[str, TableStorageStats]:
         """Return the sizes of each table."""
         try:
-            return {table: _read_family_sizes(family) for table, family in self._families.items()}
+            return {
+                table: _read_column_family_stats(family) for table, family in self._families.items()
+            }
         except Exception as error:
             raise self._translate_error(error) from error
 
@@ -113,11 +125,11 @@ class StoreReader:
     ) -> Generator[tuple[bytes, bytes], None, None]:
         last = start
         try:
-            rows = family.items(from_key=start, read_opt=_upper_bound_options(stop))
+            rows = family.items(from_key=start, read_opt=_build_read_options_with_upper_bound(stop))
             for row in cast("Iterator[tuple[bytes, bytes]]", rows):
                 last = row[0]
                 yield row
-            _check_scan_status(family, last, stop)
+            _raise_if_scan_ended_early(family, last, stop)
         except Exception as error:
             raise self._translate_error(error) from error
 
@@ -126,31 +138,38 @@ class StoreReader:
     ) -> Generator[bytes, None, None]:
         last = start
         try:
-            keys = family.keys(from_key=start, read_opt=_upper_bound_options(stop))
+            keys = family.keys(from_key=start, read_opt=_build_read_options_with_upper_bound(stop))
             for last in cast("Iterator[bytes]", keys):
                 yield last
-            _check_scan_status(family, last, stop)
+            _raise_if_scan_ended_early(family, last, stop)
         except Exception as error:
             raise self._translate_error(error) from error
 
     def _translate_error(self, error: Exception) -> Exception:
-        """Translate an error of rocksdict; record damage in the directory, for the next open."""
+        """Convert an error from rocksdict to an onceflow error.
+
+        If the store is damaged, this is recorded in its directory, so that the next open rebuilds
+        the store.
+        """
         explained = translate_rocksdb_error(error, self._database.path)
         if isinstance(explained, TaskCorrupted):
             self._directory.mark_damaged(str(explained))
         return explained
 
 
-def _upper_bound_options(stop: bytes | None) -> ReadOptions:
+def _build_read_options_with_upper_bound(stop: bytes | None) -> ReadOptions:
     options = ReadOptions()
     if stop is not None:
         options.set_iterate_upper_bound(stop)
     return options
 
 
-def _check_scan_status(family: Rdict, last: bytes | None, stop: bytes | None) -> None:
-    """Raise the error that ended a scan early, if any, by stepping past its last key."""
-    cursor = family.iter(_upper_bound_options(stop))
+def _raise_if_scan_ended_early(family: Rdict, last: bytes | None, stop: bytes | None) -> None:
+    """Raise an error if a scan ended early, for example at a damaged block.
+
+    To find out, a cursor steps past the last key of the scan, and its status is checked.
+    """
+    cursor = family.iter(_build_read_options_with_upper_bound(stop))
     if last is None:
         cursor.seek_to_first()
     else:
@@ -185,12 +204,12 @@ def _read_cursor_key(cursor: RdictIter) -> bytes | None:
     return None
 
 
-def _read_family_sizes(family: Rdict) -> TableSizes:
+def _read_column_family_stats(family: Rdict) -> TableStorageStats:
     def read_property(name: str) -> int:
         return family.property_int_value(f"rocksdb.{name}") or 0
 
     sst_bytes = read_property("total-sst-files-size")
-    return TableSizes(
+    return TableStorageStats(
         sst_bytes=sst_bytes,
         memtable_bytes=read_property("cur-size-all-mem-tables"),
         pending_compaction_bytes=read_property("estimate-pending-compaction-bytes"),

@@ -20,11 +20,11 @@ from typing import Final
 from onceflow.errors import DeserializationError
 from onceflow.limits import RESTORE_CHUNK_BYTES, RESTORE_CHUNK_RECORDS
 from onceflow.state.keys import from_changelog_keys
-from onceflow.state.set_rows import fold_set_operations
+from onceflow.state.set_rows import set_operations_to_rows
 from onceflow.state.task_store import TableChanges, TaskStore
 
 
-class KeyLayout(Enum):
+class StoreKeyLayout(Enum):
     """The mapping from a table's changelog keys to its store keys."""
 
     PLAIN = "plain"
@@ -38,19 +38,28 @@ class KeyLayout(Enum):
 
     @property
     def is_permanent(self) -> bool:
-        """Whether rows never expire. Stock Faust lets the topic's retention delete old windows."""
-        return self in {KeyLayout.PLAIN, KeyLayout.SETS}
+        """Whether the table's rows never expire, which is true for tables without windows.
+
+        For windowed tables, stock Faust lets the topic's retention delete old windows.
+        """
+        return self in {StoreKeyLayout.PLAIN, StoreKeyLayout.SETS}
 
     @property
     def has_sets(self) -> bool:
-        """Whether the changelog has operations on sets instead of the latest value of each key."""
-        return self in {KeyLayout.SETS, KeyLayout.WINDOWED_SETS}
+        """Whether the table is a set table.
+
+        The changelog of a set table holds operations on sets, instead of the latest value of each
+        key.
+        """
+        return self in {StoreKeyLayout.SETS, StoreKeyLayout.WINDOWED_SETS}
 
 
 def to_store_rows(
-    table: str, layout: KeyLayout, keys: Sequence[bytes | None], values: Sequence[bytes | None]
+    table: str, layout: StoreKeyLayout, keys: Sequence[bytes | None], values: Sequence[bytes | None]
 ) -> Mapping[bytes, bytes | None]:
-    """Return the rows that consecutive changelog records leave in a store; None deletes a row.
+    """Convert consecutive changelog records to the rows to write to a store.
+
+    Only the last value of each key is kept. A value of None means that the row is to be deleted.
 
     Raises:
         DeserializationError: a record has no key.
@@ -63,16 +72,21 @@ def to_store_rows(
         )
     present: list[bytes] = list(keys)  # pyright: ignore[reportAssignmentType] - checked above
     if layout.has_sets:
-        return fold_set_operations(present, values, windowed=layout is KeyLayout.WINDOWED_SETS)
-    if layout is KeyLayout.WINDOWED:
+        return set_operations_to_rows(
+            present, values, windowed=layout is StoreKeyLayout.WINDOWED_SETS
+        )
+    if layout is StoreKeyLayout.WINDOWED:
         present = from_changelog_keys(present)
     return dict(zip(present, values, strict=True))
 
 
 class RestoreLoader:
-    """Loads one table of a store. Keeps no records between calls."""
+    """Writes changelog records to one table of a state store during a restore.
 
-    def __init__(self, store: TaskStore, table: str, layout: KeyLayout) -> None:
+    It buffers no records between calls.
+    """
+
+    def __init__(self, store: TaskStore, table: str, layout: StoreKeyLayout) -> None:
         self._store: Final = store
         self._table: Final = table
         self._layout: Final = layout
@@ -85,7 +99,7 @@ class RestoreLoader:
         *,
         now_ms: int,
     ) -> None:
-        """Write consecutive records and their position as one atomic chunk.
+        """Write consecutive changelog records and the next changelog offset atomically.
 
         Args:
             keys: changelog keys; at most RESTORE_CHUNK_RECORDS, else the event loop stalls.
@@ -96,7 +110,7 @@ class RestoreLoader:
         rows = to_store_rows(self._table, self._layout, keys, values)
         self._store.replay(self._table, TableChanges(rows.items(), (), position), now_ms=now_ms)
 
-    def load_in_chunks(
+    def write_changelog_in_chunks(
         self,
         keys: Sequence[bytes | None],
         values: Sequence[bytes | None],
@@ -104,9 +118,10 @@ class RestoreLoader:
         *,
         now_ms: int,
     ) -> Iterator[int]:
-        """Write any number of records in bounded chunks, yielding the position after each.
+        """Write any number of changelog records, in chunks of limited size.
 
-        Let the event loop run between two steps. Raises as ``load``.
+        The next changelog offset is yielded after each chunk. The caller should let the event loop
+        run between chunks. Raises the same errors as `load`.
         """
         start = 0
         while start < len(keys):
@@ -119,7 +134,7 @@ class RestoreLoader:
     def mark_caught_up(self, *, now_ms: int) -> None:
         """Record that the table has reached the end of its changelog.
 
-        Raises as ``TaskStore.apply``.
+        Raises the same errors as ``TaskStore.apply``.
         """
         self._store.mark_caught_up(self._table, now_ms=now_ms)
 

@@ -1,4 +1,7 @@
-"""Rows of set tables: one per member, folded from Faust's log of set operations.
+"""The row format of set tables.
+
+Each member of a set has its own row. The rows are computed from Faust's changelog of set
+operations.
 
 Faust's changelog of a ``SetTable`` is a log of operations, not of values: its key is
 ``[operation, key]`` and its value one member (add, discard) or ``[added, removed]`` (update),
@@ -40,19 +43,25 @@ BYTES_REPR_PREFIXES = (b"\"b'", b'"b\\"')
 """The prefixes of a JSON string that contains the ``repr`` of bytes."""
 
 PRESENT = b""
-"""The value of a member's row."""
+"""The value that is stored for each member of a set.
+
+It is empty, because the row's key already contains the member.
+"""
 
 _LENGTH_BYTES = 4
 _BARE_KEY = re.compile(rb"\[(\d+),(.*)\]", re.DOTALL)
 """Matches a changelog key in which earlier versions wrote a set's key as raw bytes."""
 
 
-def set_prefix(inner: bytes, bounds: bytes = b"") -> bytes:
-    """Return the store key prefix of a set: its window bounds, key length and JSON key."""
+def build_set_key_prefix(inner: bytes, bounds: bytes = b"") -> bytes:
+    """Return the prefix that the store keys of all members of one set share.
+
+    The prefix consists of the window bounds, the length of the set's key, and that key as JSON.
+    """
     return bounds + len(inner).to_bytes(_LENGTH_BYTES, "big") + inner
 
 
-def set_range_end(prefix: bytes) -> bytes:
+def build_set_key_range_end(prefix: bytes) -> bytes:
     """Return a store key that sorts after all rows of a set."""
     # A member is JSON text, whose bytes are below 0xff.
     return prefix + b"\xff"
@@ -67,7 +76,10 @@ def split_member_key(store_key: bytes, *, windowed: bool) -> tuple[bytes, bytes,
 
 
 def quote_raw_bytes(text: bytes) -> bytes:
-    """Return JSON unchanged, and encode any other bytes as the JSON string of their ``repr``."""
+    """Make bytes valid JSON.
+
+    Valid JSON is returned unchanged. Other bytes become a JSON string that contains their ``repr``.
+    """
     try:
         parse_strict_json(text)
     except ValueError:
@@ -76,7 +88,10 @@ def quote_raw_bytes(text: bytes) -> bytes:
 
 
 def unquote_raw_bytes(text: bytes) -> bytes:
-    """Reverse `quote_raw_bytes`. Other JSON, such as ``"b'tis"``, is returned unchanged."""
+    """Convert a JSON string that contains the ``repr`` of bytes back to those bytes.
+
+    This reverses `quote_raw_bytes`. Other JSON, such as ``"b'tis"``, is returned unchanged.
+    """
     if not text.startswith(BYTES_REPR_PREFIXES):
         return text
     printed = cast("str", read_json(text))
@@ -94,10 +109,13 @@ def encode_operation_key(operation: int, bounds: bytes, inner: bytes) -> bytes:
     return b"[%d,%b]" % (operation, key)
 
 
-def fold_set_operations(
+def set_operations_to_rows(
     keys: Sequence[bytes], values: Sequence[bytes | None], *, windowed: bool
 ) -> dict[bytes, bytes | None]:
-    """Fold a sequence of set operations into the rows to write (``PRESENT``) or delete (None)."""
+    """Convert a sequence of set operations to the rows that must be written or deleted.
+
+    A member that was last added maps to ``PRESENT``. A member that was last removed maps to None.
+    """
     rows: dict[bytes, bytes | None] = {}
     for key, value in zip(keys, values, strict=True):
         try:
@@ -145,6 +163,6 @@ def _split_added_removed(operation: int, operand: object) -> tuple[list[object],
 
 def _to_set_prefix(of_set: bytes, *, windowed: bool) -> bytes:
     if not windowed:
-        return set_prefix(quote_raw_bytes(of_set))
+        return build_set_key_prefix(quote_raw_bytes(of_set))
     store_key = from_changelog_key(of_set)
-    return set_prefix(quote_raw_bytes(store_key[BOUNDS_BYTES:]), store_key[:BOUNDS_BYTES])
+    return build_set_key_prefix(quote_raw_bytes(store_key[BOUNDS_BYTES:]), store_key[:BOUNDS_BYTES])

@@ -44,11 +44,11 @@ from onceflow.state.directory import (
     RebuildReason,
     StoreDirectory,
     StoreIdentity,
-    as_of_time_key,
+    build_caught_up_time_key,
+    build_changelog_offset_key,
+    build_topic_id_metadata_key,
     encode_number,
     open_or_rebuild_store,
-    position_key,
-    topic_id_key,
 )
 from onceflow.state.reads import StoreReader
 
@@ -63,10 +63,11 @@ __all__ = [
 
 
 class TableChanges(NamedTuple):
-    """One epoch's changes to one table: range deletes first, then rows.
+    """The changes that one epoch makes to one table.
 
-    ``rows`` are (store key, value or None to delete), ``deleted_ranges`` are ``[start, stop)``,
-    and ``position`` is the next changelog offset after these changes, None if it does not move.
+    ``deleted_ranges`` are key ranges ``[start, stop)``, which are deleted first. ``rows`` are then
+    written. Each row is a store key and a value; a value of None deletes the key. ``position`` is
+    the next changelog offset after these changes, or None if the offset does not change.
     """
 
     rows: Collection[tuple[bytes, bytes | None]]
@@ -106,7 +107,7 @@ class TaskStore(StoreReader):
         now_ms: int,
         trusted_for_ms: int,
     ) -> TaskStore:
-        """Open the store at ``path``; whatever cannot be trusted there is replaced by empty tables.
+        """Open the store at ``path``. Tables that cannot be trusted are emptied.
 
         Args:
             path: the task's own directory; created if missing.
@@ -144,13 +145,14 @@ class TaskStore(StoreReader):
 
     def complete_as_of_ms(self, table: str) -> int | None:
         """Return the time when ``table`` was last caught up with its changelog, or None."""
-        return self._metadata.complete_as_of_ms(table)
+        return self._metadata.get_last_caught_up_ms(table)
 
-    def validate_position_or_clear(self, table: str, high_watermark: int) -> bool:
-        """Return whether ``table`` is not ahead of its changelog. If it is ahead, clear it.
+    def validate_changelog_offset_or_clear(self, table: str, high_watermark: int) -> bool:
+        """Check that ``table`` is not ahead of its changelog. If it is ahead, clear it.
 
-        A position beyond the end means that the topic lost records (recreated, or an unclean
-        election): rows from records that no longer exist must go (INV-STATE-2).
+        Return True if the table is kept, and False if it was cleared. A table is ahead if the
+        changelog topic has lost records, because it was recreated or had an unclean leader
+        election. Rows that came from the lost records must be removed (INV-STATE-2).
         """
         position = self._metadata.positions.get(table)
         if position is None or position <= high_watermark:
@@ -164,21 +166,24 @@ class TaskStore(StoreReader):
         return False
 
     def apply(self, changes: Mapping[str, TableChanges], *, now_ms: int) -> None:
-        """Write one committed epoch's changes to all tables and positions in one atomic batch.
+        """Write the changes of one committed epoch to the store, in one atomic batch.
 
-        Call it only after Kafka has committed the epoch, and only when every table of the store is
-        restored: it marks all of them as complete at ``now_ms``, also those that did not change. An
-        epoch without changes may be applied for that mark alone.
+        The batch holds the rows and the changelog offsets of all tables. Call this only after Kafka
+        has committed the epoch, and only when every table of the store is restored.
+
+        The call marks all tables as caught up at ``now_ms``, including tables that did not change.
+        An epoch without changes may be applied only to update that time.
 
         Raises:
-            TaskCorrupted: RocksDB met damaged files. Close, open again (empty) and restore.
+            TaskCorrupted: RocksDB found damaged files. Close the store, open it again and restore
+                it.
         """
         batch = WriteBatch(raw_mode=True)
         for table, change in changes.items():
-            self._stage_changes(batch, table, change)
+            self._add_changes_to_batch(batch, table, change)
         restored = self._metadata.as_of_ms.keys() & self._tables
         for table in restored:
-            batch.delete(as_of_time_key(table))
+            batch.delete(build_caught_up_time_key(table))
         batch.put(APPLIED_ROW, encode_number(now_ms))
         self._write(batch, changes, now_ms)
         for table in restored:
@@ -187,26 +192,33 @@ class TaskStore(StoreReader):
         self._budget.flush_stores_if_needed(now_ms)
 
     def replay(self, table: str, change: TableChanges, *, now_ms: int) -> None:
-        """Write a chunk of ``table``'s changelog with its position, atomically.
+        """Write a chunk of changelog records and the next changelog offset atomically.
 
-        It does not make the table complete, see ``mark_caught_up``. Raises as ``apply``.
+        This does not mark ``table`` as caught up; ``mark_caught_up`` does that. Raises the same
+        errors as ``apply``.
         """
         batch = WriteBatch(raw_mode=True)
-        self._stage_changes(batch, table, change)
+        self._add_changes_to_batch(batch, table, change)
         self._write(batch, {table: change}, now_ms)
         self._budget.flush_stores_if_needed(now_ms)
 
     def mark_caught_up(self, table: str, *, now_ms: int) -> None:
-        """Record that ``table`` had all of its changelog at ``now_ms``. Raises as ``apply``."""
+        """Record that ``table`` was caught up with its changelog at ``now_ms``.
+
+        Raises the same errors as ``apply``.
+        """
         batch = WriteBatch(raw_mode=True)
-        batch.put(as_of_time_key(table), encode_number(now_ms))
+        batch.put(build_caught_up_time_key(table), encode_number(now_ms))
         self._write(batch, {}, now_ms)
         self._metadata.as_of_ms[table] = now_ms
 
     def clear_table(self, table: str) -> None:
-        """Delete a table's rows and its position, in one batch. Raises as ``apply``."""
+        """Delete all rows of a table and its changelog offset, in one atomic batch.
+
+        Raises the same errors as ``apply``.
+        """
         batch = WriteBatch(raw_mode=True)
-        batch.delete(position_key(table))
+        batch.delete(build_changelog_offset_key(table))
         last = self.last_key(table)
         if last is not None:
             batch.delete_range(b"", last + b"\x00", self._database.handles[table])
@@ -233,10 +245,11 @@ class TaskStore(StoreReader):
             self.flush()
 
     def close(self) -> None:
-        """Flush and close the store, and release its directory. Idempotent. Open scans are closed.
+        """Flush and close the store, and unlock its directory. Idempotent.
 
-        The flush is waited for, because rocksdict's own closing flushes one family after the other:
-        a process killed in the middle of it left rows without their position.
+        Open scans are closed too. The call waits for the atomic flush, because rocksdict would
+        otherwise flush one column family at a time while closing. A kill during that could leave
+        rows without their changelog offset.
         """
         if self._closed:
             return
@@ -247,7 +260,7 @@ class TaskStore(StoreReader):
                 scan.close()
             try:
                 self.flush()
-                self._database.wait_flushed()
+                self._database.wait_until_flushed()
             finally:
                 self._database.close()
         finally:
@@ -266,17 +279,20 @@ class TaskStore(StoreReader):
         batch.put(APP_ROW, identity.app.encode())
         batch.put(CLUSTER_ROW, identity.cluster_id.encode())
         for table in sorted(self._tables | known.positions.keys()):
-            as_of_ms = known.complete_as_of_ms(table) if table in known.positions else None
+            as_of_ms = known.get_last_caught_up_ms(table) if table in known.positions else None
             known.as_of_ms[table] = now_ms if as_of_ms is None else as_of_ms
-            batch.put(as_of_time_key(table), encode_number(known.as_of_ms[table]))
+            batch.put(build_caught_up_time_key(table), encode_number(known.as_of_ms[table]))
         for table in tables:
             known.topic_ids[table] = identity.changelog_topic_ids[table]
-            batch.put(topic_id_key(table), known.topic_ids[table].encode())
+            batch.put(build_topic_id_metadata_key(table), known.topic_ids[table].encode())
         self._write(batch, {}, now_ms)
         self._directory.mark_opened()
 
-    def _stage_changes(self, batch: WriteBatch, table: str, change: TableChanges) -> None:
-        """Put a table's changes and position into a batch, range deletes first."""
+    def _add_changes_to_batch(self, batch: WriteBatch, table: str, change: TableChanges) -> None:
+        """Add a table's changes and its changelog offset to a write batch.
+
+        Range deletions are added before the rows.
+        """
         handle = self._database.handles[table]
         for start, stop in change.deleted_ranges:
             batch.delete_range(start, stop, handle)
@@ -296,12 +312,15 @@ class TaskStore(StoreReader):
                 before=before,
                 position=position,
             )
-            batch.put(position_key(table), encode_number(position))
+            batch.put(build_changelog_offset_key(table), encode_number(position))
 
     def _write(
         self, batch: WriteBatch, changes: Mapping[str, TableChanges], now_ms: int | None
     ) -> None:
-        """Write a staged batch, and update the in-memory positions only if that succeeds."""
+        """Write a batch to RocksDB.
+
+        The changelog offsets in memory are updated only if the write succeeds.
+        """
         try:
             self._database.write(batch)
         except TaskCorrupted as error:

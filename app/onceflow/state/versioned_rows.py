@@ -1,4 +1,7 @@
-"""Rows of tables with a history, in the layout of windowed tables (`keys`).
+"""The row format of versioned tables, which keep the past values of each key.
+
+The versions of a key form a tree with a head, inner nodes and leaves. Each of these is one row. The
+store keys have the layout of windowed tables (`keys`).
 
 `decisions.event_time.versioned_values` determines the rows of a key. Each is a window that begins
 when its last version ends, so that old rows come first in the store. The window's end is a small
@@ -29,37 +32,54 @@ from onceflow.decisions.event_time.versioned_values import (
 from onceflow.state.keys import (
     BOUNDS_BYTES,
     END_OF_TIME_S,
-    decode_seconds,
-    encode_seconds,
-    window_bounds,
+    decode_sortable_seconds,
+    encode_sortable_seconds,
+    encode_window_bounds,
 )
 
-HEADS_FROM: Final = window_bounds(END_OF_TIME_S, 0.0)
-"""The store key prefix of all version tree heads. All other rows sort before it."""
+HEADS_FROM: Final = encode_window_bounds(END_OF_TIME_S, 0.0)
+"""The prefix of the store keys of the rows that hold each key's latest version.
+
+These rows are the heads of the version trees. All other rows sort before this prefix.
+"""
 
 
 @lru_cache(maxsize=4096)
-def _encode_address(address: VersionNodeAddress) -> bytes:
-    """Encode a node address as window bounds. Cached, because many keys share an address."""
-    return window_bounds(address.end_ms / 1000, -1.0 - address.level)
+def _encode_version_node_address(address: VersionNodeAddress) -> bytes:
+    """Encode the address of a version tree node as the window bounds of a store key.
+
+    The result is cached, because the nodes of many table keys have the same address.
+    """
+    return encode_window_bounds(address.end_ms / 1000, -1.0 - address.level)
 
 
-def node_store_key(address: VersionNodeAddress, text: bytes) -> bytes:
-    """Return the store key of a tree node. ``text`` is the table key as JSON."""
-    return _encode_address(address) + text
+def build_version_node_key(address: VersionNodeAddress, text: bytes) -> bytes:
+    """Return the store key of a node in the tree that holds a table key's past versions.
+
+    ``text`` is the table key as JSON.
+    """
+    return _encode_version_node_address(address) + text
 
 
-def split_node_key(store_key: bytes) -> tuple[VersionNodeAddress, bytes]:
-    """Return the node address and JSON key in a store key from `node_store_key`."""
-    end_s, level = decode_seconds(store_key[:8]), decode_seconds(store_key[8:BOUNDS_BYTES])
+def split_version_node_key(store_key: bytes) -> tuple[VersionNodeAddress, bytes]:
+    """Split the store key of a version tree node into its address and its JSON table key."""
+    end_s, level = (
+        decode_sortable_seconds(store_key[:8]),
+        decode_sortable_seconds(store_key[8:BOUNDS_BYTES]),
+    )
     return VersionNodeAddress(round(end_s * 1000), round(-1.0 - level)), store_key[BOUNDS_BYTES:]
 
 
-_LEVELS: Final = frozenset(encode_seconds(-1.0 - level) for level in range(TOMBSTONE_LEVEL, 32))
+_LEVELS: Final = frozenset(
+    encode_sortable_seconds(-1.0 - level) for level in range(TOMBSTONE_LEVEL, 32)
+)
 
 
 def is_version_node_key(store_key: bytes) -> bool:
-    """Return whether a store key is from `node_store_key`: its window end is a tree level."""
+    """Return whether a store key belongs to a node of a version tree.
+
+    In such a key, the window end encodes a tree level instead of a time.
+    """
     return store_key[8:BOUNDS_BYTES] in _LEVELS
 
 
@@ -68,7 +88,7 @@ def _size_or_none(row: bytes | None) -> int | None:
 
 
 def pack_version_row(content: VersionTreeHead | VersionNode) -> bytes:
-    """Encode a row."""
+    """Encode the head or a node of a key's version tree as a row."""
     if isinstance(content, VersionTreeHead):
         since_ms, row = content.latest
         head = [since_ms, _size_or_none(row), *content.levels]
@@ -84,7 +104,10 @@ def pack_version_row(content: VersionTreeHead | VersionNode) -> bytes:
 
 
 def unpack_version_row(packed: bytes) -> VersionTreeHead | VersionNode:
-    """Decode the output of `pack_version_row`, skipping any leading type hint."""
+    """Decode a row into the head or a node of a key's version tree.
+
+    A type hint at the start of the row is skipped.
+    """
     first, _, values = packed.lstrip().partition(b"\n")
     entries = orjson.loads(first)
     if entries and entries[-1].__class__ is list and entries[0].__class__ is int:

@@ -20,9 +20,9 @@ from onceflow.coordinator.connection_options import DEFAULT_CLUSTER, translate_c
 from onceflow.errors import ConfigError, InvariantViolation, OnceflowError
 from onceflow.limits import COORDINATOR_HOST_STOP_S
 from onceflow.supervisor.embedded_coordinator import ADDRESS_FILE, EXIT_NOT_NEEDED, HOST
-from onceflow.supervisor.parent_watchdog import watch_lifeline
+from onceflow.supervisor.parent_watchdog import terminate_when_supervisor_exits
 from onceflow_consensus.server import ServerOptions, run_process, start_member
-from onceflow_consensus.server.member import Member
+from onceflow_consensus.server.member import ClusterNode
 from onceflow_consensus.transport.addresses import Address, MemberAddresses
 
 
@@ -41,7 +41,7 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--port", type=int, required=True)
     parser.add_argument("--lifeline", type=int, required=True)
     arguments = parser.parse_args(argv, _CoordinatorArguments())
-    watch_lifeline(arguments.lifeline, COORDINATOR_HOST_STOP_S)
+    terminate_when_supervisor_exits(arguments.lifeline, COORDINATOR_HOST_STOP_S)
     try:
         directory = arguments.dir
         if directory is None:
@@ -58,7 +58,10 @@ def main(argv: Sequence[str]) -> int:
 
 
 def _find_coordinator_directory(app_path: str) -> Path | None:
-    """Return the coordinator's data directory, or None if the application needs no embedded one."""
+    """Return the data directory for the application's embedded coordinator.
+
+    Return None if the application needs no embedded coordinator, or cannot be imported.
+    """
     from onceflow.engine.adapter.worker import (  # noqa: PLC0415 - slow
         find_coordinator_directory,
         import_app,
@@ -101,7 +104,7 @@ async def _run_node(directory: Path, port: int) -> None:
         await member.stop()
 
 
-async def _wait_for_stop_or_failure(ended: asyncio.Event, member: Member) -> None:
+async def _wait_for_stop_or_failure(ended: asyncio.Event, member: ClusterNode) -> None:
     stop_requested = asyncio.ensure_future(ended.wait())
     await asyncio.wait([stop_requested, member.failed], return_when=asyncio.FIRST_COMPLETED)
     stop_requested.cancel()

@@ -1,4 +1,6 @@
-"""Runs a single-node coordinator next to the workers of an application that configures none.
+"""Runs a single-node coordinator next to the workers.
+
+This is done if the application does not configure a coordinator cluster.
 
 The coordinator is a separate process, so that workers can come and go, and a worker with a busy
 event loop does not delay it. Its data is stored next to the application's state and outlives the
@@ -32,7 +34,7 @@ from onceflow.engine.adapter.worker import (
     run,
 )
 from onceflow.localkafka.cluster_config import find_free_ports
-from onceflow.supervisor.parent_watchdog import open_lifeline_pipe
+from onceflow.supervisor.parent_watchdog import open_supervisor_liveness_pipe
 from onceflow.supervisor.restart_policy import EXIT_FAILURE
 
 HOST = "127.0.0.1"
@@ -47,11 +49,15 @@ EXIT_NOT_NEEDED = 0
 
 
 def build_coordinator_app_args(app_path: str) -> list[str]:
-    """Return the arguments that make the coordinator process inspect an application first."""
+    """Return the command-line arguments that name an application for the coordinator.
+
+    The coordinator process imports the application to find out whether it is needed, and where to
+    store its data.
+    """
     return [f"--app={app_path}"]
 
 
-def build_directory_arguments(directory: os.PathLike[str]) -> list[str]:
+def build_coordinator_directory_args(directory: os.PathLike[str]) -> list[str]:
     """Return the arguments that make the coordinator process store its data in ``directory``."""
     return [f"--dir={os.fspath(directory)}"]
 
@@ -62,10 +68,10 @@ def run_embedded_coordinator(
 ) -> Generator[str]:
     """Keep a single-node coordinator running within the block, and yield its address."""
     (port,) = find_free_ports(1)
-    lifeline, writer = open_lifeline_pipe()
+    lifeline, writer = open_supervisor_liveness_pipe()
     command = [*program, *arguments, f"--port={port}", f"--lifeline={lifeline}"]
     keeper = _CoordinatorRestarter(command, lifeline)
-    thread = threading.Thread(target=keeper.keep_running, name="coordinator-host", daemon=True)
+    thread = threading.Thread(target=keeper.run_and_restart, name="coordinator-host", daemon=True)
     thread.start()
     try:
         yield f"{HOST}:{port}"
@@ -94,7 +100,10 @@ def find_running_coordinator(directory: Path) -> str | None:
 
 
 class _CoordinatorRestarter:
-    """Runs the coordinator process and restarts it. ``keep_running`` runs on its own thread."""
+    """Runs the coordinator process, and restarts it when it exits.
+
+    ``run_and_restart`` is meant to run on its own thread.
+    """
 
     def __init__(self, command: list[str], lifeline: int) -> None:
         self._command = command
@@ -103,7 +112,7 @@ class _CoordinatorRestarter:
         self._stopping = threading.Event()
         self._process: subprocess.Popen[bytes] | None = None
 
-    def keep_running(self) -> None:
+    def run_and_restart(self) -> None:
         backoff_s = limits.RESTART_BACKOFF_S
         while not self._stopping.is_set():
             started_s = time.monotonic()
@@ -156,10 +165,10 @@ def log_supervisor_event(text: str) -> None:
 def run_single_worker(
     app_path: str, log_level: str, until: WorkerExitCondition = WorkerExitCondition.STOPPED
 ) -> int:
-    """Run a worker in this process until it is stopped or ends; return its exit code.
+    """Run a worker in this process until it stops, and return its exit code.
 
-    An application with two-phase sinks that configures no coordinator gets an embedded one, whose
-    process exits with this one.
+    An application with two-phase-commit sinks needs a coordinator. If no coordinator is configured,
+    an embedded coordinator is started. Its process exits when this process exits.
     """
     gc.freeze()  # the garbage collector need not scan the modules imported so far
     app = import_app(app_path)
@@ -167,6 +176,6 @@ def run_single_worker(
     if not needs_coordinator(app):
         return run(app_path, loglevel=log_level, until=until)
     with run_embedded_coordinator(
-        build_directory_arguments(find_coordinator_directory(app))
+        build_coordinator_directory_args(find_coordinator_directory(app))
     ) as address:
         return run(app_path, loglevel=log_level, coordinator=address, until=until)

@@ -1,9 +1,12 @@
-"""Detects values that an application computes at import time and that forks must not share.
+"""Detects import-time values of an application that forked workers must not share.
 
-Workers that are forked from one import would all draw the same random numbers, have the same name
-and another process's id, and after a restart see the time of the first start. So calls that return
-a different value each time are traced while the application is imported. Inspecting the modules'
-values afterwards would find random generators, but not names or times.
+Forked workers inherit everything that was computed during the import. They would all draw the same
+random numbers, have the same generated name, and hold another process's id. After a restart, they
+would still see the time of the first start.
+
+So this module traces the import, and looks for calls that return a different value each time.
+Inspecting the modules after the import would find random generators, but would miss names and
+times.
 """
 
 from __future__ import annotations
@@ -48,11 +51,11 @@ _ENVIRON_GETITEM_CODE: Final = os.environ.__class__.__getitem__.__code__
 
 @dataclass(slots=True)
 class ForkSafetyReport:
-    """The per-process values that were detected during an import.
+    """Records whether an imported application can safely be forked into workers.
 
     Fields:
-        package: the application's package, which may be installed like a library.
-        why: describes a value that forks must not share; "" if there is none.
+        package: the name of the application's package. The package may be installed like a library.
+        why: the reason why forking is unsafe, or "" if no reason was found.
         variables: the names of the environment variables that the application's modules have read.
     """
 
@@ -63,7 +66,7 @@ class ForkSafetyReport:
     def on_profile_event(self, frame: FrameType, event: str, called: Any) -> None:
         """Inspect a call that `sys.setprofile` reports."""
         if event == "c_call":
-            description = "" if self.why else _describe_per_process_call(called)
+            description = "" if self.why else _describe_fork_unsafe_call(called)
             module = _find_importing_module(frame) if description else None
             if module is not None and (description == _DRAWS_RANDOM or self._is_app_module(module)):
                 location = f"{module.f_code.co_filename}, line {module.f_lineno}"
@@ -81,7 +84,10 @@ class ForkSafetyReport:
 
 @contextmanager
 def trace_import_for_fork_safety(app_path: str) -> Generator[ForkSafetyReport]:
-    """Trace this thread's calls within the block, in which the caller imports ``module:app``."""
+    """Trace the calls in the ``with`` block, to detect values that forks must not share.
+
+    The caller imports the application inside the block. Only the calling thread is traced.
+    """
     report, before = (
         ForkSafetyReport(app_path.partition(":")[0].partition(".")[0]),
         sys.getprofile(),
@@ -105,8 +111,11 @@ def _was_numpy_random_used(numpy_random: Any) -> bool:
     return present != new
 
 
-def _describe_per_process_call(called: Any) -> str:
-    """Describe a C function that returns a different value each time; return "" for any other."""
+def _describe_fork_unsafe_call(called: Any) -> str:
+    """Describe a call of a C function whose result forked workers must not share.
+
+    Examples are reading the clock and drawing random numbers. Return "" for all other functions.
+    """
     owner = called.__self__
     if owner.__class__ is ModuleType:
         return _PER_PROCESS_CALLS.get(called, "")

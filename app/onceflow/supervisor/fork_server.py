@@ -73,11 +73,11 @@ class ForkedProcess:
         """Wait for the worker and return its exit code (negative for a signal). Call only once."""
         loop, ended = asyncio.get_running_loop(), asyncio.Event()
 
-        def watch() -> None:  # not by a pidfd, which some builds of Python lack
+        def wait_for_exit_and_notify() -> None:  # not by a pidfd, which some builds of Python lack
             os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT)
             loop.call_soon_threadsafe(ended.set)
 
-        Thread(target=watch, name=f"worker {self.pid}", daemon=True).start()
+        Thread(target=wait_for_exit_and_notify, name=f"worker {self.pid}", daemon=True).start()
         await ended.wait()
         _, status = os.waitpid(self.pid, 0)  # noqa: ASYNC222 - it has ended
         return os.waitstatus_to_exitcode(status)
@@ -98,7 +98,10 @@ class ForkServerClient:
     async def fork(
         self, arguments: Sequence[str], environ: Mapping[str, str]
     ) -> ForkedProcess | None:
-        """Fork a worker, or return None and set ``unavailable_reason`` if that is impossible."""
+        """Ask the fork server to fork a worker.
+
+        If forking is impossible, set ``unavailable_reason`` and return None.
+        """
         own = {k: value for k, value in environ.items() if self._environ.get(k) != value}
         request = msgspec.json.encode(ForkRequest(arguments, own))
         async with self._lock:
@@ -246,7 +249,11 @@ def _describe_env_conflict(variables: set[str]) -> str:
 
 
 def _fork_worker() -> int | None:
-    """Fork a worker. Return its process id in the server (0 on failure), and None in the worker."""
+    """Fork a worker.
+
+    In the fork server, return the worker's process id, or 0 if the fork failed. In the new worker,
+    return None.
+    """
     sys.stdout.flush()
     sys.stderr.flush()
     reading, writing = os.pipe()

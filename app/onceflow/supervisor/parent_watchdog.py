@@ -14,7 +14,7 @@ import threading
 import time
 
 
-def open_lifeline_pipe() -> tuple[int, int]:
+def open_supervisor_liveness_pipe() -> tuple[int, int]:
     """Create the pipe by which workers detect that their supervisor has exited. Return the workers'
     read end and the supervisor's write end.
 
@@ -23,18 +23,19 @@ def open_lifeline_pipe() -> tuple[int, int]:
     return os.pipe()
 
 
-def watch_lifeline(descriptor: int, drain_timeout_s: float) -> None:
-    """Start a thread that terminates this process when its supervisor exits. The thread waits for
-    the supervisor's end of the lifeline pipe to close.
+def terminate_when_supervisor_exits(descriptor: int, drain_timeout_s: float) -> None:
+    """Start a thread that terminates this process when its supervisor exits.
 
-    Returns immediately. The process gets SIGTERM first, and SIGKILL ``drain_timeout_s`` later.
+    This call returns immediately. The thread waits until the supervisor's end of the pipe
+    ``descriptor`` is closed. It then sends SIGTERM to this process, and SIGKILL ``drain_timeout_s``
+    later.
     """
 
-    def watch() -> None:
+    def wait_for_eof_and_terminate() -> None:
         while os.read(descriptor, 1):
             pass  # nothing is ever written; if something is, it does not mean the end
         os.kill(os.getpid(), signal.SIGTERM)
         time.sleep(drain_timeout_s)
         os.kill(os.getpid(), signal.SIGKILL)
 
-    threading.Thread(target=watch, name="lifeline", daemon=True).start()
+    threading.Thread(target=wait_for_eof_and_terminate, name="lifeline", daemon=True).start()

@@ -28,10 +28,10 @@ from onceflow.limits import (
 )
 
 RUN_RESTART_WINDOW_S = 3600.0
-"""The period within which the restarts of a worker are counted in a bounded run.
+"""The period within which a worker's restarts are counted, in a bounded run.
 
-It replaces `RESTART_WINDOW_S`, because a stalled worker of a bounded run fails only after five
-minutes.
+A bounded run stops at the end of its input. Its workers fail only after being stalled for five
+minutes. So it needs this longer period instead of `RESTART_WINDOW_S`.
 """
 
 EXIT_FAILURE = 1
@@ -56,7 +56,7 @@ class SupervisorPhase(Enum):
     """No worker is left."""
 
 
-class ExitReaction(Enum):
+class WorkerExitReaction(Enum):
     """The supervisor's reaction to a worker's exit."""
 
     RESTART = auto()
@@ -66,18 +66,24 @@ class ExitReaction(Enum):
     STOP_ALL = auto()
     """Stop all workers, and exit with this worker's exit code."""
     MARK_DONE = auto()
-    """The worker has completed its share of a bounded run. Finish when all workers have."""
+    """Record that the worker has processed its part of a bounded run (``--until-end``).
+
+    The supervisor exits when all workers are done.
+    """
 
 
-REACTIONS: dict[int, ExitReaction] = {
-    2: ExitReaction.STOP_ALL,  # a wrong configuration stays wrong
-    3: ExitReaction.RESTART_UNBOUNDED,  # Kafka may come back
-    EXIT_DATA_AT_RISK: ExitReaction.STOP_ALL,  # a blind restart could make it worse
+REACTIONS: dict[int, WorkerExitReaction] = {
+    2: WorkerExitReaction.STOP_ALL,  # a wrong configuration stays wrong
+    3: WorkerExitReaction.RESTART_UNBOUNDED,  # Kafka may come back
+    EXIT_DATA_AT_RISK: WorkerExitReaction.STOP_ALL,  # a blind restart could make it worse
 }
 """The reaction to each worker exit code. Any other code or a signal means ``RESTART``."""
 
-BOUNDED_REACTIONS = {**REACTIONS, 0: ExitReaction.MARK_DONE}
-"""The reaction to each exit code in a bounded run, where 0 means that a worker is done."""
+BOUNDED_REACTIONS = {**REACTIONS, 0: WorkerExitReaction.MARK_DONE}
+"""The supervisor's reaction to each exit code in a bounded run (``--until-end``).
+
+In such a run, exit code 0 means that the worker has processed all of its input.
+"""
 
 
 class RestartPolicyAction(Enum):
@@ -99,7 +105,7 @@ class WorkerExited(Struct, frozen=True):
     at_s: float
 
 
-class BackoffElapsed(Struct, frozen=True):
+class RestartBackoffElapsed(Struct, frozen=True):
     """The restart delay of worker number ``part`` has elapsed."""
 
     part: int
@@ -113,7 +119,7 @@ class ShutdownTimedOut(Struct, frozen=True):
     """The drain timeout has expired."""
 
 
-SupervisorEvent = WorkerExited | BackoffElapsed | StopRequested | ShutdownTimedOut
+SupervisorEvent = WorkerExited | RestartBackoffElapsed | StopRequested | ShutdownTimedOut
 
 
 class StartWorker(Struct, frozen=True):
@@ -125,7 +131,8 @@ class StartWorker(Struct, frozen=True):
 class ScheduleRestart(Struct, frozen=True):
     """Schedule the restart of worker number ``part``, which exited with ``code``.
 
-    The supervisor logs the exit, waits for ``delay_s``, and then delivers ``BackoffElapsed``.
+    The supervisor logs the exit, waits for ``delay_s``, and then delivers
+    ``RestartBackoffElapsed``.
     """
 
     part: int
@@ -134,7 +141,10 @@ class ScheduleRestart(Struct, frozen=True):
 
 
 class TerminateWorkers(Struct, frozen=True):
-    """Send SIGTERM to workers ``parts``; deliver ``ShutdownTimedOut`` after the drain timeout."""
+    """Instructs the supervisor to send SIGTERM to the workers listed in ``parts``.
+
+    After the drain timeout, the supervisor passes ``ShutdownTimedOut`` to the restart policy.
+    """
 
     parts: frozenset[int]
     reason: str
@@ -157,22 +167,22 @@ SupervisorEffect = StartWorker | ScheduleRestart | TerminateWorkers | KillWorker
 
 TRANSITIONS: dict[tuple[SupervisorPhase, type[SupervisorEvent]], RestartPolicyAction] = {
     (SupervisorPhase.RUNNING, WorkerExited): RestartPolicyAction.RESTART_OR_STOP,
-    (SupervisorPhase.RUNNING, BackoffElapsed): RestartPolicyAction.START,
+    (SupervisorPhase.RUNNING, RestartBackoffElapsed): RestartPolicyAction.START,
     (SupervisorPhase.RUNNING, StopRequested): RestartPolicyAction.DRAIN,
     (SupervisorPhase.RUNNING, ShutdownTimedOut): RestartPolicyAction.IGNORE,
     (SupervisorPhase.STOPPING, WorkerExited): RestartPolicyAction.COUNT_DOWN,
-    (SupervisorPhase.STOPPING, BackoffElapsed): RestartPolicyAction.IGNORE,
+    (SupervisorPhase.STOPPING, RestartBackoffElapsed): RestartPolicyAction.IGNORE,
     (SupervisorPhase.STOPPING, StopRequested): RestartPolicyAction.KILL,
     (SupervisorPhase.STOPPING, ShutdownTimedOut): RestartPolicyAction.KILL,
     (SupervisorPhase.KILLING, WorkerExited): RestartPolicyAction.COUNT_DOWN,
-    (SupervisorPhase.KILLING, BackoffElapsed): RestartPolicyAction.IGNORE,
+    (SupervisorPhase.KILLING, RestartBackoffElapsed): RestartPolicyAction.IGNORE,
     (SupervisorPhase.KILLING, StopRequested): RestartPolicyAction.IGNORE,
     (SupervisorPhase.KILLING, ShutdownTimedOut): RestartPolicyAction.IGNORE,
     (
         SupervisorPhase.STOPPED,
         WorkerExited,
     ): RestartPolicyAction.COUNT_DOWN,  # violates an invariant: no worker is alive
-    (SupervisorPhase.STOPPED, BackoffElapsed): RestartPolicyAction.IGNORE,
+    (SupervisorPhase.STOPPED, RestartBackoffElapsed): RestartPolicyAction.IGNORE,
     (SupervisorPhase.STOPPED, StopRequested): RestartPolicyAction.IGNORE,
     (SupervisorPhase.STOPPED, ShutdownTimedOut): RestartPolicyAction.IGNORE,
 }
@@ -185,12 +195,20 @@ class RestartPolicy:
     """The current lifecycle phase. Only ``handle`` changes it, and never backwards."""
 
     alive: set[int]
-    """The numbers of the running workers. Invariant: one exit is reported per start."""
+    """The numbers of the running workers.
+
+    The supervisor must report exactly one exit for each start of a worker.
+    """
 
     exit_code: int
-    """The supervisor's exit code; once it is 4 it stays 4."""
+    """The exit code that the supervisor will return.
 
-    def __init__(self, processes: int, reactions: Mapping[int, ExitReaction] = REACTIONS) -> None:
+    Code 4 means that data is at risk. No other code replaces it.
+    """
+
+    def __init__(
+        self, processes: int, reactions: Mapping[int, WorkerExitReaction] = REACTIONS
+    ) -> None:
         self.phase = SupervisorPhase.RUNNING
         self._reactions = reactions
         self._is_bounded = 0 in reactions
@@ -211,7 +229,7 @@ class RestartPolicy:
                 return self._restart_or_stop(event)
             case RestartPolicyAction.COUNT_DOWN, WorkerExited():
                 return self._on_exit_while_stopping(event)
-            case RestartPolicyAction.START, BackoffElapsed():
+            case RestartPolicyAction.START, RestartBackoffElapsed():
                 return self._restart_worker(event.part)
             case RestartPolicyAction.DRAIN, _:
                 return self._stop_all_workers(
@@ -225,11 +243,11 @@ class RestartPolicy:
 
     def _restart_or_stop(self, exited: WorkerExited) -> list[SupervisorEffect]:
         self._record_exit(exited)
-        reaction = self._reactions.get(exited.code, ExitReaction.RESTART)
-        if reaction is ExitReaction.MARK_DONE:
+        reaction = self._reactions.get(exited.code, WorkerExitReaction.RESTART)
+        if reaction is WorkerExitReaction.MARK_DONE:
             self._unfinished_workers -= 1
             return [] if self._unfinished_workers else self._finish_if_no_workers()
-        if reaction is ExitReaction.STOP_ALL:
+        if reaction is WorkerExitReaction.STOP_ALL:
             return self._stop_all_workers(
                 exited.code, f"worker {exited.part} exited with code {exited.code}"
             )
@@ -238,7 +256,7 @@ class RestartPolicy:
         recent = self._restarts[exited.part]
         while recent and recent[0] <= exited.at_s - window_s:
             recent.popleft()
-        if reaction is ExitReaction.RESTART and len(recent) >= RESTARTS_MAX:
+        if reaction is WorkerExitReaction.RESTART and len(recent) >= RESTARTS_MAX:
             return self._stop_all_workers(
                 exited.code if exited.code > 0 else EXIT_FAILURE,
                 f"worker {exited.part} was restarted {len(recent)} times in "
@@ -251,7 +269,11 @@ class RestartPolicy:
         return [ScheduleRestart(exited.part, exited.code, delay_s)]
 
     def _on_exit_while_stopping(self, exited: WorkerExited) -> list[SupervisorEffect]:
-        """Record an exit, and finish after the last worker. Exit code 4 takes precedence."""
+        """Record that a worker has exited during a shutdown.
+
+        The supervisor exits after its last worker. If any worker exits with code 4 (data at risk),
+        the supervisor also exits with code 4.
+        """
         self._record_exit(exited)
         if exited.code == EXIT_DATA_AT_RISK:
             self.exit_code = EXIT_DATA_AT_RISK

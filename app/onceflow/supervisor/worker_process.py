@@ -22,7 +22,7 @@ from onceflow.limits import STARTING_OBJECTS_MAX
 from onceflow.observe.redaction import redact_text
 from onceflow.state.directory import require_writable_directory
 from onceflow.supervisor.fork_server import CONTROL_OPTION, run_fork_server
-from onceflow.supervisor.parent_watchdog import watch_lifeline
+from onceflow.supervisor.parent_watchdog import terminate_when_supervisor_exits
 
 
 class _WorkerArguments(argparse.Namespace):
@@ -51,7 +51,7 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--restarted", action="store_true")
     arguments = parser.parse_args(argv, _WorkerArguments())
     env.was_restarted = arguments.restarted
-    watch_lifeline(arguments.lifeline, arguments.drain_bound_s)
+    terminate_when_supervisor_exits(arguments.lifeline, arguments.drain_bound_s)
     gc.set_threshold(STARTING_OBJECTS_MAX)
     # Imported here, so that the lifeline is watched before the second that Faust's import takes.
     from onceflow.engine.adapter.worker import (  # noqa: PLC0415

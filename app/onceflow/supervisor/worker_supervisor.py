@@ -26,14 +26,14 @@ from onceflow.supervisor.embedded_coordinator import (
     run_embedded_coordinator,
 )
 from onceflow.supervisor.fork_server import ForkedProcess, ForkServerClient
-from onceflow.supervisor.parent_watchdog import open_lifeline_pipe
+from onceflow.supervisor.parent_watchdog import open_supervisor_liveness_pipe
 from onceflow.supervisor.restart_policy import (
     BOUNDED_REACTIONS,
     EXIT_FAILURE,
     REACTIONS,
-    BackoffElapsed,
     ExitSupervisor,
     KillWorkers,
+    RestartBackoffElapsed,
     RestartPolicy,
     ScheduleRestart,
     ShutdownTimedOut,
@@ -69,15 +69,19 @@ class WorkerPoolConfig:
     program: tuple[str, ...] = WORKER_PROGRAM
     """The program of a worker; the arguments of ``build_worker_command`` follow it."""
     coordinator: str | None = None
-    """Address of the embedded coordinator, for an application that needs a coordinator and
-    configures none.
+    """The address of the embedded coordinator.
+
+    It is set only if the application needs a coordinator and has not configured one.
     """
 
     broker: str | None = None
     """The workers' Kafka as ``host:port``; None uses the application's broker setting."""
 
     is_bounded: bool = False
-    """Whether the workers exit once all input is read. Worker 0 then closes the windows."""
+    """Whether the workers exit once they have read all input.
+
+    In that case, worker 0 also closes the open windows before it exits.
+    """
 
     @property
     def drain_timeout_s(self) -> float:
@@ -119,13 +123,14 @@ def supervise(config: WorkerPoolConfig) -> int:
 
     SIGTERM and SIGINT drain all workers within the drain timeout; a second one kills them.
     """
-    return asyncio.run(_Supervisor(config).run())
+    return asyncio.run(_WorkerProcessSupervisor(config).run())
 
 
 def supervise_with_coordinator(config: WorkerPoolConfig) -> int:
-    """Like ``supervise``, but also run an embedded coordinator if none is configured.
+    """Run the workers like ``supervise``, together with an embedded coordinator.
 
-    The coordinator outlives the workers' drain, during which they send it their last reports.
+    No coordinator is started if the settings already name one. The embedded coordinator stops only
+    after the workers, because they send it their last reports while they shut down.
     """
     if config.settings.coordinator is not None:
         return supervise(config)
@@ -136,7 +141,7 @@ def supervise_with_coordinator(config: WorkerPoolConfig) -> int:
 _CRASH_POINT = "ONCEFLOW_CRASH_POINT"
 
 
-class _Supervisor:
+class _WorkerProcessSupervisor:
     def __init__(self, config: WorkerPoolConfig) -> None:
         environ = dict(config.environ)
         self._crash_point = environ.pop(_CRASH_POINT, None)
@@ -151,13 +156,13 @@ class _Supervisor:
         self._processes: dict[int, Process | ForkedProcess] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._pending_signals: dict[int, signal.Signals] = {}
-        """Signals for workers that have no process yet."""
+        """The signal to send to each worker whose process has not started yet."""
         self._restarted: set[int] = set()
         """The numbers of the workers that have been restarted.
 
         A restarted worker retries a failed authentication, instead of exiting with code 2.
         """
-        self._lifeline, self._lifeline_writer = open_lifeline_pipe()
+        self._lifeline, self._lifeline_writer = open_supervisor_liveness_pipe()
         self._fork_server = ForkServerClient(
             [*WORKER_PROGRAM, config.app_path], config.environ, self._lifeline
         )
@@ -178,14 +183,14 @@ class _Supervisor:
     def _perform_effect(self, effect: SupervisorEffect) -> None:
         match effect:
             case StartWorker(part):
-                self._spawn_task(self._run_worker(part))
+                self._spawn_background_task(self._run_worker(part))
             case ScheduleRestart(part, code, delay_s):
                 self._restarted.add(part)
                 when = f"in {delay_s:g} s" if delay_s else "immediately"
                 log_supervisor_event(
                     f"worker {part} exited with code {code}; it is restarted {when}"
                 )
-                self._schedule_event(delay_s, BackoffElapsed(part))
+                self._schedule_event(delay_s, RestartBackoffElapsed(part))
             case TerminateWorkers(parts, reason):
                 timeout_s = self._config.drain_timeout_s
                 self._fork_server.stop()
@@ -254,7 +259,7 @@ class _Supervisor:
     def _schedule_event(self, delay_s: float, event: SupervisorEvent) -> None:
         asyncio.get_running_loop().call_later(delay_s, self._events.put_nowait, event)
 
-    def _spawn_task(self, waiting: Coroutine[object, object, None]) -> None:
+    def _spawn_background_task(self, waiting: Coroutine[object, object, None]) -> None:
         task = asyncio.create_task(waiting)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

@@ -34,8 +34,8 @@ from onceflow.ids import Partition
 from onceflow.kafka.poll_thread import PollThread
 from onceflow.testing.idle_partitions import backdate_idle_partitions
 from onceflow.testing.memory_clients import (
+    MemoryConsumer,
     MemoryLog,
-    MemoryPoll,
     PendingRecord,
     Record,
     create_client_factories,
@@ -44,8 +44,10 @@ from onceflow.testing.memory_clients import (
 T = TypeVar("T")
 
 SETTLE_S_MAX = 30.0
-"""The default timeout of `TopologyDriver.settle`. It allows for the import of Arrow by the first
-batch, which takes seconds on a busy machine.
+"""The default timeout of `TopologyDriver.settle`, in seconds.
+
+The timeout is long because the first batch imports Arrow. That import takes seconds on a busy
+machine.
 """
 
 _STEP_S = 0.001
@@ -60,7 +62,10 @@ _CHECK_INTERVAL_S = 0.02
 """How often a waiting call checks whether the worker has failed."""
 
 _COMMIT_INTERVAL_MS = 3_600_000
-"""A commit interval so long that only the driver ends epochs, which keeps tests repeatable."""
+"""A very long commit interval, so that the engine never commits on its own.
+
+Only the test driver triggers commits, which keeps tests repeatable.
+"""
 
 
 class WorkerFailed(OnceflowError):  # noqa: N818 - named like the other errors
@@ -178,7 +183,7 @@ class TopologyDriver:
         runtime.context.is_embedded = False  # errors end the test as they would end a worker
         runtime.tune_process = lambda: None  # the process belongs to the test
         runtime.context.exit_with_error = self._on_worker_exit
-        poll = MemoryPoll(self._log, runtime.intake, runtime.membership)
+        poll = MemoryConsumer(self._log, runtime.intake, runtime.membership)
         runtime.intake.poll = cast("PollThread", poll)
         runtime.intake.progress.is_at_end = poll.is_at_end
         runtime.intake.progress.has_ended_since = lambda partition, _: poll.is_at_end(partition)
@@ -207,7 +212,10 @@ class TopologyDriver:
         return self
 
     async def _start_app(self) -> None:
-        """Start the app; fail if the worker fails meanwhile, since the app would wait forever."""
+        """Start the app, and raise if the worker fails during startup.
+
+        Without this check, the app would wait forever for the failed worker.
+        """
         starting = asyncio.ensure_future(self._app.start())
         try:
             while not starting.done():
@@ -350,7 +358,7 @@ class TopologyDriver:
             async with asyncio.timeout(self._settle_s):
                 while not self._is_all_input_committed():
                     await self._wait_for_processing()
-                    await self._end_epoch()
+                    await self._commit_current_epoch()
                     if self._is_all_input_committed():
                         await self._propagate_watermarks()
         except TimeoutError as error:
@@ -380,7 +388,7 @@ class TopologyDriver:
             backdate_idle_partitions(watermarks, self._runtime.graph)
         self._pending_advance_ms = round(seconds * 1000)
         await self._commit_epoch_with_retries()
-        while moves_windows and self._sends_to_itself and self._get_watermarks() != before:
+        while moves_windows and self._app_consumes_own_output and self._get_watermarks() != before:
             before = self._get_watermarks()
             await self.settle()
             backdate_idle_partitions(watermarks, self._runtime.graph)
@@ -400,7 +408,7 @@ class TopologyDriver:
         job = asyncio.ensure_future(bounded_run.run_to_end())
         try:
             while not job.done():
-                await self._end_epoch()
+                await self._commit_current_epoch()
                 await asyncio.wait({job}, timeout=_STEP_S)
                 self._raise_if_failed()
         finally:
@@ -430,50 +438,54 @@ class TopologyDriver:
 
     async def _wait_for_processing(self) -> None:
         """Wait until all records are processed, or processing has stalled."""
-        idle_steps, before = 0, self._snapshot_positions()
+        idle_steps, before = 0, self._get_agent_read_positions()
         while idle_steps < _IDLE_STEPS_MAX:
             await asyncio.sleep(_STEP_S)
             self._raise_if_failed()
             if self._runtime.inbox.is_open and not self._compute_lag(self._get_processed_offsets()):
                 return
-            positions = self._snapshot_positions()
+            positions = self._get_agent_read_positions()
             if self._runtime.intake.calls.is_busy:
                 idle_steps = 0  # their records belong to this epoch
             idle_steps, before = (idle_steps + 1 if positions == before else 0), positions
 
     @property
-    def _sends_to_itself(self) -> bool:
+    def _app_consumes_own_output(self) -> bool:
         graph = self._runtime.graph
         return bool(graph.origins or graph.find_internal_topic_sources())
 
     async def _propagate_watermarks(self) -> None:
-        """End epochs until the watermarks stop moving.
+        """Commit repeatedly until the watermarks stop advancing.
 
-        Each epoch carries the watermarks across one internal topic.
+        Each commit passes the watermarks through one more internal topic.
         """
         before = list[WatermarkState]()
-        while self._sends_to_itself and self._get_watermarks() != before:
+        while self._app_consumes_own_output and self._get_watermarks() != before:
             before = self._get_watermarks()
-            await self._end_epoch()
+            await self._commit_current_epoch()
 
     def _get_watermarks(self) -> list[WatermarkState]:
         return [task.watermarks for _, task in sorted(self._runtime.tasks.open.items())]
 
     async def _commit_epoch_with_retries(self) -> None:
-        """Process all pending records, and then commit one more epoch.
+        """Process all pending records, and then commit one more transaction.
 
-        If that epoch is aborted, its watermarks are discarded, so both steps are repeated.
+        An aborted transaction discards its watermarks. After an abort, both steps are therefore
+        repeated.
         """
         machine = self._runtime.inbox.machine
         while True:
             await self.settle()
             attempt_id = machine.attempt_id
-            await self._end_epoch()
+            await self._commit_current_epoch()
             if machine.attempt_id == attempt_id:
                 return
 
-    async def _end_epoch(self) -> None:
-        """Commit the processed records, unless a takeover or an abort is in progress."""
+    async def _commit_current_epoch(self) -> None:
+        """Commit the records that have been processed.
+
+        Nothing is committed while the worker is taking over partitions or aborting a transaction.
+        """
         await self._runtime.tasks.watermarks.poll_upstream()
         # Only after that check, which shows how long the sources of a topic were idle before.
         self._log.ahead_ms, self._pending_advance_ms = (
@@ -491,12 +503,12 @@ class TopologyDriver:
             finally:
                 ended.cancel()
 
-    def _snapshot_positions(self) -> list[tuple[int, int, int]]:
+    def _get_agent_read_positions(self) -> list[tuple[int, int, int]]:
         """Return how far each agent has read, in order to detect whether processing advances."""
         return [(sum(c.done.values()), c.index, c.in_progress) for c in self._runtime.gate.cursors]
 
     def _get_processed_offsets(self) -> dict[Partition, int]:
-        """Return for each partition the position that all of its readers have reached."""
+        """Return the offset up to which all agents have processed each partition."""
         intake = self._runtime.intake
         return {
             each: min((cursor.done.get(each, 0) for cursor in intake.get_cursors(each)), default=0)
@@ -504,11 +516,14 @@ class TopologyDriver:
         }
 
     def _get_owned_partitions(self) -> frozenset[Partition]:
-        poll = cast("MemoryPoll | None", self._runtime.intake.poll)
+        poll = cast("MemoryConsumer | None", self._runtime.intake.poll)
         return frozenset() if poll is None else poll.owned
 
     def _compute_lag(self, positions: Mapping[Partition, int]) -> dict[Partition, int]:
-        """Return the number of records beyond these positions, for partitions that have any."""
+        """Return how many records each partition has beyond its offset in ``positions``.
+
+        Partitions without such records are omitted.
+        """
         left = {
             each: self._log.end(each) - positions.get(each, 0)
             for each in self._get_owned_partitions()
@@ -576,7 +591,7 @@ class TopologyDriver:
 
 
 def _replace_sinks_with_topics(app: Any) -> None:
-    """Make agents yield into topics of the in-memory log instead of their sinks."""
+    """Redirect the rows that agents yield from the sinks to in-memory topics."""
     rows = DisplayRowCodec()
     for agent in app.agents.values():
         sinks = [*agent.participants, *agent.outbox_sinks]

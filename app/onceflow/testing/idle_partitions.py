@@ -1,8 +1,8 @@
-"""Idle partitions in tests, where records that are fed together stand for records spread over time.
+"""Simulates how long partitions have been idle in a test.
 
-The driver treats them as live data, in which the latest record of a group of related topics has
-just arrived. A partition that is behind that record has therefore been idle since its own last
-record.
+A test feeds records all at once, although their timestamps are spread over time. The driver treats
+these records as live data: it assumes that the newest record in a group of related topics has just
+arrived. A partition whose last record is older therefore counts as idle since that last record.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def backdate_idle_partitions(watermarks: TaskWatermarks, graph: DataflowGraph) -> None:
-    """Make each idle partition count as idle since its last record."""
+    """Move the start of each partition's idle period back to its last record."""
     latest_ms: dict[str, int] = {}
     for feeds in {
         watermarks.feeding_topics(table, task)

@@ -5,11 +5,12 @@ get consecutive offsets, because no control records are between them. It is used
 and by the threads of the engine, so each operation takes the lock. It models no broker: nothing
 here fails, is fenced, or comes late.
 
-Each client has only the methods that the engine calls on the real client. ``MemoryPoll``, the
-consumer, keeps the guarantees that the engine relies on: an assigned partition delivers nothing
-before ``start_at``, each start begins a new fetch generation, and no more is in flight than the
-settings allow. One worker owns all partitions, so there is one assignment, or one more for each
-topic that is subscribed later.
+Each client has only the methods that the engine calls on the real client. ``MemoryConsumer``, the
+consumer, keeps the guarantees that the engine relies on. An assigned partition delivers nothing
+until ``start_at`` is called. Each such call begins a new fetch generation, which makes records from
+earlier fetches stale. The records in flight never exceed the limits in the settings. One worker
+owns all partitions, so there is one assignment, or one more for each topic that is subscribed
+later.
 
 Must not import confluent_kafka.
 """
@@ -26,8 +27,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from onceflow.engine.clients.client_factories import ClientFactories
 from onceflow.errors import NameRefused, TopologyError
 from onceflow.ids import Partition
-from onceflow.kafka.admin import ABSENT, ConsumerGroupInfo, LogOffsets, TopicDescription
-from onceflow.kafka.backpressure import BackpressureState, InFlightTracker
+from onceflow.kafka.admin import ABSENT, ConsumerGroupInfo, LogStartAndEndOffsets, TopicDescription
+from onceflow.kafka.backpressure import BackpressureState, InFlightRecordTracker
 from onceflow.kafka.changelog_reader import LOG_END, LOG_START
 from onceflow.kafka.configuration import ClientConfig, ClientHooks
 from onceflow.kafka.hanging_transactions import BlockedPartitionsReport
@@ -65,7 +66,10 @@ class Record(NamedTuple):
 
 
 class PendingRecord(NamedTuple):
-    """A record to append to the log; without a partition, its key selects one."""
+    """A record that is about to be appended to the in-memory log.
+
+    If ``partition`` is None, the record's key selects the partition.
+    """
 
     topic: str
     key: bytes | None
@@ -84,7 +88,7 @@ class MemoryLog:
     """
 
     def __init__(self) -> None:
-        self.on_change: Callable[[], None] = _ignore
+        self.on_change: Callable[[], None] = _ignore_log_change
         self.ahead_ms = 0
         self._arrived: list[tuple[str, Record]] = []
         self._lock = threading.Lock()
@@ -106,7 +110,7 @@ class MemoryLog:
             return self._topics[name]
 
     def topic(self, name: str) -> TopicDescription | None:
-        """Describe a topic; None if there is none."""
+        """Return a topic's description, or None if the topic does not exist."""
         return self._topics.get(name)
 
     def set_start_offsets(self, starts: Mapping[Partition, int]) -> None:
@@ -122,7 +126,7 @@ class MemoryLog:
         return self._configs[name]
 
     def partitions(self, topic: str) -> list[Partition]:
-        """Return the partitions of a topic; none if it does not exist."""
+        """Return a topic's partitions, or an empty list if the topic does not exist."""
         description = self._topics.get(topic)
         count = 0 if description is None else description.partition_count
         return [Partition(topic, number) for number in range(count)]
@@ -130,7 +134,10 @@ class MemoryLog:
     def add(
         self, entries: Iterable[PendingRecord], offsets: Mapping[Partition, OffsetAndMetadata]
     ) -> list[tuple[int, int]]:
-        """Atomically append records and commit offsets; return each (partition, offset)."""
+        """Append records and commit consumer offsets in one atomic step.
+
+        Return the partition number and the offset of each appended record.
+        """
         with self._lock:
             locations = [self._append_entry(entry) for entry in entries]
             self._offsets.update(offsets)
@@ -166,7 +173,7 @@ class MemoryLog:
         return [record for each in self.partitions(topic) for record in self._records[each]]
 
     def arrived(self, start: int) -> list[tuple[str, Record]]:
-        """Return the records of all topics from an index on, in the order of arrival."""
+        """Return the records of all topics in order of arrival, skipping the first ``start``."""
         return self._arrived[start:]
 
     def end(self, partition: Partition) -> int:
@@ -176,7 +183,10 @@ class MemoryLog:
     def read(
         self, partition: Partition, offset: int, records_max: int, fetch: int
     ) -> RecordRun | None:
-        """Return the records from an offset on as a run, or None if there are none."""
+        """Return consecutive records of a partition, starting at ``offset``.
+
+        Return None if there are no such records.
+        """
         first = max(0, offset - self._starts.get(partition, 0))
         records = self._records[partition][first : first + records_max]
         if not records:
@@ -198,12 +208,12 @@ class MemoryLog:
         return MemoryReader(self, positions)
 
     def committed(self, partition: Partition) -> OffsetAndMetadata:
-        """Return the committed offset and marker of a partition."""
+        """Return a partition's committed offset, together with the offset's metadata."""
         return self._offsets.get(partition, OffsetAndMetadata(None, ""))
 
 
-def _ignore() -> None:
-    """Do nothing; the default ``on_change`` until a consumer exists."""
+def _ignore_log_change() -> None:
+    """Do nothing. This is the log's ``on_change`` callback until a consumer exists."""
 
 
 _COMMITTED = TxnEndResult(TxnEndOutcome.COMMITTED, is_producer_unusable=False, elapsed_s=0.0)
@@ -212,34 +222,37 @@ _READ_WAIT_S = 0.01
 
 
 def create_client_factories(log: MemoryLog) -> ClientFactories:
-    """Return factories for in-memory clients of ``log``, which share no class with real ones."""
+    """Return factories that create in-memory Kafka clients for ``log``.
 
-    def admin(config: ClientConfig) -> Any:
+    The in-memory clients imitate the real clients, but do not inherit from them.
+    """
+
+    def create_admin(config: ClientConfig) -> Any:
         del config
         return MemoryAdmin(log)
 
-    def plain(config: ClientConfig) -> Any:
+    def create_plain_producer(config: ClientConfig) -> Any:
         del config
         return MemoryProducer(log, asyncio.get_running_loop())
 
-    def transactional(
+    def create_transactional_producer(
         config: ClientConfig, transactional_id: str, timeout_ms: int, hooks: ClientHooks
     ) -> Any:
         del config, transactional_id, timeout_ms, hooks
         return MemoryTransactionalProducer(log)
 
-    def offsets(config: ClientConfig) -> Any:
+    def create_offset_reader(config: ClientConfig) -> Any:
         del config
         return MemoryOffsetReader(log)
 
-    def readers(config: ClientConfig, admin: object) -> Any:
-        del config, admin
+    def create_reader_factory(config: ClientConfig, create_admin: object) -> Any:
+        del config, create_admin
         return MemoryReaderFactory(log)
 
-    async def prefetch(admin: Any, _names: object) -> None:
-        await admin.fetch_cluster_id()
+    async def prefetch_cluster_id(create_admin: Any, _names: object) -> None:
+        await create_admin.fetch_cluster_id()
 
-    def next_timestamps(
+    def read_next_record_timestamps(
         config: ClientConfig, positions: Mapping[Partition, int], timeout_s: float
     ) -> dict[Partition, int | None]:
         del config, timeout_s
@@ -248,23 +261,23 @@ def create_client_factories(log: MemoryLog) -> ClientFactories:
             each: None if run is None else run.kafka_timestamps[0] for each, run in runs.items()
         }
 
-    async def describe_group(admin: Any, name: str) -> ConsumerGroupInfo:
-        del admin, name
+    async def describe_consumer_group(create_admin: Any, name: str) -> ConsumerGroupInfo:
+        del create_admin, name
         return ConsumerGroupInfo(ABSENT, (), None)
 
-    async def find_blocked(*_: object) -> BlockedPartitionsReport:
+    async def find_blocked_partitions(*_: object) -> BlockedPartitionsReport:
         return BlockedPartitionsReport()
 
     return ClientFactories(
-        admin,
-        plain,
-        transactional,
-        offsets,
-        readers,
-        next_timestamps,
-        describe_group,
-        find_blocked,
-        prefetch,
+        create_admin,
+        create_plain_producer,
+        create_transactional_producer,
+        create_offset_reader,
+        create_reader_factory,
+        read_next_record_timestamps,
+        describe_consumer_group,
+        find_blocked_partitions,
+        prefetch_cluster_id,
     )
 
 
@@ -333,9 +346,9 @@ class MemoryAdmin:
 
     async def fetch_watermarks(
         self, partitions: Iterable[Partition]
-    ) -> dict[Partition, LogOffsets]:
+    ) -> dict[Partition, LogStartAndEndOffsets]:
         """Return the start and end offsets of each partition."""
-        return {each: LogOffsets(0, self._log.end(each)) for each in partitions}
+        return {each: LogStartAndEndOffsets(0, self._log.end(each)) for each in partitions}
 
     async def fetch_end_offsets(self, partitions: Iterable[Partition]) -> dict[Partition, int]:
         """Return the end offset of each partition."""
@@ -354,7 +367,10 @@ class MemoryAdmin:
 
 
 class MemoryOffsetReader:
-    """An in-memory reader of committed offsets, which are never pending."""
+    """Reads committed offsets from the in-memory log.
+
+    Unlike in Kafka, a read never has to wait for an open transaction.
+    """
 
     def __init__(self, log: MemoryLog) -> None:
         self._log = log
@@ -362,7 +378,7 @@ class MemoryOffsetReader:
     async def fetch_committed(
         self, group: str, partitions: Iterable[Partition], *_how: object
     ) -> dict[Partition, OffsetAndMetadata]:
-        """Return the committed offset and marker of each partition."""
+        """Return each partition's committed offset, together with the offset's metadata."""
         del group
         return {each: self._log.committed(each) for each in partitions}
 
@@ -370,7 +386,7 @@ class MemoryOffsetReader:
         """Do nothing: there is no coordinator to find."""
 
     async def replace_invalid_probe(self, *_witness: object) -> None:
-        """Do nothing: no earlier version has written to this log."""
+        """Do nothing: only logs written by earlier onceflow versions need this repair."""
 
     def close(self) -> None:
         """Do nothing: there are no threads to stop."""
@@ -440,18 +456,18 @@ class MemoryTransactionalProducer:
     def savepoint(self) -> Callable[[], bool]:
         """Return a function that discards the records produced after this call.
 
-        It discards nothing, and returns False, if one of them has headers, a partition or a
-        delivery callback.
+        If any of those records has headers, an explicit partition or a delivery callback, the
+        function discards nothing and returns False.
         """
         records, reports = len(self._entries), len(self._reports)
 
-        def roll_back() -> bool:
+        def discard_later_records() -> bool:
             is_held = all(e.partition is e.headers is None for e in self._entries[records:])
             if is_held and len(self._reports) == reports:
                 del self._entries[records:]
             return len(self._entries) == records
 
-        return roll_back
+        return discard_later_records
 
     def poll(self) -> int:
         """Do nothing: delivery callbacks are called by the commit."""
@@ -509,7 +525,11 @@ class MemoryProducer:
         timestamp_ms: int | None = None,
         headers: Headers | None = None,
     ) -> asyncio.Future[DeliveryReport]:
-        """Send one record; raises as `MemoryTransactionalProducer.produce`."""
+        """Append one record to the log.
+
+        Raises:
+            TypeError: the key or value is neither bytes nor a string.
+        """
         entry = PendingRecord(
             topic, _to_bytes(key), _to_bytes(value), partition, timestamp_ms, headers
         )
@@ -543,7 +563,10 @@ class MemoryReaderFactory:
 
 
 class MemoryReader:
-    """Reads partitions from given positions on; used on a thread of the engine."""
+    """Reads partitions of the in-memory log, starting at given offsets.
+
+    The reader is used on one of the engine's threads.
+    """
 
     def __init__(self, log: MemoryLog, positions: Mapping[Partition, int]) -> None:
         self._log = log
@@ -581,8 +604,10 @@ class MemoryReader:
 _MEMBER = "driver"
 
 
-class MemoryPoll:
-    """Replaces the poll thread; created and used on the event loop.
+class MemoryConsumer:
+    """An in-memory consumer that replaces the Kafka poll thread.
+
+    It is created and used on the event loop.
 
     Attributes:
         owned: all partitions of the subscribed topics.
@@ -597,7 +622,9 @@ class MemoryPoll:
     def __init__(self, log: MemoryLog, intake: RecordIntake, membership: GroupMembership) -> None:
         settings = intake.context.settings
         self.owned: frozenset[Partition] = frozenset()
-        self.flight = InFlightTracker(settings.in_flight_records, int(settings.in_flight_bytes))
+        self.flight = InFlightRecordTracker(
+            settings.in_flight_records, int(settings.in_flight_bytes)
+        )
         self._run_records_max = settings.run_records
         self._log = log
         self._intake = intake
@@ -626,12 +653,16 @@ class MemoryPoll:
         self._loop.call_soon(self._membership.on_assigned, assignment)
 
     def start_at(self, offsets: Mapping[Partition, int]) -> Coroutine[object, object, int]:
-        """Start delivering partitions from these offsets, in a new fetch generation."""
+        """Start delivering the records of partitions from the given offsets.
+
+        The call begins a new fetch generation: records from earlier fetches of these partitions
+        become stale.
+        """
         generation = next(self._generations)
         for partition, offset in offsets.items():
             self._started[partition] = (offset, generation)
-        self._deliver_soon()
-        return _return_immediately(generation)
+        self._schedule_record_delivery()
+        return _return_generation_as_coroutine(generation)
 
     @property
     def flow(self) -> BackpressureState:
@@ -654,14 +685,17 @@ class MemoryPoll:
             self._started.pop(partition, None)
 
     def is_current(self, run: RecordRun) -> bool:
-        """Return whether records were read since their partition was last started."""
+        """Return whether fetched records are still valid.
+
+        The records are stale if their partition was paused or restarted after the fetch.
+        """
         started = self._started.get(run.partition)
         return started is not None and started[1] == run.fetch
 
     def mark_finished(self, partition: Partition, records: int, size_bytes: int) -> None:
         """Record that delivered records were processed or dropped."""
         self.flight.count_finished_records(partition, records, size_bytes)
-        self._deliver_soon()
+        self._schedule_record_delivery()
 
     async def leave_group(self) -> None:
         """Do nothing: stopping leaves the group, as it does for a dynamic member."""
@@ -675,15 +709,18 @@ class MemoryPoll:
 
     def _on_log_change(self) -> None:
         """Schedule a delivery because the log has new records; called on any thread."""
-        self._loop.call_soon_threadsafe(self._deliver_soon)
+        self._loop.call_soon_threadsafe(self._schedule_record_delivery)
 
-    def _deliver_soon(self) -> None:
+    def _schedule_record_delivery(self) -> None:
         if not self._is_due:
             self._is_due = True
             self._loop.call_soon(self._deliver)
 
     def _deliver(self) -> None:
-        """Deliver one run per partition, and schedule another round if there were any."""
+        """Pass the next records of each partition to the engine.
+
+        If any records were delivered, schedule another delivery.
+        """
         self._is_due = False
         for partition in list(self._started):
             if self.flight.is_full():
@@ -695,10 +732,10 @@ class MemoryPoll:
             if run is not None:
                 self.flight.count_posted_records(partition, len(run), run.size_bytes)
                 self._started[partition] = (run.offsets[-1] + 1, generation)
-                self._deliver_soon()
+                self._schedule_record_delivery()
                 # One by one, so that all records of a partition at its end have been handed over.
                 call_reporting_errors(self._intake.on_runs, [run], self._intake.context.fail)
 
 
-async def _return_immediately(generation: int) -> int:
+async def _return_generation_as_coroutine(generation: int) -> int:
     return generation

@@ -35,7 +35,7 @@ LATER_MESSAGE: Final = b"\x93\x7f\xa4what\xa5comes"
 """An outbox message from a future format version, with unknown fields."""
 
 _RECOVERY_TIMEOUT_S: Final = 30.0
-"""The time that a target has to respond again after its connections were broken."""
+"""How long the target system may take to respond again after its connections break."""
 
 _PAUSE_S: Final = 0.02
 

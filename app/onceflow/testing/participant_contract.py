@@ -40,13 +40,16 @@ from onceflow.sinks.participant import FinishOutcome, MarkerRow, Participant, St
 _T = TypeVar("_T")
 
 _RECOVERY_TIMEOUT_S: Final = 30.0
-"""The time that a system has to respond again after it was broken."""
+"""How long the external system may take to respond again after an injected failure."""
 
 _PAUSE_S: Final = 0.05
 """The pause between retries while the system is unavailable."""
 
 _BREAK_DELAYS_MS: Final = (0, 1, 2, 3, 5, 8, 13, 21)
-"""The delays after which connections are broken: before, during and after a prepare."""
+"""The delays after which a test breaks the connections, in milliseconds.
+
+They are chosen so that the break comes before, during or after a prepare call.
+"""
 
 
 class ForeignSystem(ABC):
@@ -102,7 +105,7 @@ class _PrepareAndCommitTests:
     """Tests of prepare, commit and rollback without failures."""
 
     def test_rows_are_visible_from_the_commit_on(self, system: ForeignSystem) -> None:
-        with _SinkWorker(system) as worker:
+        with _SimulatedSinkWorker(system) as worker:
             worker.prepare(1, 1, 2)
             _assert_equal(system.visible(), [], "prepared rows must not be visible")
             _assert_equal(
@@ -126,7 +129,7 @@ class _PrepareAndCommitTests:
             )
 
     def test_an_epoch_without_rows_writes_its_marker_row(self, system: ForeignSystem) -> None:
-        with _SinkWorker(system) as worker:
+        with _SimulatedSinkWorker(system) as worker:
             worker.prepare(3)
             worker.commit(3)
             _assert_equal(
@@ -137,7 +140,7 @@ class _PrepareAndCommitTests:
             _assert_equal(system.visible(), [], "an epoch without rows must write no other rows")
 
     def test_repeated_commits_apply_a_branch_once(self, system: ForeignSystem) -> None:
-        with _SinkWorker(system) as worker:
+        with _SimulatedSinkWorker(system) as worker:
             worker.prepare(1, 1)
             outcomes = [worker.commit(1) for _ in range(3)]
             _assert_equal(
@@ -146,7 +149,7 @@ class _PrepareAndCommitTests:
             _assert_equal(system.visible(), [1], "a repeated commit() must not duplicate rows")
 
     def test_a_branch_that_never_was_is_missing(self, system: ForeignSystem) -> None:
-        with _SinkWorker(system) as worker:
+        with _SimulatedSinkWorker(system) as worker:
             _assert_equal(
                 worker.commit(1),
                 FinishOutcome.MISSING,
@@ -167,7 +170,7 @@ class _PrepareAndCommitTests:
             _assert_equal(system.visible(), [3], "commit() of a missing branch must write nothing")
 
     def test_a_branch_rolled_back_leaves_nothing(self, system: ForeignSystem) -> None:
-        with _SinkWorker(system) as worker:
+        with _SimulatedSinkWorker(system) as worker:
             worker.sink.roll_back(worker.branch(1))
             worker.prepare(2, 1)
             for _ in range(2):
@@ -182,7 +185,7 @@ class _PrepareAndCommitTests:
             )
 
     def test_rows_of_many_yields_all_arrive(self, system: ForeignSystem) -> None:
-        with _SinkWorker(system) as worker:
+        with _SimulatedSinkWorker(system) as worker:
             for commit_epoch in range(1, 6):
                 first = 200 * commit_epoch
                 worker.prepare(commit_epoch, *range(first, first + 200))
@@ -192,9 +195,12 @@ class _PrepareAndCommitTests:
             )
 
     def test_only_own_branches_are_listed(self, system: ForeignSystem) -> None:
-        with _SinkWorker(system) as worker, _SinkWorker(system, name="other") as other:
-            foreign = _SinkWorker(system, scope=Scope.of("elsewhere", system.scope.scope))
-            with foreign, _SinkWorker(system, incarnation="second") as second:
+        with (
+            _SimulatedSinkWorker(system) as worker,
+            _SimulatedSinkWorker(system, name="other") as other,
+        ):
+            foreign = _SimulatedSinkWorker(system, scope=Scope.of("elsewhere", system.scope.scope))
+            with foreign, _SimulatedSinkWorker(system, incarnation="second") as second:
                 worker.prepare(1, 1)
                 other.prepare(2, 2)
                 foreign.prepare(3, 3)
@@ -215,7 +221,10 @@ class _PrepareAndCommitTests:
             _assert_equal(system.visible(), [1, 2, 3, 4], "all branches must commit")
 
     def test_another_process_finishes_what_one_prepared(self, system: ForeignSystem) -> None:
-        with _SinkWorker(system) as worker, _SinkWorker(system, incarnation="heir") as heir:
+        with (
+            _SimulatedSinkWorker(system) as worker,
+            _SimulatedSinkWorker(system, incarnation="heir") as heir,
+        ):
             worker.prepare(1, 1)
             _assert_equal(
                 heir.sink.commit(worker.branch(1)),
@@ -248,7 +257,7 @@ class _ConnectionFailureTests:
     """Tests of broken connections and of system restarts."""
 
     def test_branches_outlive_connections_and_the_system(self, system: ForeignSystem) -> None:
-        with _SinkWorker(system) as worker:
+        with _SimulatedSinkWorker(system) as worker:
             worker.prepare(1, 1)
             system.break_connections()
             _assert_equal(
@@ -276,7 +285,7 @@ class _ConnectionFailureTests:
             _assert_equal(system.visible(), [1], "durably")
 
     def test_each_call_connects_again_by_itself(self, system: ForeignSystem) -> None:
-        with _SinkWorker(system) as worker:
+        with _SimulatedSinkWorker(system) as worker:
             worker.prepare(1, 1)
             system.break_connections()
             worker.retry(lambda: worker.commit(1))
@@ -299,12 +308,17 @@ class _ConnectionFailureTests:
             _assert_equal(system.visible(), [1, 2], "each row must be written exactly once")
 
     def test_a_broken_prepare_is_whole_or_absent(self, system: ForeignSystem) -> None:
-        with _SinkWorker(system) as worker, _SinkWorker(system, incarnation="heir") as heir:
+        with (
+            _SimulatedSinkWorker(system) as worker,
+            _SimulatedSinkWorker(system, incarnation="heir") as heir,
+        ):
             committed: list[int] = []
             for number, delay_ms in enumerate(_BREAK_DELAYS_MS, start=1):
                 rows = range(1_000 * number, 1_000 * number + 300)
                 with _break_connections_after(system, delay_ms):
-                    is_prepared = worker.try_once(lambda n=number, r=rows: worker.prepare(n, *r))
+                    is_prepared = worker.try_call_once(
+                        lambda n=number, r=rows: worker.prepare(n, *r)
+                    )
                 listed = worker.retry(heir.sink.branches)
                 if is_prepared:
                     _assert_equal(
@@ -327,11 +341,11 @@ class _ConnectionFailureTests:
                 )
 
     def test_an_interrupted_commit_can_be_retried(self, system: ForeignSystem) -> None:
-        with _SinkWorker(system) as worker:
+        with _SimulatedSinkWorker(system) as worker:
             for number, delay_ms in enumerate(_BREAK_DELAYS_MS, start=1):
                 worker.retry(lambda n=number: worker.prepare_if_absent(n, n))
                 with _break_connections_after(system, delay_ms):
-                    worker.try_once(lambda n=number: worker.commit(n))
+                    worker.try_call_once(lambda n=number: worker.commit(n))
                 outcome = worker.retry(lambda n=number: worker.commit(n))
                 _assert_equal(
                     outcome, FinishOutcome.DONE, "retrying an interrupted commit() must return DONE"
@@ -347,7 +361,10 @@ class _FencingTests:
     """Tests that a fenced worker instance cannot prepare sink transactions."""
 
     def test_a_raised_incarnation_prepares_nothing_more(self, system: ForeignSystem) -> None:
-        with _SinkWorker(system) as late, _SinkWorker(system, incarnation="heir") as heir:
+        with (
+            _SimulatedSinkWorker(system) as late,
+            _SimulatedSinkWorker(system, incarnation="heir") as heir,
+        ):
             late.prepare(4, 4)
             late.commit(4)
             for _ in range(2):
@@ -356,7 +373,7 @@ class _FencingTests:
             _assert_equal(
                 late.read_marker_row(), raised, "raise_marker() must keep the last committed epoch"
             )
-            late.assert_superseded(5)
+            late.assert_prepare_is_fenced(5)
             _assert_equal(
                 late.commit(4),
                 FinishOutcome.DONE,
@@ -368,13 +385,13 @@ class _FencingTests:
 
     def test_only_own_bookkeeping_is_deleted(self, system: ForeignSystem) -> None:
         other_scope = Scope.of("elsewhere", system.scope.scope)
-        with _SinkWorker(system, incarnation="foreign", scope=other_scope) as foreign:
-            with _SinkWorker(system) as worker:
+        with _SimulatedSinkWorker(system, incarnation="foreign", scope=other_scope) as foreign:
+            with _SimulatedSinkWorker(system) as worker:
                 for number, each in enumerate((worker, foreign), 1):
                     each.prepare(1, number)
                     each.commit(1)
                 is_deleted = worker.sink.delete_bookkeeping()
-            with _SinkWorker(system) as worker:
+            with _SimulatedSinkWorker(system) as worker:
                 _assert_equal(
                     worker.read_marker_row() is None,
                     is_deleted,
@@ -390,28 +407,34 @@ class _FencingTests:
     def test_a_worker_stays_fenced_after_the_bookkeeping_is_deleted(
         self, system: ForeignSystem
     ) -> None:
-        with _SinkWorker(system) as late:
-            with _SinkWorker(system, incarnation="heir") as heir:
+        with _SimulatedSinkWorker(system) as late:
+            with _SimulatedSinkWorker(system, incarnation="heir") as heir:
                 heir.sink.raise_marker(late.incarnation)
                 heir.sink.delete_bookkeeping()
             with suppress(OnceflowError):
                 late.prepare(1, 1)
-        with _SinkWorker(system, incarnation="reader") as reader:
+        with _SimulatedSinkWorker(system, incarnation="reader") as reader:
             _assert_equal(reader.sink.branches(), [], "a fenced worker must not prepare a branch")
 
     def test_a_raise_comes_before_the_first_branch_too(self, system: ForeignSystem) -> None:
-        with _SinkWorker(system) as late, _SinkWorker(system, incarnation="heir") as heir:
+        with (
+            _SimulatedSinkWorker(system) as late,
+            _SimulatedSinkWorker(system, incarnation="heir") as heir,
+        ):
             heir.sink.raise_marker(late.incarnation)
             _assert_equal(
                 late.read_marker_row(),
                 MarkerRow(CommitEpoch(0), Standing.RAISED),
                 "raise_marker() must create a missing marker row, with epoch 0",
             )
-            late.assert_superseded(1)
+            late.assert_prepare_is_fenced(1)
             _assert_equal(heir.sink.branches(), [], "a fenced worker must not prepare a branch")
 
     def test_a_sink_continues_under_a_new_incarnation(self, system: ForeignSystem) -> None:
-        with _SinkWorker(system) as worker, _SinkWorker(system, incarnation="heir") as heir:
+        with (
+            _SimulatedSinkWorker(system) as worker,
+            _SimulatedSinkWorker(system, incarnation="heir") as heir,
+        ):
             worker.prepare(1, 1)
             former, worker.incarnation = worker.branch(1), Incarnation("second")
             worker.sink.commit(former)
@@ -424,18 +447,21 @@ class _FencingTests:
             )
 
     def test_an_epoch_is_prepared_in_order_only(self, system: ForeignSystem) -> None:
-        with _SinkWorker(system) as worker:
+        with _SimulatedSinkWorker(system) as worker:
             worker.prepare(2, 2)
             worker.commit(2)
             for stale in (1, 2):
-                worker.assert_superseded(stale)
+                worker.assert_prepare_is_fenced(stale)
             _assert_equal(system.visible(), [2], "a repeated epoch must not duplicate rows")
 
     def test_a_prepared_branch_outlives_a_raise(self, system: ForeignSystem) -> None:
-        with _SinkWorker(system) as worker, _SinkWorker(system, incarnation="heir") as heir:
+        with (
+            _SimulatedSinkWorker(system) as worker,
+            _SimulatedSinkWorker(system, incarnation="heir") as heir,
+        ):
             worker.prepare(1, 1)
             # Some systems cannot fence while a branch locks the row; they then report that.
-            heir.try_once(lambda: heir.sink.raise_marker(worker.incarnation))
+            heir.try_call_once(lambda: heir.sink.raise_marker(worker.incarnation))
             _assert_equal(
                 heir.sink.branches(),
                 [worker.branch(1)],
@@ -455,25 +481,28 @@ class _FencingTests:
             _assert_equal(system.visible(), [1], "the branch's rows must be visible")
 
     def test_a_raise_against_a_running_worker_is_final(self, system: ForeignSystem) -> None:
-        with _SinkWorker(system) as late, _SinkWorker(system, incarnation="heir") as heir:
+        with (
+            _SimulatedSinkWorker(system) as late,
+            _SimulatedSinkWorker(system, incarnation="heir") as heir,
+        ):
             is_running = threading.Event()
 
-            def run() -> None:
+            def write_until_fenced() -> None:
                 for commit_epoch in range(1, 100_000):
                     is_running.set()
-                    late.try_once(lambda n=commit_epoch: late.prepare(n, n))
-                    late.try_once(lambda n=commit_epoch: late.sink.roll_back(late.branch(n)))
+                    late.try_call_once(lambda n=commit_epoch: late.prepare(n, n))
+                    late.try_call_once(lambda n=commit_epoch: late.sink.roll_back(late.branch(n)))
 
             with ThreadPoolExecutor(1) as pool:
-                running = pool.submit(run)
+                running = pool.submit(write_until_fenced)
                 is_running.wait()
 
-                def take_over() -> None:
+                def fence_running_worker() -> None:
                     for branch in heir.sink.branches():
                         heir.sink.roll_back(branch)
                     heir.sink.raise_marker(late.incarnation)
 
-                heir.retry(take_over)
+                heir.retry(fence_running_worker)
                 left = heir.retry(heir.sink.branches)
                 for branch in left:
                     heir.retry(lambda each=branch: heir.sink.roll_back(each))
@@ -492,15 +521,15 @@ class _RowHandlingTests:
     """Tests of accepted and rejected rows, and of several workers."""
 
     def test_workers_write_side_by_side(self, system: ForeignSystem) -> None:
-        def run(number: int) -> None:
-            with _SinkWorker(system, incarnation=f"worker{number}") as worker:
+        def run_worker(number: int) -> None:
+            with _SimulatedSinkWorker(system, incarnation=f"worker{number}") as worker:
                 for commit_epoch in range(1, 6):
                     first = 1_000 * number + 10 * commit_epoch
                     worker.prepare(commit_epoch, *range(first, first + 10))
                     worker.commit(commit_epoch)
 
         with ThreadPoolExecutor(2) as pool:
-            for finished in [pool.submit(run, number) for number in (1, 2)]:
+            for finished in [pool.submit(run_worker, number) for number in (1, 2)]:
                 finished.result(_RECOVERY_TIMEOUT_S)
         expected = [1_000 * number + k for number in (1, 2) for k in range(10, 60)]
         _assert_equal(system.visible(), expected, "the rows of both workers must be written")
@@ -509,7 +538,7 @@ class _RowHandlingTests:
         bad = system.refused(2)
         if bad is None:
             return
-        with _SinkWorker(system) as worker:
+        with _SimulatedSinkWorker(system) as worker:
             values = [system.row(1), bad, system.row(3)]
             rows = [worker.sink.encode(value) for value in values]
             try:
@@ -532,7 +561,7 @@ class _RowHandlingTests:
     def test_what_cannot_be_a_row_is_refused_when_it_is_yielded(
         self, system: ForeignSystem
     ) -> None:
-        with _SinkWorker(system) as worker:
+        with _SimulatedSinkWorker(system) as worker:
             encoded = worker.sink.encode([system.row(1), system.row(2)])
             _assert_equal(encoded.rows, 2, "encode() must count the rows")
             _assert_equal(encoded.size_bytes > 0, True, "encode() must report a positive size")
@@ -555,8 +584,8 @@ class ParticipantContract(
     """
 
 
-class _SinkWorker:
-    """Calls a two-phase sink as one worker instance would."""
+class _SimulatedSinkWorker:
+    """A stand-in for one worker process, which calls the two-phase sink under test."""
 
     def __init__(
         self,
@@ -603,7 +632,7 @@ class _SinkWorker:
     def commit(self, commit_epoch: int) -> FinishOutcome:
         return self.sink.commit(self.branch(commit_epoch))
 
-    def assert_superseded(self, commit_epoch: int) -> None:
+    def assert_prepare_is_fenced(self, commit_epoch: int) -> None:
         try:
             self.prepare(commit_epoch, commit_epoch)
         except Superseded:
@@ -612,8 +641,8 @@ class _SinkWorker:
             f"prepare() of epoch {commit_epoch} must raise Superseded, but succeeded"
         )
 
-    def try_once(self, call: Callable[[], object]) -> bool:
-        """Call once; return False if the system was unavailable."""
+    def try_call_once(self, call: Callable[[], object]) -> bool:
+        """Run ``call`` once, and return False if the external system was unavailable."""
         try:
             call()
         except ParticipantUnavailable:
@@ -634,7 +663,10 @@ class _SinkWorker:
 
 @contextmanager
 def _break_connections_after(system: ForeignSystem, delay_ms: int) -> Generator[None]:
-    """Break all connections ``delay_ms`` into the block; on exit, wait for the break."""
+    """Break all connections ``delay_ms`` milliseconds after the ``with`` block starts.
+
+    If the block ends earlier, wait until the connections have been broken.
+    """
     breaker = threading.Timer(delay_ms / 1000, system.break_connections)
     breaker.start()
     try:

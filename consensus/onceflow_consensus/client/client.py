@@ -41,13 +41,13 @@ from onceflow_consensus.transport.codec import (
     PROTOCOL_VERSION,
     AdminResponse,
     ConnectionPurpose,
-    Consistency,
-    Hello,
-    HelloAccepted,
+    HandshakeAccepted,
+    HandshakeRequest,
     NodeResponse,
+    QueryConsistencyLevel,
     ReadRequest,
     ReadResponse,
-    Refusal,
+    RefusalReason,
     RefusalResponse,
     Request,
     SessionRequest,
@@ -65,18 +65,24 @@ _PAUSE_MIN_S, _PAUSE_MAX_S = 0.005, 0.1
 """Range of the reconnect backoff. It is short because a leader may be elected at any time."""
 
 _NODE_TIMEOUT_FACTOR_MAX = 8
-"""Maximum factor by which the timeout for a node's response (``silence_s``) grows."""
+"""The maximum factor by which the response timeout grows while no node responds.
+
+The initial timeout is ``ClientOptions.silence_s``.
+"""
 
 _PERMANENT_REFUSALS = frozenset(
     {
-        Refusal.BAD_REQUEST,
-        Refusal.NOT_AUTHENTICATED,
-        Refusal.WRONG_CLUSTER,
-        Refusal.WRONG_VERSION,
-        Refusal.NOT_TAKEN_OVER,
+        RefusalReason.BAD_REQUEST,
+        RefusalReason.NOT_AUTHENTICATED,
+        RefusalReason.WRONG_CLUSTER,
+        RefusalReason.WRONG_VERSION,
+        RefusalReason.NOT_TAKEN_OVER,
     }
 )
-"""Rejections that neither an immediate retry nor another node can resolve."""
+"""The rejection reasons for which the client fails a request instead of retrying.
+
+Neither an immediate retry nor another node would accept such a request.
+"""
 
 _PERMANENT_REFUSAL_NAMES = frozenset(refusal.name for refusal in _PERMANENT_REFUSALS)
 
@@ -111,7 +117,10 @@ class ClientOptions:
 
 @dataclass(slots=True)
 class _PendingRequest:
-    """A request other than a command, with the future for its response."""
+    """A request that waits for its response, with the future that receives the response.
+
+    State machine commands are tracked separately, in ``PendingCommands``.
+    """
 
     make: Callable[[int], Request]
     future: asyncio.Future[NodeResponse]
@@ -134,7 +143,9 @@ class GroupClient:
         self._commands = PendingCommands()
         self._pending_requests: dict[int, _PendingRequest] = {}
         self._unsent: list[int] = []
-        self._queries: dict[tuple[Consistency, int], list[tuple[bytes, asyncio.Future[bytes]]]] = {}
+        self._queries: dict[
+            tuple[QueryConsistencyLevel, int], list[tuple[bytes, asyncio.Future[bytes]]]
+        ] = {}
         self._submits: dict[int, int] = {}
         self._request_ids = itertools.count(1)
         self._link: FramedConnection | None = None
@@ -194,15 +205,15 @@ class GroupClient:
     async def query(
         self,
         question: bytes,
-        consistency: Consistency = Consistency.LINEARIZABLE,
+        consistency: QueryConsistencyLevel = QueryConsistencyLevel.LINEARIZABLE,
         max_age_ms: int = 0,
     ) -> bytes:
         """Query the state machine and return its response.
 
         Args:
             question: the encoded query.
-            consistency: how current the response must be; see ``Consistency``. SESSION reflects
-                everything that this client has submitted and read.
+            consistency: how current the response must be; see ``QueryConsistencyLevel``. SESSION
+                reflects everything that this client has submitted and read.
             max_age_ms: with STALE, the maximum age of the state; 0 means no limit.
 
         Raises:
@@ -246,7 +257,7 @@ class GroupClient:
         """Send the queued requests and commands, if there is a connection."""
         self._is_flush_due = False
         if self._queries:
-            self._batch_queries()
+            self._batch_queries_into_requests()
         if self._commands.has_unsent and not self._commands.session:
             self._register_session()
         link = self._link
@@ -272,7 +283,7 @@ class GroupClient:
     def _has_no_request_in_flight(self) -> bool:
         return not self._submits and len(self._pending_requests) <= len(self._unsent)
 
-    def _batch_queries(self) -> None:
+    def _batch_queries_into_requests(self) -> None:
         gathered, self._queries = self._queries, {}
         for (consistency, max_age_ms), pairs in gathered.items():
             queries = [query for query, _ in pairs]
@@ -280,22 +291,22 @@ class GroupClient:
 
             def build_request(
                 request_id: int,
-                consistency: Consistency = consistency,
+                consistency: QueryConsistencyLevel = consistency,
                 queries: list[bytes] = queries,
                 max_age_ms: int = max_age_ms,
             ) -> ReadRequest:
-                seen = self.seen_index if consistency is Consistency.SESSION else 0
+                seen = self.seen_index if consistency is QueryConsistencyLevel.SESSION else 0
                 return ReadRequest(request_id, consistency, queries, seen, max_age_ms)
 
             def on_response(
                 response: asyncio.Future[NodeResponse],
                 futures: list[asyncio.Future[bytes]] = futures,
             ) -> None:
-                self._resolve_queries(response, futures)
+                self._resolve_query_futures(response, futures)
 
             self._enqueue_request(build_request).add_done_callback(on_response)
 
-    def _resolve_queries(
+    def _resolve_query_futures(
         self, response: asyncio.Future[NodeResponse], futures: list[asyncio.Future[bytes]]
     ) -> None:
         error = response.exception()
@@ -346,7 +357,7 @@ class GroupClient:
         def on_closed(_link: FramedConnection, _error: Exception | None) -> None:
             disconnected.set()
 
-        hello = Hello(
+        hello = HandshakeRequest(
             PROTOCOL_VERSION, ConnectionPurpose.CLIENT, options.cluster_id, token=options.token
         )
         link = await open_framed_connection(address, encode_message(hello), self._tls, on_closed)
@@ -393,7 +404,7 @@ class GroupClient:
             self._handle_response(decode_node_response(body))
 
     def _handle_response(self, response: NodeResponse) -> None:
-        if isinstance(response, HelloAccepted):
+        if isinstance(response, HandshakeAccepted):
             return
         if isinstance(response, RefusalResponse):
             self._handle_refusal(response)
@@ -427,7 +438,7 @@ class GroupClient:
         self._submits.pop(refused.request_id, None)
         if refused.request_id in self._pending_requests:
             self._unsent.append(refused.request_id)
-        if refused.refusal is Refusal.OVERLOADED:
+        if refused.refusal is RefusalReason.OVERLOADED:
             self._resend_after_backoff()
             return
         self._disconnect_reason = f"{refused.refusal.name.lower()} {refused.detail}".strip()
@@ -451,19 +462,19 @@ class GroupClient:
             return
         self._is_backing_off = True
 
-        def release() -> None:
+        def end_backoff_and_resend() -> None:
             self._is_backing_off = False
             self._commands.mark_all_unsent()
             self._schedule_flush()
 
-        self._loop.call_later(_PAUSE_MIN_S, release)
+        self._loop.call_later(_PAUSE_MIN_S, end_backoff_and_resend)
 
     async def _enforce_timeouts(self) -> None:
         """Fail requests that have timed out, and disconnect from unresponsive nodes."""
         while True:
             await asyncio.sleep(_TIMEOUT_CHECK_S)
             now_s = self._loop.time()
-            self._commands.fail_timed_out(now_s)
+            self._commands.fail_timed_out_commands(now_s)
             for request_id, pending in [*self._pending_requests.items()]:
                 if pending.deadline_s <= now_s and not pending.future.done():
                     del self._pending_requests[request_id]

@@ -20,24 +20,29 @@ from onceflow_consensus.sessions import CommandStatus
 from onceflow_consensus.transport.codec import SubmitRequest
 
 _FRAME_BYTES = 128 * 1024
-"""Bytes of commands per frame; a single command may be larger. A burst is split into several
-frames, so that the cluster processes one while the client handles the responses to another.
+"""The maximum bytes of commands in one frame. A single command may exceed it.
+
+A burst of commands is split into several frames. The cluster can then process one frame while the
+client handles the responses to the previous frame.
 """
 
 _OK = int(CommandStatus.OK)
 _RETRIABLE_STATUSES = frozenset({CommandStatus.SEQUENCE_GAP, CommandStatus.TOO_MANY_UNANSWERED})
 _SESSION_LOST_STATUSES = frozenset({CommandStatus.SESSION_EXPIRED, CommandStatus.SESSION_UNKNOWN})
 _WINDOW = MAX_UNANSWERED_COMMANDS // 2
-"""Maximum number of commands in flight.
+"""The maximum number of commands in flight.
 
-It is half the number of outcomes that the cluster retains per session. The margin is needed because
-the cluster learns only from the next command which responses the client has received.
+The cluster stores twice as many command results per session. The cluster needs this margin because
+it drops a stored result late: only the client's next command shows which responses have arrived.
 """
 
 
 @dataclass(slots=True)
 class WaitingCommand:
-    """A command with the future for its response and its deadline on the event loop's clock."""
+    """A command that waits for its response.
+
+    ``future`` receives the response. ``deadline_s`` is a time on the event loop's clock.
+    """
 
     command: bytes
     future: asyncio.Future[bytes]
@@ -145,7 +150,7 @@ class PendingCommands:
             )
         return True
 
-    def fail_timed_out(self, now_s: float) -> None:
+    def fail_timed_out_commands(self, now_s: float) -> None:
         """Fail the futures of commands past their deadline. The commands are still resent."""
         for waiting in (*self._in_flight.values(), *self._backlog):
             if waiting.deadline_s > now_s:

@@ -1,7 +1,7 @@
-"""The acceptor: handles messages from the owner of the promised ballot.
+"""The Paxos acceptor: handles the messages of the proposer that it has promised.
 
-``step`` checks that the ballot is high enough before it calls a handler here. Promises and
-acceptances are sent only after the state that they depend on is durable.
+``step`` checks that the message's ballot is high enough before it calls a handler here. Promises
+and acceptances are sent only after the state that they depend on is durable.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from onceflow_consensus.raft.messages import Entry, EntryId, LogIndex, RaftSnaps
 
 
 def reject_ballot(state: PaxosState, message: PaxosMessage) -> None:
-    """Reject the sender's ballot, and report the ballot that was promised instead."""
+    """Reject a message's ballot, and reply with the ballot that this replica promised."""
     state.post(
         PaxosMessage(
             PaxosKind.REFUSE,
@@ -78,10 +78,12 @@ def _send_accepted(state: PaxosState, message: PaxosMessage, index: LogIndex) ->
 
 
 def handle_accept(state: PaxosState, message: PaxosMessage) -> None:
-    """Accept the proposer's entries, and update the decided index.
+    """Accept the proposer's entries, and update the decided (commit) index.
 
-    The entries are rejected if the log lacks the entry that precedes them. A successful DECIDE is
-    not acknowledged, unless its position is below the decided index.
+    The entries are rejected if the local log lacks the entry that precedes them.
+
+    This function also handles DECIDE messages. A successful DECIDE gets a response only if it is
+    delayed, which means that its log position is below the decided index.
     """
     previous = message.position
     if not is_contiguous(previous, message.entries, message.term):
@@ -101,9 +103,10 @@ def handle_accept(state: PaxosState, message: PaxosMessage) -> None:
 
 
 def _reject_accept(state: PaxosState, message: PaxosMessage) -> None:
-    """Reject an ACCEPT because the local log lacks the entry that precedes its entries.
+    """Reject an ACCEPT message because its entries do not continue the local log.
 
-    The response includes the highest index at which the two logs may match.
+    The local log lacks the entry that precedes the new entries. The response includes the highest
+    index at which the two logs may match.
     """
     nearest = min(message.index, state.log.last_index)
     hint = find_conflict_by_term(state.log, nearest, message.log_term)
@@ -122,7 +125,10 @@ def _reject_accept(state: PaxosState, message: PaxosMessage) -> None:
 
 
 def handle_snapshot(state: PaxosState, message: PaxosMessage) -> None:
-    """Install a snapshot if it is newer than the log, and acknowledge the resulting index."""
+    """Install a snapshot if it is newer than the log, and acknowledge it.
+
+    The acknowledgement carries the log index that this replica has then reached.
+    """
     state.leader_id = message.sender
     received = message.raft_snapshot
     is_installed = received is not None and install_snapshot(state, received)
@@ -130,7 +136,10 @@ def handle_snapshot(state: PaxosState, message: PaxosMessage) -> None:
 
 
 def install_snapshot(state: PaxosState, received: RaftSnapshot) -> bool:
-    """Replace the log and configuration with a snapshot; return False if it is ignored."""
+    """Replace the log and the configuration with a snapshot.
+
+    Return False if the snapshot was not installed.
+    """
     if received.index <= state.log.commit_index:
         return False
     if state.peer_id not in received.configuration.peer_ids:

@@ -55,19 +55,26 @@ class BallotElection:
         self._elected_at = -window_ticks
 
     def observe(self, ballot: Ballot) -> None:
-        """Record a ballot as elected if it is the highest so far. Number zero is ignored."""
+        """Record a ballot as elected if it is the highest ballot seen so far.
+
+        A ballot with the number zero is ignored.
+        """
         if ballot.number > 0 and ballot > self.elected:
             self.elected = ballot
             self._elected_at = self.now
             self.is_content = True
 
     def claim(self, ballot: Ballot) -> None:
-        """Make a ballot this replica's own. It must be higher than all known ballots."""
+        """Set this replica's own ballot, which must be higher than all known ballots."""
         self.own = ballot
         self.observe(ballot)
 
     def record_reply(self, peer_id: PeerId, reply: HeartbeatReply) -> None:
-        """Record a peer's reply, unless it is older than the last one or predates the restart."""
+        """Record a peer's heartbeat reply.
+
+        The reply is ignored if it is older than the peer's last reply, or if it answers a heartbeat
+        from before this replica restarted.
+        """
         known = self._replies.get(peer_id)
         if reply.asked_at > self.now or (known is not None and reply.asked_at < known.asked_at):
             return
@@ -99,7 +106,7 @@ class BallotElection:
         """Return whether a quorum is responsive."""
         return self._is_quorum(voters, self.get_recent_replies())
 
-    def can_lead(self, voters: JointVoters) -> bool:
+    def has_quorum_support(self, voters: JointVoters) -> bool:
         """Return whether a quorum supports this replica's ballot.
 
         A peer counts if it is responsive and has not elected a higher ballot.
@@ -123,7 +130,7 @@ class BallotElection:
 
     def update_leader_health(self, voters: JointVoters, *, is_proposing: bool) -> None:
         if is_proposing and self.elected == self.own:
-            self.is_content = self.can_lead(voters)
+            self.is_content = self.has_quorum_support(voters)
             return
         reply = self.get_recent_replies().get(self.elected.owner)
         if reply is None or reply.asked_at <= self._elected_at:

@@ -1,8 +1,8 @@
-"""The learner: tracks applied entries and applies membership changes.
+"""The Paxos learner: tracks applied entries and applies membership changes.
 
-A change takes effect when it is applied. No replica proposes while it has a decided change left to
-apply, and only one change is in progress at a time. The quorums of any two configurations that can
-be active at the same time therefore intersect.
+A membership change takes effect when it is applied. A replica does not propose anything until it
+has applied all decided changes. Only one change is in progress at a time. These rules ensure that
+the quorums of two configurations overlap whenever both configurations can be active.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from onceflow_consensus.paxos.proposer import advance_preparation, handle_propos
 from onceflow_consensus.paxos.sending import send_prepare
 from onceflow_consensus.paxos.state import PaxosState, PhaseChangeCause, ProposerPhase
 from onceflow_consensus.raft.confchange import (
-    Configuration,
+    MembershipConfiguration,
     change_configuration,
     decode_conf_change,
 )
@@ -30,7 +30,7 @@ from onceflow_consensus.raft.messages import (
 )
 
 
-def apply_conf_change(state: PaxosState, entry: Entry) -> Configuration | None:
+def apply_conf_change(state: PaxosState, entry: Entry) -> MembershipConfiguration | None:
     """Apply the membership change of a decided entry.
 
     Returns:
@@ -68,7 +68,10 @@ def _adapt_proposer_to_membership(state: PaxosState) -> None:
 
 
 def _advance_applied_index(state: PaxosState, index: LogIndex, entry_bytes: int) -> None:
-    """Record that the state machine has reached ``index``, and resume work that waited for it."""
+    """Record that the state machine has applied the entries up to ``index``.
+
+    Then resume any work that was waiting for those entries.
+    """
     state.cursor.applied_to(max(index, state.cursor.applied_index), entry_bytes)
     advance_preparation(state)
     is_due = (
@@ -93,8 +96,9 @@ def handle_entries_applied(state: PaxosState, message: PaxosMessage) -> None:
 def handle_persisted(state: PaxosState, message: PaxosMessage) -> None:
     """Handle the log writer's report that entries or a snapshot are durable.
 
-    Entries count only if the report belongs to the promised ballot. The entries of an older report
-    may since have been replaced and then appended again.
+    Entries are marked as durable only if the report belongs to the currently promised ballot. A
+    report from an older ballot is unreliable, because its entries may since have been replaced and
+    then appended again.
     """
     if message.index and message.term == state.promised.number:
         state.log.unstable.stable_to(EntryId(message.log_term, message.index))

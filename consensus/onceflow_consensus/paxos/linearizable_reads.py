@@ -1,33 +1,35 @@
-"""Linearizable reads without a log entry.
+"""Linearizable reads that need no log entry.
 
-A read obtains an index and waits until that index is applied. Three conditions make it
-linearizable: the proposer has decided an entry of its own ballot, so it knows all earlier
-decisions; after the read arrived, a quorum confirmed that it had promised no higher ballot, so no
-other proposer can have decided anything; and the index is at least the decided index at the read's
-arrival.
+A read obtains a log index, and waits until the entry at that index is applied. Three conditions
+make the read linearizable:
+
+- The proposer has decided an entry of its own ballot, so it knows all earlier decisions.
+- After the read arrived, a quorum confirmed that it had promised no higher ballot. No other
+  proposer can therefore have decided anything.
+- The read's index is at least the index that was decided when the read arrived.
 """
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
-from onceflow_consensus.errors import DropReason, ReadDropped
+from onceflow_consensus.errors import ReadDropped, RequestDropReason
 from onceflow_consensus.paxos.messages import PaxosKind, PaxosMessage
 from onceflow_consensus.paxos.state import PaxosState, ProposerPhase
 from onceflow_consensus.raft.messages import NO_PEER
-from onceflow_consensus.raft.state import PendingRead, ReadState
+from onceflow_consensus.raft.state import ConfirmedRead, PendingRead
 
 
 def handle_read_request(state: PaxosState, message: PaxosMessage) -> None:
     """Queue a read for confirmation, or forward it to the leader."""
     if state.phase is not ProposerPhase.ACCEPT:
         if state.leader_id == NO_PEER:
-            raise ReadDropped(DropReason.NO_LEADER)
+            raise ReadDropped(RequestDropReason.NO_LEADER)
         reader = message.sender or state.peer_id
         state.post(replace(message, to=state.leader_id, sender=reader))
         return
     if len(state.early_reads) + len(state.reads) >= state.options.max_pending_reads:
-        raise ReadDropped(DropReason.READ_BOUND)
+        raise ReadDropped(RequestDropReason.READ_BOUND)
     state.early_reads.append(message)
     release_early_reads(state)
 
@@ -87,7 +89,7 @@ def _release_confirmed_reads(state: PaxosState) -> None:
     for read in state.reads.take_confirmed(state.tracker.configuration.voters):
         reader, context = read.request.sender, read.request.context
         if reader in (NO_PEER, state.peer_id):
-            state.read_states.append(ReadState(read.index, context))
+            state.read_states.append(ConfirmedRead(read.index, context))
             continue
         state.post(
             PaxosMessage(
@@ -102,5 +104,5 @@ def _release_confirmed_reads(state: PaxosState) -> None:
 
 
 def handle_read_index_response(state: PaxosState, message: PaxosMessage) -> None:
-    """Record the leader's read index for the local reader."""
-    state.read_states.append(ReadState(message.index, message.context))
+    """Store the read index that the leader returned for a read on this replica."""
+    state.read_states.append(ConfirmedRead(message.index, message.context))

@@ -30,30 +30,30 @@ from onceflow_consensus.paxos.state import PaxosState, ProposerPhase
 from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.raft.log import find_conflict_by_term
 from onceflow_consensus.raft.messages import NO_PEER, EntryId
-from onceflow_consensus.raft.tracker import Progress, ProgressState
+from onceflow_consensus.raft.tracker import FollowerProgress, FollowerReplicationMode
 
 
 def advance_decided_index(state: PaxosState) -> bool:
-    """Advance the decided index to the last entry that a quorum has accepted, if that entry belongs
-    to the current ballot.
+    """Advance the decided (commit) index, and return whether it advanced.
 
-    Return whether the decided index advanced.
+    The new index is the last entry that a quorum has accepted. The index advances only if that
+    entry belongs to the current ballot.
     """
     index = state.tracker.committed_index()
     is_own = state.log.matches(EntryId(state.promised.number, index))
     return index > state.log.commit_index and is_own and state.log.commit_to(index)
 
 
-def handle_accepted(state: PaxosState, message: PaxosMessage) -> None:
+def handle_accepted_response(state: PaxosState, message: PaxosMessage) -> None:
     """Update an acceptor's progress from its response, and send it further entries."""
     progress = state.tracker.progress.get(message.sender)
     if progress is None or state.phase is not ProposerPhase.ACCEPT:
         return
     if message.rejected:
-        _handle_rejection(state, progress, message)
+        _handle_accept_rejection(state, progress, message)
         return
     has_risen = progress.acknowledged(message.index)
-    is_probed = progress.state is ProgressState.PROBE
+    is_probed = progress.state is FollowerReplicationMode.PROBE
     if not has_risen and not (is_probed and message.index == progress.match_index):
         return
     progress.resume(state.log.first_index)
@@ -68,24 +68,29 @@ def handle_accepted(state: PaxosState, message: PaxosMessage) -> None:
         # The window was freed, perhaps for more than one message.
         while send_entries(state, message.sender):
             pass
-        finish_transfer_if_ready(state)
+        finish_leadership_transfer_if_ready(state)
 
 
-def _handle_rejection(state: PaxosState, progress: Progress, message: PaxosMessage) -> None:
+def _handle_accept_rejection(
+    state: PaxosState, progress: FollowerProgress, message: PaxosMessage
+) -> None:
     hint = message.reject_hint
     if message.log_term > 0:
         # The acceptor sent the ballot at its hint. Local entries of higher ballots cannot match.
         hint = find_conflict_by_term(state.log, hint, message.log_term).index
     if not progress.rejected(message.index, hint):
         return
-    if progress.state is ProgressState.REPLICATE:
+    if progress.state is FollowerReplicationMode.REPLICATE:
         progress.become_probe()
     if not send_entries(state, message.sender):
         probe_acceptor(state, message.sender)
 
 
-def finish_transfer_if_ready(state: PaxosState) -> None:
-    """Send TAKE_OVER to the target of a leadership transfer once its log is complete."""
+def finish_leadership_transfer_if_ready(state: PaxosState) -> None:
+    """Complete a leadership transfer once the target's log has caught up.
+
+    The target gets a TAKE_OVER message, which makes it start a higher ballot.
+    """
     progress = state.tracker.progress.get(state.transferee)
     if progress is not None and progress.match_index == state.log.last_index:
         state.post(
@@ -112,10 +117,10 @@ def retransmit_pending_messages(state: PaxosState) -> None:
 
 def _retransmit_to_peer(state: PaxosState, peer_id: PeerId) -> None:
     progress = state.tracker.progress[peer_id]
-    if progress.state is ProgressState.SNAPSHOT:
+    if progress.state is FollowerReplicationMode.SNAPSHOT:
         return
     lags = progress.match_index < state.log.last_index
-    if not lags and progress.state is ProgressState.REPLICATE:
+    if not lags and progress.state is FollowerReplicationMode.REPLICATE:
         send_decide(state, peer_id)
         return
     progress.is_flow_paused = progress.inflights.is_full
@@ -125,9 +130,12 @@ def _retransmit_to_peer(state: PaxosState, peer_id: PeerId) -> None:
 
 
 def handle_unreachable_acceptor(state: PaxosState, peer_id: PeerId) -> None:
-    """Switch an acceptor to probing, as the driver reports that a message was probably lost."""
+    """Stop pipelining entries to an acceptor after a message to it was probably lost.
+
+    The acceptor is put into the PROBE state, in which the proposer finds out which entries it has.
+    """
     progress = state.tracker.progress.get(peer_id)
-    is_running = progress is not None and progress.state is ProgressState.REPLICATE
+    is_running = progress is not None and progress.state is FollowerReplicationMode.REPLICATE
     if progress is not None and is_running and state.phase is ProposerPhase.ACCEPT:
         progress.become_probe()
 
@@ -150,7 +158,7 @@ def handle_leadership_transfer(state: PaxosState, message: PaxosMessage) -> None
         state.transferee = transferee
         state.transfer_ticks = 0
         send_entries(state, transferee)
-        finish_transfer_if_ready(state)
+        finish_leadership_transfer_if_ready(state)
 
 
 def handle_take_over_request(state: PaxosState, _message: PaxosMessage) -> None:

@@ -16,10 +16,12 @@ from onceflow_consensus.raft.messages import NO_PEER, Entry, EntryId, LogIndex, 
 
 
 class Ballot(msgspec.Struct, frozen=True, gc=False, order=True):
-    """A claim to leadership, ordered by number and then by owner.
+    """A Paxos ballot: one replica's attempt to become the leader.
 
-    An acceptor promises only one owner per number, so at most one owner gets a quorum for it. The
-    number alone thus identifies the leader that wrote an entry, and serves as the entry's term.
+    Ballots are ordered by number, and then by the id of the replica that owns them. An acceptor
+    promises each number to only one owner, so at most one owner gets a quorum for a number. The
+    number alone therefore identifies the leader that wrote an entry, and serves as the entry's
+    term.
     """
 
     number: Term = 0
@@ -79,10 +81,16 @@ PROPOSER_KINDS = frozenset(
         PaxosKind.TAKE_OVER,
     }
 )
-"""Messages from the owner of a ballot. Their term and sender identify the ballot."""
+"""The kinds of messages that a proposer sends.
+
+The ``term`` and ``sender`` of such a message identify the proposer's ballot.
+"""
 
 ACCEPTOR_RESPONSE_KINDS = frozenset({PaxosKind.PROMISE, PaxosKind.ACCEPTED, PaxosKind.CONFIRMED})
-"""Responses to the owner of a ballot. They carry the ballot's number."""
+"""The kinds of responses that an acceptor sends to a proposer.
+
+Each response carries the number of the proposer's ballot.
+"""
 
 MEMBER_ONLY_KINDS = ACCEPTOR_RESPONSE_KINDS | {
     PaxosKind.HEARTBEAT_REPLY,
@@ -90,7 +98,10 @@ MEMBER_ONLY_KINDS = ACCEPTOR_RESPONSE_KINDS | {
     PaxosKind.STATE,
     PaxosKind.READ_INDEX_RESP,
 }
-"""Messages accepted only from members, because a removed peer's response proves nothing."""
+"""The kinds of messages that are accepted only from current cluster members.
+
+The response of a removed peer must not count toward any decision.
+"""
 
 LOCAL_KINDS = frozenset(
     {

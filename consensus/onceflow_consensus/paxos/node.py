@@ -1,6 +1,7 @@
-"""The public interface of the Paxos engine: events in, ``Ready`` out.
+"""The public interface of the Paxos engine.
 
-It is driven exactly as ``raft/node.py`` says; ``onceflow_consensus.replica`` describes what both
+The engine takes events, and returns the work to do as a ``Ready``. It is used in exactly the same
+way as the Raft engine; see ``raft/node.py``. ``onceflow_consensus.replica`` describes what both
 engines have in common.
 """
 
@@ -19,11 +20,15 @@ from onceflow_consensus.paxos.proposer import start_new_ballot
 from onceflow_consensus.paxos.state import PaxosState, ProposerPhase
 from onceflow_consensus.paxos.step import step, tick
 from onceflow_consensus.quorum.majority import PeerId
-from onceflow_consensus.raft.confchange import ConfChange, Configuration, encode_conf_change
+from onceflow_consensus.raft.confchange import (
+    ConfChange,
+    MembershipConfiguration,
+    encode_conf_change,
+)
 from onceflow_consensus.raft.log import StableLog
 from onceflow_consensus.raft.messages import LOCAL_THREADS, Entry, EntryKind, LogIndex
 from onceflow_consensus.raft.options import RaftOptions, ReadMode
-from onceflow_consensus.raft.ready import ConsensusEngine, SendReport
+from onceflow_consensus.raft.ready import ConsensusEngine, PeerSendResult
 
 
 class PaxosNode(ConsensusEngine[PaxosState, PaxosMessage]):
@@ -53,7 +58,10 @@ class PaxosNode(ConsensusEngine[PaxosState, PaxosMessage]):
         tick(self.state, fresh_timeout_ticks)
 
     def campaign(self) -> None:
-        """Take a higher ballot, unless this replica already leads; see ``ConsensusEngine``."""
+        """Try to become the leader by starting a higher ballot.
+
+        Do nothing if this replica is already the leader. See ``ConsensusEngine.campaign``.
+        """
         if self.state.phase is not ProposerPhase.ACCEPT:
             start_new_ballot(self.state)
 
@@ -68,7 +76,7 @@ class PaxosNode(ConsensusEngine[PaxosState, PaxosMessage]):
         own_id = self.state.peer_id
         step(self.state, PaxosMessage(PaxosKind.PROPOSE, own_id, entries=entries))
 
-    def apply_conf_change(self, entry: Entry) -> Configuration | None:
+    def apply_conf_change(self, entry: Entry) -> MembershipConfiguration | None:
         return learner.apply_conf_change(self.state, entry)
 
     def step(self, message: PaxosMessage) -> None:
@@ -82,13 +90,15 @@ class PaxosNode(ConsensusEngine[PaxosState, PaxosMessage]):
     def read_index(self, request_context: bytes) -> None:
         step(self.state, PaxosMessage(PaxosKind.READ_INDEX, context=request_context))
 
-    def report(self, peer_id: PeerId, report: SendReport) -> None:
-        if report is SendReport.UNREACHABLE:
+    def report(self, peer_id: PeerId, report: PeerSendResult) -> None:
+        if report is PeerSendResult.UNREACHABLE:
             handle_unreachable_acceptor(self.state, peer_id)
             return
         progress = self.state.tracker.progress.get(peer_id)
         if progress is not None:
-            progress.handle_snapshot_report(is_delivered=report is SendReport.SNAPSHOT_DELIVERED)
+            progress.handle_snapshot_report(
+                is_delivered=report is PeerSendResult.SNAPSHOT_DELIVERED
+            )
 
     def _step_local_message(self, message: PaxosMessage) -> None:
         step(self.state, message)

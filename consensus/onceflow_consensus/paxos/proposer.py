@@ -16,10 +16,10 @@ from msgspec.structs import replace
 
 from onceflow_consensus.errors import (
     ConfChangeRefused,
-    DropReason,
     MessageRefusalReason,
     MessageRefused,
     ProposalDropped,
+    RequestDropReason,
     invariant,
 )
 from onceflow_consensus.paxos.acceptor import install_snapshot
@@ -31,9 +31,9 @@ from onceflow_consensus.paxos.sending import (
     start_acceptor_sync,
 )
 from onceflow_consensus.paxos.state import (
+    AcceptorPromise,
     PaxosState,
     PhaseChangeCause,
-    Promise,
     ProposerPhase,
     is_more_up_to_date,
 )
@@ -44,7 +44,10 @@ from onceflow_consensus.raft.messages import NO_PEER, Entry, EntryId, EntryKind,
 
 
 def append_entries(state: PaxosState, entries: tuple[Entry, ...]) -> None:
-    """Append entries to the proposer's log. It accepts them once they are durable."""
+    """Append entries to the proposer's own log.
+
+    The proposer counts as having accepted the entries only once they are durable.
+    """
     first_index = state.log.last_index + 1
     number = state.promised.number
     numbered = [
@@ -81,9 +84,9 @@ def handle_proposal(state: PaxosState, message: PaxosMessage) -> None:
 
 def _check_can_propose(state: PaxosState, entries: tuple[Entry, ...]) -> None:
     if state.transferee != NO_PEER:
-        raise ProposalDropped(DropReason.TRANSFERRING)
+        raise ProposalDropped(RequestDropReason.TRANSFERRING)
     if state.seal_index > state.cursor.applied_index:
-        raise ProposalDropped(DropReason.RECONFIGURING)
+        raise ProposalDropped(RequestDropReason.RECONFIGURING)
     proposed_bytes = payload_bytes(entries)
     # A single proposal may exceed the limit, because it could never be accepted otherwise.
     adds_to_others = proposed_bytes > 0 and state.uncommitted_bytes > 0
@@ -91,7 +94,7 @@ def _check_can_propose(state: PaxosState, entries: tuple[Entry, ...]) -> None:
         adds_to_others
         and state.uncommitted_bytes + proposed_bytes > state.options.max_uncommitted_bytes
     ):
-        raise ProposalDropped(DropReason.UNCOMMITTED_BOUND)
+        raise ProposalDropped(RequestDropReason.UNCOMMITTED_BOUND)
 
 
 def _is_valid_proposal(state: PaxosState, entry: Entry) -> bool:
@@ -109,9 +112,9 @@ def _is_valid_proposal(state: PaxosState, entry: Entry) -> bool:
 
 def _forward_proposal_to_leader(state: PaxosState, message: PaxosMessage) -> None:
     if state.leader_id == NO_PEER:
-        raise ProposalDropped(DropReason.NO_LEADER)
+        raise ProposalDropped(RequestDropReason.NO_LEADER)
     if not state.options.forward_proposals:
-        raise ProposalDropped(DropReason.FORWARDING_DISABLED)
+        raise ProposalDropped(RequestDropReason.FORWARDING_DISABLED)
     state.post(replace(message, to=state.leader_id, sender=message.sender or state.peer_id))
 
 
@@ -154,7 +157,7 @@ def handle_promise(state: PaxosState, message: PaxosMessage) -> None:
     proposal = state.proposal
     proposal.refusals.discard(message.sender)
     is_repeated = message.sender in proposal.promises
-    proposal.promises[message.sender] = Promise(message.position, message.commit_index)
+    proposal.promises[message.sender] = AcceptorPromise(message.position, message.commit_index)
     if state.phase is ProposerPhase.ACCEPT:
         if not is_repeated:
             start_acceptor_sync(state, message.sender)
@@ -233,9 +236,10 @@ def _fetch_best_log(state: PaxosState) -> None:
 
 
 def handle_fetched_snapshot(state: PaxosState, message: PaxosMessage) -> None:
-    """Install a requested snapshot, even if the ballot has been abandoned in the meantime.
+    """Install a snapshot that this replica requested from an acceptor.
 
-    The transfer may have taken long, and a snapshot contains only decided entries.
+    The snapshot is installed even if this replica has since abandoned its ballot. That is safe
+    because a snapshot contains only decided entries, and it avoids repeating a long transfer.
     """
     proposal, received = state.proposal, message.raft_snapshot
     is_wanted = state.phase is ProposerPhase.FOLLOW or message.sender == proposal.source
@@ -247,9 +251,10 @@ def handle_fetched_snapshot(state: PaxosState, message: PaxosMessage) -> None:
 
 
 def _adopt_promised_entries(state: PaxosState, message: PaxosMessage) -> None:
-    """Append the entries in a promise from the acceptor whose log is being adopted.
+    """Append the entries that an acceptor sent with its promise.
 
-    The entries are ignored unless they directly follow the last decided or last adopted entry.
+    The promise comes from the acceptor whose log the proposer is copying. The entries are ignored
+    unless they directly follow the last decided entry or the last copied entry.
     """
     proposal = state.proposal
     entries = tuple(item for item in message.entries if item.index > state.log.commit_index)

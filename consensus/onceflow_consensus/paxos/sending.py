@@ -10,25 +10,29 @@ from onceflow_consensus.paxos.messages import PaxosKind, PaxosMessage
 from onceflow_consensus.paxos.state import PaxosState
 from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.raft.messages import Entry, EntryId, payload_bytes
-from onceflow_consensus.raft.tracker import Progress, ProgressState
+from onceflow_consensus.raft.tracker import FollowerProgress, FollowerReplicationMode
 
 
 def send_prepare(state: PaxosState, to: PeerId) -> None:
-    """Request a promise, along with any entries that the acceptor has beyond this log."""
+    """Send a PREPARE message, which asks an acceptor for a promise.
+
+    The message also asks for any entries that the acceptor has beyond the proposer's log.
+    """
     _post_ballot_message(state, to, PaxosKind.PREPARE, state.log.last_id)
 
 
 def send_fetch(state: PaxosState) -> None:
-    """Request the next entries from the acceptor whose log is being adopted."""
+    """Request more entries from the acceptor whose log the proposer is copying."""
     proposal = state.proposal
     _post_ballot_message(state, proposal.source, PaxosKind.FETCH, proposal.fetched)
 
 
 def start_acceptor_sync(state: PaxosState, to: PeerId) -> None:
-    """Start replicating to an acceptor that has promised, from where the logs match.
+    """Start replicating the log to an acceptor that has sent its promise.
 
-    If the local log contains the acceptor's last entry, they match up to that entry. Otherwise they
-    match at least up to the acceptor's decided index.
+    Replication starts after the last entry that both logs are known to share. That is the
+    acceptor's last entry if the local log contains it. Otherwise it is the acceptor's last decided
+    entry.
     """
     promise = state.proposal.promises[to]
     agreed = promise.last.index if state.log.matches(promise.last) else promise.commit_index
@@ -70,12 +74,13 @@ def probe_acceptor(state: PaxosState, to: PeerId) -> None:
 
 
 def send_decide(state: PaxosState, to: PeerId) -> None:
-    """Send the decided index to an acceptor, if the acceptor is in the REPLICATE state.
+    """Send the decided (commit) index to an acceptor in a DECIDE message.
 
-    The acceptor responds if it lacks entries.
+    Nothing is sent unless the acceptor is in the REPLICATE state. The acceptor responds if it lacks
+    entries.
     """
     progress = state.tracker.progress[to]
-    if to not in state.proposal.promises or progress.state is not ProgressState.REPLICATE:
+    if to not in state.proposal.promises or progress.state is not FollowerReplicationMode.REPLICATE:
         return
     previous = _get_previous_entry_id(state, progress)
     if previous is not None:
@@ -96,7 +101,7 @@ def broadcast_decided_index(state: PaxosState) -> None:
             send_decide(state, peer_id)
 
 
-def _get_previous_entry_id(state: PaxosState, progress: Progress) -> EntryId | None:
+def _get_previous_entry_id(state: PaxosState, progress: FollowerProgress) -> EntryId | None:
     index = progress.next_index - 1
     term = state.log.term_at(index)
     return None if term is None else EntryId(term, index)
@@ -123,7 +128,7 @@ def _post_ballot_message(
     )
 
 
-def _send_snapshot(state: PaxosState, to: PeerId, progress: Progress) -> bool:
+def _send_snapshot(state: PaxosState, to: PeerId, progress: FollowerProgress) -> bool:
     newest = state.log.latest_snapshot()
     # Snapshots are large, so they are sent only to responsive replicas.
     if newest is None or not state.elections.is_peer_responsive(to):

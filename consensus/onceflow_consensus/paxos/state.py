@@ -31,15 +31,15 @@ from onceflow_consensus.paxos.messages import (
     PaxosMessage,
 )
 from onceflow_consensus.quorum.majority import PeerId, VoteResult
-from onceflow_consensus.raft.log import ApplyCursor, RaftLog, StableLog
+from onceflow_consensus.raft.log import AppliedIndexTracker, RaftLog, StableLog
 from onceflow_consensus.raft.messages import NO_PEER, EntryId, EntryKind, HardState, LogIndex, Term
 from onceflow_consensus.raft.options import RaftOptions
-from onceflow_consensus.raft.state import ReadQueue, ReadState, Role
+from onceflow_consensus.raft.state import ConfirmedRead, ReadQueue, Role
 from onceflow_consensus.raft.tracker import ProgressTracker
 
 
 class ProposerPhase(Enum):
-    """A replica's activity as a proposer."""
+    """The phase that a replica is in as a Paxos proposer."""
 
     __hash__ = object.__hash__  # see PaxosKind
 
@@ -86,7 +86,7 @@ def next_phase(phase: ProposerPhase, cause: PhaseChangeCause) -> ProposerPhase:
 
 
 @dataclass(frozen=True, slots=True)
-class Promise:
+class AcceptorPromise:
     """An acceptor's promise: the id of its last entry, and its decided index."""
 
     last: EntryId
@@ -107,7 +107,7 @@ class BallotProgress:
     """
 
     def __init__(self) -> None:
-        self.promises: dict[PeerId, Promise] = {}
+        self.promises: dict[PeerId, AcceptorPromise] = {}
         self.refusals: set[PeerId] = set()
         self.best_promise: PaxosMessage | None = None
         self.source: PeerId = NO_PEER
@@ -125,7 +125,10 @@ def _get_log_rank(last: EntryId) -> tuple[int, int]:
 
 
 def is_more_up_to_date(one: EntryId, other: EntryId) -> bool:
-    """Return whether a log ending at ``one`` is more up to date than one ending at ``other``."""
+    """Return whether one log is more up to date than another log.
+
+    ``one`` and ``other`` identify the last entries of the two logs.
+    """
     return _get_log_rank(one) > _get_log_rank(other)
 
 
@@ -160,11 +163,11 @@ class PaxosState:
         self.phase = ProposerPhase.FOLLOW
         self.leader_id: PeerId = NO_PEER
         self.log = RaftLog(stable)
-        self.cursor = ApplyCursor(self.log, options.max_applying_bytes)
+        self.cursor = AppliedIndexTracker(self.log, options.max_applying_bytes)
         self.tracker = ProgressTracker(options.max_inflight_messages, options.max_inflight_bytes)
         self.messages: list[PaxosMessage] = []
         self.messages_after_persist: list[PaxosMessage] = []
-        self.read_states: list[ReadState] = []
+        self.read_states: list[ConfirmedRead] = []
         stored, configuration = stable.initial_state()
         self.tracker.restore(configuration, self.log.last_index)
         self.configuration_index: LogIndex = max(applied_index, self.log.commit_index)
@@ -220,7 +223,7 @@ class PaxosState:
         return [peer_id for peer_id in self.tracker.progress if peer_id != self.peer_id]
 
     def tally_promises(self) -> VoteResult:
-        """Return whether this ballot has won a quorum of promises, has lost, or is pending."""
+        """Count the promises for this replica's ballot, and return won, lost or pending."""
         proposal = self.proposal
         votes = dict.fromkeys(proposal.refusals, False) | dict.fromkeys(proposal.promises, True)
         result = self.tracker.configuration.voters.vote_result(votes)
@@ -231,7 +234,10 @@ class PaxosState:
         return result
 
     def post(self, message: PaxosMessage) -> None:
-        """Queue a message. Promises and acceptances wait until the current state is durable."""
+        """Queue a message for sending.
+
+        Promises and acceptances are held back until the replica's current state is durable.
+        """
         kind = message.kind
         is_right = (
             (message.term, message.sender) == (self.promised.number, self.promised.owner)
@@ -256,7 +262,7 @@ class PaxosState:
         self.messages.append(message)
 
     def promise(self, cause: PhaseChangeCause, ballot: Ballot) -> None:
-        """Promise to accept nothing below ``ballot``, and change phase accordingly."""
+        """Promise to reject all ballots below ``ballot``, and update the proposer phase."""
         invariant(
             ballot.number > self.promised.number,
             "INV-PAXOS-5: a promise is never taken back, and given to one owner per number",

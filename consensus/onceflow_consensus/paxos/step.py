@@ -16,7 +16,10 @@ from onceflow_consensus.paxos import (
     proposer,
 )
 from onceflow_consensus.paxos.elections import HeartbeatReply
-from onceflow_consensus.paxos.log_replication import handle_accepted, retransmit_pending_messages
+from onceflow_consensus.paxos.log_replication import (
+    handle_accepted_response,
+    retransmit_pending_messages,
+)
 from onceflow_consensus.paxos.messages import (
     ACCEPTOR_RESPONSE_KINDS,
     PROPOSER_KINDS,
@@ -69,7 +72,7 @@ HANDLERS: dict[PaxosKind, Handler] = {
     PaxosKind.ACCEPT: acceptor.handle_accept,
     PaxosKind.DECIDE: acceptor.handle_accept,
     PaxosKind.SNAP: acceptor.handle_snapshot,
-    PaxosKind.ACCEPTED: handle_accepted,
+    PaxosKind.ACCEPTED: handle_accepted_response,
     PaxosKind.PROPOSE: proposer.handle_proposal,
     PaxosKind.READ_INDEX: linearizable_reads.handle_read_request,
     PaxosKind.READ_INDEX_RESP: linearizable_reads.handle_read_index_response,
@@ -114,9 +117,9 @@ def tick(state: PaxosState, fresh_timeout_ticks: int) -> None:
 
     Args:
         state: the replica.
-        fresh_timeout_ticks: the election timeout to use if a period begins with this tick: at
-            least ``election_ticks``, with a random part that differs between replicas. It is
-            used by the first tick after the phase or the promise changed, else ignored.
+        fresh_timeout_ticks: a new randomized election timeout. It must be at least
+            ``election_ticks``, with a random part that differs between replicas. Only the first
+            tick after a change of the phase or the promise uses it.
     """
     if state.election_timeout_ticks is None:
         state.election_timeout_ticks = fresh_timeout_ticks
@@ -140,7 +143,7 @@ def tick(state: PaxosState, fresh_timeout_ticks: int) -> None:
 def _tick_election(state: PaxosState, timeout_ticks: int) -> None:
     elections, voters = state.elections, state.tracker.configuration.voters
     is_proposing = state.phase is not ProposerPhase.FOLLOW
-    if is_proposing and not elections.can_lead(voters):
+    if is_proposing and not elections.has_quorum_support(voters):
         state.step_down(PhaseChangeCause.QUORUM_LOST)
         return
     elections.update_leader_health(voters, is_proposing=is_proposing)

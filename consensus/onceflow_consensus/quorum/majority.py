@@ -19,7 +19,10 @@ PeerId = int
 """The id of a node: a positive number below 2**64 - 2 that is never reused."""
 
 EVERY_INDEX = 2**64 - 1
-"""The committed index of an empty quorum: larger than any index, hence neutral under ``min``."""
+"""The committed index of an empty set of voters.
+
+The value is larger than any real index, so it does not affect the result of ``min``.
+"""
 
 
 class VoteResult(Enum):
@@ -44,7 +47,7 @@ def committed_index(voters: AbstractSet[PeerId], acked: Mapping[PeerId, int]) ->
 
 
 def vote_result(voters: AbstractSet[PeerId], votes: Mapping[PeerId, bool]) -> VoteResult:
-    """Return whether the votes cast so far decide the poll.
+    """Count the votes cast so far, and return whether the vote is won, lost or pending.
 
     Args:
         voters: the members of the quorum; votes of others are ignored.
@@ -62,10 +65,11 @@ def vote_result(voters: AbstractSet[PeerId], votes: Mapping[PeerId, bool]) -> Vo
 
 @dataclass(frozen=True, slots=True)
 class JointVoters:
-    """The voters of a configuration: one majority, or two while the membership changes.
+    """The voters of a cluster, including the old voters during a membership change.
 
-    ``incoming`` are the voters of the current or new configuration.
-    ``outgoing`` are the voters of the old configuration; empty unless the configuration is joint.
+    ``incoming`` holds the voters of the current or new configuration. ``outgoing`` holds the voters
+    of the old configuration, and is empty unless the configuration is joint. In a joint
+    configuration, a decision needs a majority of each set.
     """
 
     incoming: frozenset[PeerId] = frozenset()
@@ -77,16 +81,24 @@ class JointVoters:
 
     @property
     def peer_ids(self) -> frozenset[PeerId]:
-        """The voters of both halves."""
+        """The ids of all voters, both incoming and outgoing."""
         return self.incoming | self.outgoing
 
     def committed_index(self, acked: Mapping[PeerId, int]) -> int:
-        """Return the largest index that a majority of each half has acknowledged."""
+        """Return the largest index that a quorum has acknowledged.
+
+        A quorum is a majority of the incoming voters together with a majority of the outgoing
+        voters.
+        """
         index = committed_index(self.incoming, acked)
         return min(index, committed_index(self.outgoing, acked)) if self.outgoing else index
 
     def vote_result(self, votes: Mapping[PeerId, bool]) -> VoteResult:
-        """Return the outcome: won if both halves won, lost if either lost."""
+        """Count the votes, and return whether the vote is won, lost or pending.
+
+        Winning needs a majority of the incoming voters and a majority of the outgoing voters. The
+        vote is lost if it is lost in either set.
+        """
         results = {vote_result(self.incoming, votes), vote_result(self.outgoing, votes)}
         if VoteResult.LOST in results:
             return VoteResult.LOST

@@ -1,7 +1,7 @@
 """Cluster configurations and membership changes.
 
-A ``Configuration`` holds the voters, the learners and the state of a joint configuration. The
-module ``proposals`` decides when it takes effect.
+A ``MembershipConfiguration`` holds the voters, the learners and the state of a joint configuration.
+The module ``proposals`` decides when it takes effect.
 
 Changes are pure functions (Raft thesis, chapter 4; etcd-raft's confchange) that return the next
 configuration or raise an error. At most one voter may change directly, because then any old and any
@@ -24,14 +24,16 @@ _NO_VOTERS = JointVoters()
 
 
 @dataclass(frozen=True, slots=True)
-class Configuration:
+class MembershipConfiguration:
     """The cluster membership that is active on a replica.
 
-    voters: the majorities that decide; two while the configuration is joint.
-    learners: receive the log and do not vote.
-    learners_next: voters of the outgoing half that become learners when the joint configuration
-        is left; until then their vote counts in the outgoing half.
-    auto_leave: the leader leaves the joint configuration by itself.
+    Fields:
+        voters: the members that vote. A joint configuration has both an old and a new set of
+            voters.
+        learners: the members that receive the log but do not vote.
+        learners_next: old voters that become learners when the joint configuration ends. Until
+            then, they still vote in the old set.
+        auto_leave: whether the leader ends the joint configuration automatically.
     """
 
     voters: JointVoters = _NO_VOTERS
@@ -49,7 +51,7 @@ class Configuration:
         """Whether this is a joint configuration of old and new voters."""
         return self.voters.is_joint
 
-    def validate(self) -> Configuration:
+    def validate(self) -> MembershipConfiguration:
         invariant(
             not self.learners & self.voters.peer_ids,
             "INV-RAFT-7: nobody is a voter and a learner at once",
@@ -69,14 +71,17 @@ class Configuration:
         return self
 
 
-EMPTY_CONFIGURATION = Configuration()
-"""The configuration of a replica that knows no members yet. It cannot elect itself."""
+EMPTY_CONFIGURATION = MembershipConfiguration()
+"""The configuration of a replica that does not know any members yet.
+
+A replica with this configuration cannot become the leader.
+"""
 
 
 def create_configuration(
     voters: frozenset[PeerId], learners: frozenset[PeerId] = _NOBODY
-) -> Configuration:
-    return Configuration(JointVoters(voters), learners).validate()
+) -> MembershipConfiguration:
+    return MembershipConfiguration(JointVoters(voters), learners).validate()
 
 
 _HEADER = struct.Struct("<BBH")
@@ -84,8 +89,11 @@ _CHANGE = struct.Struct("<BQ")
 _FORMAT = 1
 
 
-class ChangeOp(Enum):
-    """An operation on one peer. The values are the letters of etcd-raft's test cases."""
+class MembershipChangeOp(Enum):
+    """The kind of membership change for one peer, such as adding or removing it.
+
+    The values are the letters that etcd-raft's test cases use for these operations.
+    """
 
     ADD_VOTER = "v"
     ADD_LEARNER = "l"
@@ -94,11 +102,11 @@ class ChangeOp(Enum):
 
 
 class ConfChangeTransition(Enum):
-    """Whether a change uses a joint configuration, and how that configuration is left.
+    """How a membership change uses a joint configuration (old and new voters together).
 
-    AUTO applies a single operation directly, and otherwise behaves like IMPLICIT. IMPLICIT enters a
-    joint configuration that the leader leaves automatically. EXPLICIT enters one that is left when
-    an empty change is proposed.
+    IMPLICIT enters a joint configuration, and the leader leaves it automatically. EXPLICIT enters a
+    joint configuration, which lasts until an empty change is proposed. AUTO applies a single
+    operation directly, and behaves like IMPLICIT for several operations.
     """
 
     AUTO = 0
@@ -110,24 +118,27 @@ class ConfChangeTransition(Enum):
 class SinglePeerChange:
     """A membership operation on one peer. Peer id 0 marks a cancelled operation."""
 
-    op: ChangeOp
+    op: MembershipChangeOp
     peer_id: PeerId
 
 
 @dataclass(frozen=True, slots=True)
 class ConfChange:
-    """A proposed membership change. An empty change leaves a joint configuration."""
+    """A proposed membership change.
+
+    A change without any operations ends the current joint configuration.
+    """
 
     changes: tuple[SinglePeerChange, ...] = ()
     transition: ConfChangeTransition = ConfChangeTransition.AUTO
     context: bytes = b""
 
     @property
-    def leaves_joint(self) -> bool:
+    def leaves_joint_configuration(self) -> bool:
         return self.transition is ConfChangeTransition.AUTO and not self.changes
 
     @property
-    def enters_joint(self) -> bool:
+    def enters_joint_configuration(self) -> bool:
         """Whether the change must go through a joint configuration."""
         return self.transition is not ConfChangeTransition.AUTO or len(self.changes) > 1
 
@@ -135,7 +146,7 @@ class ConfChange:
 LEAVE_JOINT = ConfChange()
 """The change that leaves a joint configuration."""
 
-_OPS = tuple(ChangeOp)
+_OPS = tuple(MembershipChangeOp)
 
 
 def encode_conf_change(change: ConfChange) -> bytes:
@@ -173,18 +184,21 @@ def decode_conf_change(data: bytes) -> ConfChange:
 class ConfChangeResult:
     """The configuration that results from a membership change.
 
-    ``fresh`` lists the added members, whose replication progress must be reset. It includes a peer
-    that one change removes and adds again, because that peer may have lost its log.
+    ``fresh`` holds the added members, whose replication progress must be reset. A peer that is
+    removed and added again in the same change counts as added, because it may have lost its log.
     """
 
-    configuration: Configuration
+    configuration: MembershipConfiguration
     fresh: frozenset[PeerId] = frozenset()
 
 
 class _ConfigurationBuilder:
-    """A mutable configuration during a change. ``members`` are peers whose progress is tracked."""
+    """A mutable copy of a configuration, to which a membership change is applied.
 
-    def __init__(self, before: Configuration) -> None:
+    ``members`` holds the peers whose replication progress is tracked.
+    """
+
+    def __init__(self, before: MembershipConfiguration) -> None:
         self.incoming = set(before.voters.incoming)
         self.outgoing = before.voters.outgoing
         self.learners = set(before.learners)
@@ -216,7 +230,7 @@ class _ConfigurationBuilder:
             self.members.discard(peer_id)
 
     def build_result(self, *, auto_leave: bool = False) -> ConfChangeResult:
-        configuration = Configuration(
+        configuration = MembershipConfiguration(
             JointVoters(frozenset(self.incoming), self.outgoing),
             frozenset(self.learners),
             frozenset(self.learners_next),
@@ -230,34 +244,34 @@ class _ConfigurationBuilder:
             self.fresh.add(peer_id)
 
 
-def change_configuration(before: Configuration, change: ConfChange) -> ConfChangeResult:
+def change_configuration(before: MembershipConfiguration, change: ConfChange) -> ConfChangeResult:
     """Return the configuration that results from applying ``change`` to ``before``.
 
     Raises:
         ConfChangeRefused: the change is invalid for ``before``.
     """
-    if change.leaves_joint:
-        return leave_joint(before)
-    if change.enters_joint:
+    if change.leaves_joint_configuration:
+        return leave_joint_configuration(before)
+    if change.enters_joint_configuration:
         auto_leave = change.transition is not ConfChangeTransition.EXPLICIT
-        return enter_joint(before, change.changes, auto_leave=auto_leave)
-    return apply_simple_change(before, change.changes)
+        return enter_joint_configuration(before, change.changes, auto_leave=auto_leave)
+    return apply_single_voter_change(before, change.changes)
 
 
-def apply_simple_change(
-    before: Configuration, changes: tuple[SinglePeerChange, ...]
+def apply_single_voter_change(
+    before: MembershipConfiguration, changes: tuple[SinglePeerChange, ...]
 ) -> ConfChangeResult:
     """Apply a change that affects at most one voter, without a joint configuration."""
     if before.is_joint:
         raise ConfChangeRefused(ConfChangeRefusalReason.SIMPLE_WHILE_JOINT)
-    draft = _apply_changes(before, changes)
+    draft = _apply_peer_changes(before, changes)
     if len(draft.incoming ^ before.voters.incoming) > 1:
         raise ConfChangeRefused(ConfChangeRefusalReason.TOO_MANY_VOTERS)
     return draft.build_result()
 
 
-def enter_joint(
-    before: Configuration, changes: tuple[SinglePeerChange, ...], *, auto_leave: bool
+def enter_joint_configuration(
+    before: MembershipConfiguration, changes: tuple[SinglePeerChange, ...], *, auto_leave: bool
 ) -> ConfChangeResult:
     """Enter a joint configuration.
 
@@ -269,32 +283,35 @@ def enter_joint(
     if not before.voters.incoming:
         raise ConfChangeRefused(ConfChangeRefusalReason.ZERO_VOTERS)
     joint = JointVoters(before.voters.incoming, before.voters.incoming)
-    draft = _apply_changes(replace(before, voters=joint), changes)
+    draft = _apply_peer_changes(replace(before, voters=joint), changes)
     return draft.build_result(auto_leave=auto_leave)
 
 
-def leave_joint(before: Configuration) -> ConfChangeResult:
-    """Drop the outgoing voters, and turn ``learners_next`` into learners."""
+def leave_joint_configuration(before: MembershipConfiguration) -> ConfChangeResult:
+    """End a joint configuration, so that only the new voters remain.
+
+    The old voters that are listed in ``learners_next`` become learners.
+    """
     if not before.is_joint:
         raise ConfChangeRefused(ConfChangeRefusalReason.NOT_JOINT)
-    after = Configuration(
+    after = MembershipConfiguration(
         JointVoters(before.voters.incoming), before.learners | before.learners_next
     )
     return ConfChangeResult(after.validate())
 
 
-def _apply_changes(
-    before: Configuration, changes: tuple[SinglePeerChange, ...]
+def _apply_peer_changes(
+    before: MembershipConfiguration, changes: tuple[SinglePeerChange, ...]
 ) -> _ConfigurationBuilder:
     draft = _ConfigurationBuilder(before)
     for change in changes:
         if change.peer_id == 0:
             continue
-        if change.op is ChangeOp.ADD_VOTER:
+        if change.op is MembershipChangeOp.ADD_VOTER:
             draft.make_voter(change.peer_id)
-        elif change.op is ChangeOp.ADD_LEARNER:
+        elif change.op is MembershipChangeOp.ADD_LEARNER:
             draft.make_learner(change.peer_id)
-        elif change.op is ChangeOp.REMOVE:
+        elif change.op is MembershipChangeOp.REMOVE:
             draft.remove(change.peer_id)
     if not draft.incoming:
         raise ConfChangeRefused(ConfChangeRefusalReason.NO_VOTERS_LEFT)

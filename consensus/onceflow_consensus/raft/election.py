@@ -25,7 +25,10 @@ from onceflow_consensus.raft.state import RaftState, Role, RoleChangeCause
 
 
 class CampaignType(Enum):
-    """The type of a campaign. TRANSFER requests votes even though a leader is active."""
+    """The kind of election that a replica starts.
+
+    TRANSFER is for a leadership transfer: it requests votes even though a leader is active.
+    """
 
     PRE_ELECTION = "pre-election"
     ELECTION = "election"
@@ -52,15 +55,15 @@ def handle_timeout_now(state: RaftState, _message: Message) -> None:
 
 
 def maybe_campaign(state: RaftState, campaign: CampaignType) -> None:
-    """Start a campaign if this replica is allowed to.
+    """Start an election if this replica is allowed to.
 
-    A replica does not campaign if it is the leader or is not promotable. It also waits until
-    committed membership changes are applied, because a change may remove the replica or alter the
-    quorum.
+    The leader does not start an election, and neither does a replica for which ``is_promotable`` is
+    false. A replica also waits until it has applied all committed membership changes, because a
+    change may remove the replica or alter the quorum.
     """
     if state.role is Role.LEADER or not state.is_promotable or _has_unapplied_change(state):
         return
-    _campaign(state, campaign)
+    _become_candidate_and_request_votes(state, campaign)
 
 
 def _has_unapplied_change(state: RaftState) -> bool:
@@ -73,7 +76,7 @@ def _has_unapplied_change(state: RaftState) -> bool:
     return False
 
 
-def _campaign(state: RaftState, campaign: CampaignType) -> None:
+def _become_candidate_and_request_votes(state: RaftState, campaign: CampaignType) -> None:
     if campaign is CampaignType.PRE_ELECTION:
         state.become_pre_candidate()
         kind, term = MessageKind.PRE_VOTE, state.term + 1
@@ -100,11 +103,15 @@ def _campaign(state: RaftState, campaign: CampaignType) -> None:
 
 
 def handle_vote_request(state: RaftState, message: Message) -> None:
-    """Grant one vote per term, to a candidate whose log is at least as up to date.
+    """Grant or reject a candidate's vote request.
 
-    A learner votes too, because the candidate may know of its promotion before it does. A rejection
-    carries the local commit index. Without it, a candidate that does not know that this voter's
-    removal is committed could never be elected.
+    A replica grants one vote per term. The candidate's log must be at least as up to date as the
+    local log.
+
+    A learner votes too, because it may have been promoted to a voter without knowing it yet.
+
+    A rejection carries the local commit index, from which the candidate can learn that this voter's
+    removal is committed. Otherwise that candidate could never be elected.
     """
     can_vote = (
         state.vote == message.sender
@@ -156,7 +163,7 @@ def handle_vote_response(state: RaftState, message: Message) -> None:
     if result is VoteResult.LOST:
         state.become_follower(RoleChangeCause.OUTVOTED, state.term, NO_PEER)
     elif result is VoteResult.WON and state.role is Role.PRE_CANDIDATE:
-        _campaign(state, CampaignType.ELECTION)
+        _become_candidate_and_request_votes(state, CampaignType.ELECTION)
     elif result is VoteResult.WON and state.peer_id in state.tracker.votes:
         # This replica's own vote proves that the term is durable. Otherwise a leader could forget
         # the term in a crash, win it again, and write different entries in it.
@@ -169,8 +176,11 @@ def handle_vote_response(state: RaftState, message: Message) -> None:
 def _adopt_commit_index_from_rejection(state: RaftState, committed: EntryId) -> bool:
     """Adopt the commit index that a peer sent with its vote rejection.
 
-    Return True if the commit index advanced and a committed membership change is left to apply. Any
-    sender can be trusted: the index is adopted only if the local log contains the same entry.
+    The index is adopted only if the local log contains the same entry, so this is safe for any
+    sender.
+
+    Return True if the commit index advanced and a committed membership change now waits to be
+    applied.
     """
     if committed.index <= state.log.commit_index or not state.log.matches(committed):
         return False

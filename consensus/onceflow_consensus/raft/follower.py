@@ -1,7 +1,8 @@
 """Handles the leader's messages on a follower: appends, heartbeats and snapshots.
 
-An acknowledgement is sent only once the acknowledged entries are durable; see ``RaftState.post``.
-It covers only the entries that the message itself proved to match.
+An acknowledgement is sent only once the acknowledged entries are durable; see ``RaftState.post``. A
+follower acknowledges entries only up to the end of the leader's message, because later entries in
+its log may differ from the leader's.
 """
 
 from __future__ import annotations
@@ -34,7 +35,10 @@ def _acknowledge(state: RaftState, to: PeerId, index: LogIndex) -> None:
 
 
 def handle_append(state: RaftState, message: Message) -> None:
-    """Append the leader's entries, or reject them with a hint where the logs may match."""
+    """Append the leader's entries to the log, or reject them.
+
+    A rejection includes the highest index at which the two logs may match.
+    """
     previous = EntryId(message.log_term, message.index)
     if not is_contiguous(previous, message.entries, message.term):
         raise MessageRefused(
@@ -67,7 +71,10 @@ def handle_append(state: RaftState, message: Message) -> None:
 
 
 def handle_heartbeat(state: RaftState, message: Message) -> None:
-    """Update the commit index from a heartbeat, and echo its context in the response."""
+    """Update the commit index from the leader's heartbeat, and send a response.
+
+    The response repeats the heartbeat's ``context``, which the leader uses to confirm reads.
+    """
     _follow_leader(state, message.sender)
     state.log.commit_to(message.commit_index)
     state.post(
@@ -82,7 +89,10 @@ def handle_heartbeat(state: RaftState, message: Message) -> None:
 
 
 def handle_snapshot(state: RaftState, message: Message) -> None:
-    """Install a snapshot if it is newer than the log, and acknowledge the resulting index."""
+    """Install a snapshot if it is newer than the log, and acknowledge it.
+
+    The acknowledgement carries the log index that this replica has then reached.
+    """
     _follow_leader(state, message.sender)
     received = message.raft_snapshot
     if received is not None and _restore_snapshot(state, received):
@@ -92,7 +102,10 @@ def handle_snapshot(state: RaftState, message: Message) -> None:
 
 
 def _restore_snapshot(state: RaftState, received: RaftSnapshot) -> bool:
-    """Replace the log and configuration with a snapshot; return False if it is ignored."""
+    """Replace the log and the configuration with a snapshot.
+
+    Return False if the snapshot was not installed.
+    """
     if received.index <= state.log.commit_index:
         return False
     invariant(

@@ -19,9 +19,9 @@ and 5.4.1). An append is accepted only if its previous entry matches; only entri
 are replaced, because a delayed append must not cut off newer ones; a position is compared
 lexicographically by (term, index).
 
-``ApplyCursor`` says how far committed entries were handed to the state machine, and how far it has
-applied them. It is bounded in bytes, so that a state machine that falls behind is not flooded. Must
-never import anything that does I/O.
+``AppliedIndexTracker`` says how far committed entries were handed to the state machine, and how far
+it has applied them. It is bounded in bytes, so that a state machine that falls behind is not
+flooded. Must never import anything that does I/O.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from onceflow_consensus.errors import invariant
-from onceflow_consensus.raft.confchange import Configuration
+from onceflow_consensus.raft.confchange import MembershipConfiguration
 from onceflow_consensus.raft.messages import (
     Entry,
     EntryId,
@@ -46,8 +46,8 @@ class StableLog(Protocol):
     """The durable part of a replica's log, contiguous from ``first_index`` to ``last_index``.
 
     Entries below ``first_index`` are covered by a snapshot. They may be dropped only after they
-    were reported as applied, because the engine may read any entry above ``Status.applied_index``.
-    An empty log has ``last_index == first_index - 1``.
+    were reported as applied, because the engine may read any entry above
+    ``ReplicaStatus.applied_index``. An empty log has ``last_index == first_index - 1``.
     """
 
     @property
@@ -60,8 +60,11 @@ class StableLog(Protocol):
         """The index of the last stored entry."""
         ...
 
-    def initial_state(self) -> tuple[HardState, Configuration]:
-        """Return the hard state and the snapshot's configuration, from which a replica restarts."""
+    def initial_state(self) -> tuple[HardState, MembershipConfiguration]:
+        """Return the hard state and the configuration with which a replica restarts.
+
+        The configuration comes from the snapshot.
+        """
         ...
 
     def term_at(self, index: LogIndex) -> Term | None:
@@ -69,9 +72,10 @@ class StableLog(Protocol):
         ...
 
     def entries(self, low: LogIndex, high: LogIndex, max_bytes: int) -> tuple[Entry, ...]:
-        """Return the entries of ``[low, high)`` within ``max_bytes``, but at least one.
+        """Return the entries from index ``low`` up to, but not including, ``high``.
 
-        Only called for indices from ``first_index`` to ``last_index``.
+        The result is limited to ``max_bytes``, but always has at least one entry. The engine
+        requests only indices from ``first_index`` to ``last_index``.
         """
         ...
 
@@ -81,10 +85,11 @@ class StableLog(Protocol):
 
 
 class InMemoryEntries:
-    """In-memory log entries, with the read methods of ``StableLog``.
+    """Log entries that are held in memory, with the read methods of ``StableLog``.
 
     Attributes:
-        base: the position before the first entry. Its term is known although the entry is dropped.
+        base: the index and term of the entry just before the first stored entry. That entry itself
+            has been dropped.
     """
 
     def __init__(self, base: EntryId) -> None:
@@ -121,9 +126,9 @@ class InMemoryEntries:
         return truncate_entries_to_size(tuple(self._entries[low - first : high - first]), max_bytes)
 
     def put(self, entries: tuple[Entry, ...]) -> None:
-        """Store entries at their indices, truncating the log from the first of them.
+        """Store entries at their indices, replacing all entries from the first index on.
 
-        Entries up to the base are skipped: a snapshot already covers them.
+        Entries at or before ``base`` are skipped, because a snapshot already covers them.
         """
         if entries and entries[0].index == self.last_index + 1:
             # Fast path: the entries continue the log.
@@ -142,9 +147,9 @@ class InMemoryEntries:
         self._entries.extend(new)
 
     def compact_to(self, base: EntryId) -> None:
-        """Drop the entries up to ``base``; do nothing if they are already dropped.
+        """Drop the entries up to and including ``base``, unless they are already dropped.
 
-        If ``base`` has the current base's index, its term replaces the stored one.
+        If ``base`` has the same index as the current base, only the stored term is updated.
         """
         if base.index >= self._base.index:
             del self._entries[: base.index - self._base.index]
@@ -209,10 +214,10 @@ class UnstableLog:
         self.is_snapshot_in_progress = self.raft_snapshot is not None
 
     def stable_to(self, written: EntryId) -> None:
-        """Drop the entries up to ``written``, which are now durable.
+        """Drop the entries up to ``written`` from this buffer, because they are now durable.
 
-        The call is ignored if that entry was replaced by one of another term while it was being
-        written.
+        The call is ignored if an entry of another term replaced the entry ``written`` during the
+        write.
         """
         position = written.index - self.offset
         if not 0 <= position < len(self.entries):
@@ -238,7 +243,7 @@ class UnstableLog:
         self.is_snapshot_in_progress = False
 
     def truncate_and_append(self, entries: tuple[Entry, ...]) -> None:
-        """Store ``entries`` at their indices, truncating the log from the first of them."""
+        """Store entries at their indices, replacing all entries from the first index on."""
         first = entries[0].index
         invariant(
             first <= self.offset + len(self.entries),
@@ -263,11 +268,12 @@ class UnstableLog:
 
 
 class RaftLog:
-    """Entries from ``first_index`` to ``last_index``, and how far they are committed.
+    """A replica's whole log, both durable and not yet durable, with its commit index.
 
-    commit_index: the highest index known to be committed. Raised by the leader's count of
-        acknowledgements, by a leader's messages to its followers, and by a snapshot.
-        Invariant: never lowered, at most ``last_index``.
+    Attributes:
+        commit_index: the highest index that is known to be committed. A leader advances it by
+            counting acknowledgements. A follower takes it from the leader's messages or from a
+            snapshot. Invariant: it never decreases, and never exceeds ``last_index``.
     """
 
     def __init__(self, stable: StableLog) -> None:
@@ -348,7 +354,10 @@ class RaftLog:
         return durable + rest
 
     def append(self, entries: tuple[Entry, ...]) -> LogIndex:
-        """Store entries at their indices, truncating from the first one. Return the last index."""
+        """Store entries at their indices, and return the log's new last index.
+
+        Existing entries are deleted from the index of the first new entry on.
+        """
         if not entries:
             return self.last_index
         invariant(
@@ -361,7 +370,10 @@ class RaftLog:
         return entries[-1].index
 
     def commit_to(self, index: LogIndex) -> bool:
-        """Advance the commit index to ``index`` if that is higher. Return whether it was."""
+        """Advance the commit index to ``index``, and return whether it advanced.
+
+        The commit index never moves backward.
+        """
         if index <= self.commit_index:
             return False
         invariant(
@@ -405,11 +417,12 @@ def is_contiguous(previous: EntryId, entries: tuple[Entry, ...], term: Term) -> 
 def append_from_leader(
     log: RaftLog, previous: EntryId, entries: tuple[Entry, ...], commit_index: LogIndex
 ) -> LogIndex | None:
-    """Append a leader's entries, and return the index up to which the logs are known to match.
+    """Append the entries that a leader sent, and advance the commit index.
 
     Returns:
-        The last index that this append proves, not the log's last: entries above it may differ
-        from the leader's. None if the log does not hold ``previous``.
+        The index up to which the local log is now known to match the leader's log. The local log
+        may have further entries, but those may differ from the leader's. None if the local log
+        lacks the entry ``previous``.
     """
     if not log.matches(previous):
         return None
@@ -439,10 +452,13 @@ def find_conflict(log: RaftLog, entries: tuple[Entry, ...]) -> LogIndex:
 
 
 def find_conflict_by_term(log: RaftLog, index: LogIndex, term: Term) -> EntryId:
-    """Return the highest position at or below ``index`` whose term does not exceed ``term``.
+    """Find the last entry at which the local log could match another replica's log.
 
-    Both sides of a rejected append use it to skip a whole term's worth of entries that cannot
-    match. The term is 0 where the log no longer knows it.
+    Return the highest position at or below ``index`` whose term does not exceed ``term``. The
+    returned term is 0 if the log no longer knows the term at that position.
+
+    After a rejected append, both the leader and the follower call this function. It lets them skip
+    all entries of a conflicting term at once.
     """
     while index > 0:
         own_term = log.term_at(index)
@@ -460,12 +476,14 @@ def is_up_to_date(log: RaftLog, candidate: EntryId) -> bool:
     return (candidate.term, candidate.index) >= (own.term, own.index)
 
 
-class ApplyCursor:
-    """Position of the state machine in the log.
+class AppliedIndexTracker:
+    """Tracks how far the state machine has applied the log.
 
-    applied_index: everything up to it is applied. Raised by the driver's report, and by a snapshot.
-    applying_index: everything up to it was handed out.
-        Invariant: ``applied_index <= applying_index <= log.commit_index``.
+    Attributes:
+        applied_index: the last entry that has been applied. It advances when the driver reports
+            applied entries or a snapshot.
+        applying_index: the last entry that has been passed to the state machine. Invariant:
+            ``applied_index <= applying_index <= log.commit_index``.
     """
 
     def __init__(self, log: RaftLog, max_bytes: int) -> None:
@@ -492,8 +510,8 @@ class ApplyCursor:
     def mark_applying(self, index: LogIndex, entry_bytes: int, *, allow_unstable: bool) -> None:
         """Record that the entries up to ``index`` were passed to the state machine.
 
-        If the byte limit cut the batch short, further entries are handed out only after some are
-        applied.
+        If the byte limit has been reached, no further entries are passed on until the state machine
+        reports progress.
         """
         invariant(
             self.applying_index <= index <= self._log.commit_index,

@@ -17,16 +17,22 @@ from enum import Enum
 import msgspec
 
 from onceflow_consensus.quorum.majority import PeerId
-from onceflow_consensus.raft.confchange import EMPTY_CONFIGURATION, Configuration
+from onceflow_consensus.raft.confchange import EMPTY_CONFIGURATION, MembershipConfiguration
 
 Term = int
 """An election term. Terms only increase, and each has at most one leader."""
 
 LogIndex = int
-"""Position in the log, counted from one; the index of a snapshot is its last entry's."""
+"""A position in the log, counted from 1.
+
+The index of a snapshot is the index of the last entry that it covers.
+"""
 
 NO_PEER: PeerId = 0
-"""The absence of a peer: no known leader, no vote, or no transfer target."""
+"""The peer id that means "no peer", for example when no leader is known.
+
+It also stands for no vote, and for no target of a leadership transfer.
+"""
 
 APPEND_THREAD: PeerId = 2**64 - 1
 """Address of the replica's own log writer, when storage writes are asynchronous."""
@@ -63,9 +69,10 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def encoded_bytes(self) -> int:
-        """The entry's size in etcd-raft's encoding, which is used for byte limits.
+        """The size that the entry would have in etcd-raft's encoding.
 
-        Limits thus mean the same as in etcd-raft, and do not depend on our wire format.
+        Byte limits use this size. They therefore mean the same as in etcd-raft, and do not depend
+        on this package's wire format.
         """
         size = 2 + _varint_size(self.term) + _varint_size(self.index)
         if self.kind is not EntryKind.NORMAL:
@@ -86,9 +93,9 @@ def payload_bytes(entries: tuple[Entry, ...]) -> int:
 
 
 def truncate_entries_to_size(entries: tuple[Entry, ...], max_bytes: int) -> tuple[Entry, ...]:
-    """Return as many of the first entries as fit into ``max_bytes``.
+    """Return the longest prefix of the entries that fits into ``max_bytes``.
 
-    One entry is always returned, however large: otherwise it could never be sent.
+    The first entry is always included, however large it is. Otherwise it could never be sent.
     """
     if len(entries) <= 1:
         return entries
@@ -116,14 +123,15 @@ class RaftSnapshot(msgspec.Struct, frozen=True, gc=False):
 
     index: LogIndex = 0
     term: Term = 0
-    configuration: Configuration = EMPTY_CONFIGURATION
+    configuration: MembershipConfiguration = EMPTY_CONFIGURATION
     data: bytes = b""
 
 
 class HardState(msgspec.Struct, frozen=True, gc=False):
-    """The state that must be durable before any message that depends on it is sent.
+    """The term, vote and commit index that a replica stores on disk.
 
-    ``commit_index`` may be lost in a crash without harm: it is learned again.
+    This state must be durable before any message that depends on it is sent. Only ``commit_index``
+    may be lost in a crash, because the replica learns it again.
     """
 
     term: Term = 0
@@ -192,8 +200,10 @@ RESPONSE_KINDS = frozenset(
         MessageKind.STORAGE_APPLY_RESP,
     }
 )
-"""Kinds of responses. They are accepted only from members of the cluster, because a removed peer's
-response proves nothing.
+"""The kinds of messages that are responses.
+
+Responses are accepted only from current cluster members. The response of a removed peer must not
+count toward any decision.
 """
 
 AFTER_PERSIST_KINDS = frozenset(
@@ -202,7 +212,10 @@ AFTER_PERSIST_KINDS = frozenset(
 """Responses that are sent only after the state that they depend on is durable (thesis, 3.8)."""
 
 TRANSFER_CONTEXT = b"CampaignTransfer"
-"""Marks the vote requests of a transfer: they are granted even though a leader is active."""
+"""The ``context`` value that marks the vote requests of a leadership transfer.
+
+Such requests are granted even though a leader is active.
+"""
 
 
 class Message(msgspec.Struct, frozen=True, gc=False):

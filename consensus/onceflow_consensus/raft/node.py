@@ -23,7 +23,7 @@ from onceflow_consensus.raft import proposals
 from onceflow_consensus.raft.confchange import (
     ConfChange,
     ConfChangeTransition,
-    Configuration,
+    MembershipConfiguration,
     encode_conf_change,
 )
 from onceflow_consensus.raft.log import StableLog
@@ -38,7 +38,7 @@ from onceflow_consensus.raft.messages import (
     MessageKind,
 )
 from onceflow_consensus.raft.options import RaftOptions
-from onceflow_consensus.raft.ready import ConsensusEngine, SendReport
+from onceflow_consensus.raft.ready import ConsensusEngine, PeerSendResult
 from onceflow_consensus.raft.state import RaftState
 from onceflow_consensus.raft.step import step, tick
 
@@ -66,7 +66,9 @@ class RaftNode(ConsensusEngine[RaftState, Message]):
         step(self.state, Message(MessageKind.HUP, sender=self.state.peer_id))
 
     def propose_conf_change(self, change: ConfChange, *, as_v1: bool = False) -> None:
-        """See ``ConsensusEngine``. If another change is pending, an empty entry is used.
+        """Propose a membership change; see ``ConsensusEngine.propose_conf_change``.
+
+        If another change is still pending, the leader appends an empty entry instead.
 
         Args:
             change: the membership change.
@@ -84,7 +86,7 @@ class RaftNode(ConsensusEngine[RaftState, Message]):
         proposal = Message(MessageKind.PROP, sender=self.state.peer_id, entries=entries)
         step(self.state, proposal)
 
-    def apply_conf_change(self, entry: Entry) -> Configuration | None:
+    def apply_conf_change(self, entry: Entry) -> MembershipConfiguration | None:
         return proposals.apply_conf_change(self.state, entry)
 
     def step(self, message: Message) -> None:
@@ -108,10 +110,10 @@ class RaftNode(ConsensusEngine[RaftState, Message]):
         """Make a follower forget its leader, so that it can grant a pre-vote immediately."""
         step(self.state, Message(MessageKind.FORGET_LEADER))
 
-    def report(self, peer_id: PeerId, report: SendReport) -> None:
-        is_snapshot = report is not SendReport.UNREACHABLE
+    def report(self, peer_id: PeerId, report: PeerSendResult) -> None:
+        is_snapshot = report is not PeerSendResult.UNREACHABLE
         kind = MessageKind.SNAP_STATUS if is_snapshot else MessageKind.UNREACHABLE
-        failed = report is SendReport.SNAPSHOT_FAILED
+        failed = report is PeerSendResult.SNAPSHOT_FAILED
         step(self.state, Message(kind, sender=peer_id, rejected=failed))
 
     def _step_local_message(self, message: Message) -> None:

@@ -15,10 +15,15 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from onceflow_consensus.errors import ConfChangeRefused, DropReason, ProposalDropped, invariant
+from onceflow_consensus.errors import (
+    ConfChangeRefused,
+    ProposalDropped,
+    RequestDropReason,
+    invariant,
+)
 from onceflow_consensus.raft.confchange import (
     ConfChange,
-    Configuration,
+    MembershipConfiguration,
     change_configuration,
     decode_conf_change,
 )
@@ -39,11 +44,13 @@ from onceflow_consensus.raft.state import RaftState, Role, RoleChangeCause
 
 
 def append_entries(state: RaftState, entries: tuple[Entry, ...]) -> bool:
-    """Append entries to the leader's log; return False if too many bytes are uncommitted.
+    """Append entries to the leader's log, or return False if too much is uncommitted.
 
-    A single proposal may exceed the limit if nothing is uncommitted, or it could never be accepted.
-    Entries without data are always accepted, because elections and membership changes depend on
-    them. The leader acknowledges the entries to itself only once they are durable.
+    The limit on uncommitted bytes has two exceptions. If nothing is uncommitted, a proposal of any
+    size is accepted, because a large proposal could otherwise never succeed. Entries without data
+    are always accepted, because elections and membership changes depend on them.
+
+    The leader counts its own copy of the entries toward the quorum only once it is durable.
     """
     proposed_bytes = payload_bytes(entries)
     total_bytes = state.uncommitted_bytes + proposed_bytes
@@ -73,9 +80,9 @@ def propose_as_leader(state: RaftState, message: Message) -> None:
     """Append the proposed entries and send them."""
     invariant(message.entries, "INV-RAFT-19: a proposal proposes something")
     if state.peer_id not in state.tracker.progress:
-        raise ProposalDropped(DropReason.NOT_A_MEMBER)
+        raise ProposalDropped(RequestDropReason.NOT_A_MEMBER)
     if state.transferee != NO_PEER:
-        raise ProposalDropped(DropReason.TRANSFERRING)
+        raise ProposalDropped(RequestDropReason.TRANSFERRING)
     first_index = state.log.last_index + 1
     pending_before = state.pending_conf_index
     entries = tuple(
@@ -86,7 +93,7 @@ def propose_as_leader(state: RaftState, message: Message) -> None:
     )
     if not append_entries(state, entries):
         state.pending_conf_index = pending_before
-        raise ProposalDropped(DropReason.UNCOMMITTED_BOUND)
+        raise ProposalDropped(RequestDropReason.UNCOMMITTED_BOUND)
     broadcast_append(state)
 
 
@@ -119,19 +126,19 @@ def _can_accept_conf_change(state: RaftState, change: ConfChange) -> bool:
 
 def drop_proposal_during_election(_state: RaftState, _message: Message) -> None:
     """Drop the proposal, because there is no leader during an election."""
-    raise ProposalDropped(DropReason.NO_LEADER)
+    raise ProposalDropped(RequestDropReason.NO_LEADER)
 
 
 def forward_proposal(state: RaftState, message: Message) -> None:
     if state.raft_leader == NO_PEER:
-        raise ProposalDropped(DropReason.NO_LEADER)
+        raise ProposalDropped(RequestDropReason.NO_LEADER)
     if not state.options.forward_proposals:
-        raise ProposalDropped(DropReason.FORWARDING_DISABLED)
+        raise ProposalDropped(RequestDropReason.FORWARDING_DISABLED)
     sender = message.sender or state.peer_id
     state.post(replace(message, to=state.raft_leader, sender=sender))
 
 
-def apply_conf_change(state: RaftState, entry: Entry) -> Configuration | None:
+def apply_conf_change(state: RaftState, entry: Entry) -> MembershipConfiguration | None:
     """Apply the membership change of a committed entry.
 
     Returns:
@@ -171,8 +178,8 @@ def _adjust_leader_to_config(state: RaftState) -> None:
 def applied_to(state: RaftState, index: LogIndex, entry_bytes: int) -> None:
     """Record that the state machine has applied all entries up to ``index``.
 
-    If that applied a joint configuration with ``auto_leave``, the leader proposes to leave that
-    configuration. If it cannot propose at the moment, the next report repeats the attempt.
+    The entries may have started a joint configuration with ``auto_leave``. The leader then proposes
+    to leave that configuration. If the proposal is dropped, the next call tries again.
     """
     state.cursor.applied_to(max(index, state.cursor.applied_index), entry_bytes)
     is_due = (
@@ -200,8 +207,9 @@ def handle_entries_applied(state: RaftState, message: Message) -> None:
 def handle_persisted(state: RaftState, message: Message) -> None:
     """Handle the log writer's report that entries or a snapshot are durable.
 
-    Entries count only if the report is from the current term. The entries of an older report may
-    since have been replaced and then appended again, so they need not be durable *now*.
+    Entries are marked as durable only if the report is from the current term. A report from an
+    older term is unreliable, because its entries may since have been replaced and then appended
+    again.
     """
     if message.index and message.term >= state.term:
         state.log.unstable.stable_to(EntryId(message.log_term, message.index))

@@ -1,20 +1,23 @@
-"""Linearizable reads without a log entry: ReadIndex (Raft thesis, section 6.4).
+"""Linearizable reads that need no log entry: ReadIndex (Raft thesis, section 6.4).
 
-A read obtains an index and waits until that index is applied. Three conditions make
-the answer linearizable: the leader has committed an entry of its own term (before that it may not
-know what is committed), it still leads after the read arrived (heartbeats or a lease show it), and
-the index is at least the commit index at the read's arrival.
+A read obtains a log index, and waits until the entry at that index is applied. Three conditions
+make the read linearizable:
+
+- The leader has committed an entry of its own term. Before that, it may not know which entries are
+  committed.
+- The leader is still the leader after the read has arrived. Heartbeats or a lease confirm this.
+- The read's index is at least the commit index at the time when the read arrived.
 """
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
-from onceflow_consensus.errors import DropReason, ReadDropped
+from onceflow_consensus.errors import ReadDropped, RequestDropReason
 from onceflow_consensus.raft.messages import NO_PEER, LogIndex, Message, MessageKind
 from onceflow_consensus.raft.options import ReadMode
 from onceflow_consensus.raft.sending import broadcast_heartbeat
-from onceflow_consensus.raft.state import PendingRead, RaftState, ReadState
+from onceflow_consensus.raft.state import ConfirmedRead, PendingRead, RaftState
 
 
 def read_as_leader(state: RaftState, message: Message) -> None:
@@ -23,7 +26,7 @@ def read_as_leader(state: RaftState, message: Message) -> None:
     The read is queued instead if the leader has not yet committed an entry of its term.
     """
     if len(state.early_reads) + len(state.reads) >= state.options.max_pending_reads:
-        raise ReadDropped(DropReason.READ_BOUND)
+        raise ReadDropped(RequestDropReason.READ_BOUND)
     if _has_committed_in_term(state):
         _confirm_read(state, message)
     else:
@@ -73,7 +76,7 @@ def _release_confirmed_reads(state: RaftState) -> None:
 
 def _respond_to_read(state: RaftState, request: Message, index: LogIndex) -> None:
     if request.sender in (NO_PEER, state.peer_id):
-        state.read_states.append(ReadState(index, request.entries[0].data))
+        state.read_states.append(ConfirmedRead(index, request.entries[0].data))
         return
     state.post(
         Message(
@@ -93,17 +96,20 @@ def _has_committed_in_term(state: RaftState) -> bool:
 
 def forward_read_to_leader(state: RaftState, message: Message) -> None:
     if state.raft_leader == NO_PEER:
-        raise ReadDropped(DropReason.NO_LEADER)
+        raise ReadDropped(RequestDropReason.NO_LEADER)
     sender = message.sender or state.peer_id
     state.post(replace(message, to=state.raft_leader, sender=sender))
 
 
 def drop_read_during_election(_state: RaftState, _message: Message) -> None:
     """Drop the read, because there is no leader during an election."""
-    raise ReadDropped(DropReason.NO_LEADER)
+    raise ReadDropped(RequestDropReason.NO_LEADER)
 
 
 def handle_read_index_response(state: RaftState, message: Message) -> None:
-    """Record the leader's read index for the local reader. Drop a response without a context."""
+    """Store the read index that the leader returned for a read on this replica.
+
+    A response without a ``context`` is dropped.
+    """
     if len(message.entries) == 1:
-        state.read_states.append(ReadState(message.index, message.entries[0].data))
+        state.read_states.append(ConfirmedRead(message.index, message.entries[0].data))

@@ -14,8 +14,8 @@ import msgspec
 
 from onceflow_consensus.errors import invariant
 from onceflow_consensus.quorum.majority import PeerId
-from onceflow_consensus.raft.confchange import ConfChange, Configuration
-from onceflow_consensus.raft.log import ApplyCursor, RaftLog
+from onceflow_consensus.raft.confchange import ConfChange, MembershipConfiguration
+from onceflow_consensus.raft.log import AppliedIndexTracker, RaftLog
 from onceflow_consensus.raft.messages import (
     APPEND_THREAD,
     APPLY_THREAD,
@@ -27,8 +27,8 @@ from onceflow_consensus.raft.messages import (
     encoded_bytes,
 )
 from onceflow_consensus.raft.options import StorageMode
-from onceflow_consensus.raft.state import ReadState, Role
-from onceflow_consensus.raft.tracker import Progress, ProgressTracker
+from onceflow_consensus.raft.state import ConfirmedRead, Role
+from onceflow_consensus.raft.tracker import FollowerProgress, ProgressTracker
 
 M = TypeVar("M")
 """The engine's message type."""
@@ -41,11 +41,11 @@ class SoftState(msgspec.Struct, frozen=True, gc=False):
     role: Role
 
 
-class SendReport(Enum):
-    """The result of sending to a peer, as the driver reports it to the engine.
+class PeerSendResult(Enum):
+    """The result of sending a message to a peer, which the driver reports to the engine.
 
-    Every snapshot that was sent must be reported: if its acknowledgement is lost, the leader would
-    otherwise wait forever. UNREACHABLE is an optional hint.
+    The driver must report the result of every snapshot that it sends. Otherwise the leader would
+    wait forever if the snapshot's acknowledgement is lost. Reporting UNREACHABLE is optional.
     """
 
     UNREACHABLE = "unreachable"
@@ -53,7 +53,7 @@ class SendReport(Enum):
     SNAPSHOT_FAILED = "snapshot failed"
 
 
-class Status(msgspec.Struct, frozen=True, gc=False):
+class ReplicaStatus(msgspec.Struct, frozen=True, gc=False):
     """A replica's own view of its state. ``progress`` is set only on a leader; do not modify it.
 
     With Paxos, ``term`` and ``vote`` are the promised ballot.
@@ -69,8 +69,8 @@ class Status(msgspec.Struct, frozen=True, gc=False):
     raft_leader: PeerId
     transferee: PeerId
     uncommitted_bytes: int
-    configuration: Configuration
-    progress: dict[PeerId, Progress]
+    configuration: MembershipConfiguration
+    progress: dict[PeerId, FollowerProgress]
 
 
 class Ready(msgspec.Struct, Generic[M], frozen=True, gc=False):
@@ -99,7 +99,7 @@ class Ready(msgspec.Struct, Generic[M], frozen=True, gc=False):
     raft_snapshot: RaftSnapshot | None = None
     messages_after_persist: tuple[M, ...] = ()
     committed_entries: tuple[Entry, ...] = ()
-    read_states: tuple[ReadState, ...] = ()
+    read_states: tuple[ConfirmedRead, ...] = ()
     soft_state: SoftState | None = None
     must_sync: bool = False
     storage_append: M | None = None
@@ -111,10 +111,10 @@ class ReplicaState(Protocol):
 
     peer_id: PeerId
     log: RaftLog
-    cursor: ApplyCursor
+    cursor: AppliedIndexTracker
     messages: list[Any]
     messages_after_persist: list[Any]
-    read_states: list[ReadState]
+    read_states: list[ConfirmedRead]
 
     tracker: ProgressTracker
     transferee: PeerId
@@ -212,7 +212,7 @@ class ConsensusEngine(ABC, Generic[S, M]):
 
     @abstractmethod
     def read_index(self, request_context: bytes) -> None:
-        """Request an index at which a read is linearizable. It is delivered as a ``ReadState``.
+        """Request an index at which a read is linearizable. It is delivered as a ``ConfirmedRead``.
 
         A request may be lost like any message: retry it after a timeout.
 
@@ -221,8 +221,11 @@ class ConsensusEngine(ABC, Generic[S, M]):
         """
 
     @abstractmethod
-    def report(self, peer_id: PeerId, report: SendReport) -> None:
-        """Report the result of sending to a peer. It is idempotent and only matters on a leader."""
+    def report(self, peer_id: PeerId, report: PeerSendResult) -> None:
+        """Report to the engine whether a message or snapshot reached a peer.
+
+        The call is idempotent, and has an effect only on a leader.
+        """
 
     @abstractmethod
     def propose_conf_change(self, change: ConfChange) -> None:
@@ -235,7 +238,7 @@ class ConsensusEngine(ABC, Generic[S, M]):
         """
 
     @abstractmethod
-    def apply_conf_change(self, entry: Entry) -> Configuration | None:
+    def apply_conf_change(self, entry: Entry) -> MembershipConfiguration | None:
         """Activate a committed membership change. Call it when the change's entry is applied.
 
         Returns:
@@ -256,10 +259,10 @@ class ConsensusEngine(ABC, Generic[S, M]):
         self._step_local_message(self._message(kind=self._kinds.TRANSFER_LEADER, sender=transferee))
 
     @property
-    def status(self) -> Status:
+    def status(self) -> ReplicaStatus:
         """The replica's own view of its state."""
         state = self.state
-        return Status(
+        return ReplicaStatus(
             peer_id=state.peer_id,
             term=state.term,
             vote=state.vote,
@@ -341,10 +344,10 @@ class ConsensusEngine(ABC, Generic[S, M]):
         received: RaftSnapshot | None,
         committed: tuple[Entry, ...],
     ) -> tuple[M, ...]:
-        """Store the local responses for ``advance``, and return the responses to other replicas.
+        """Keep this replica's responses to itself until ``advance``, and return the others.
 
-        Votes and acknowledgements to this replica itself are deferred too, because only ``advance``
-        confirms that they are durable.
+        The kept responses include the replica's own votes and acknowledgements. They must wait
+        because only ``advance`` confirms that the state behind them is durable.
         """
         own_id = self.state.peer_id
         reports = (
@@ -375,7 +378,10 @@ class ConsensusEngine(ABC, Generic[S, M]):
         )
 
     def _build_apply_response(self, entries: tuple[Entry, ...]) -> M | None:
-        """Return the report that ``entries`` are applied; None if there are none."""
+        """Build the message that reports ``entries`` as applied.
+
+        Return None if there are no entries.
+        """
         if not entries:
             return None
         return self._message(
@@ -392,7 +398,10 @@ class ConsensusEngine(ABC, Generic[S, M]):
         received: RaftSnapshot | None,
         promises: tuple[M, ...],
     ) -> M | None:
-        """Build the message that asks the log writer to persist data; None if there is none."""
+        """Build the message that asks the log writer to persist data.
+
+        Return None if there is nothing to persist.
+        """
         if not entries and hard_state is None and received is None and not promises:
             return None
         report = self._build_storage_append_response(received)
@@ -409,7 +418,10 @@ class ConsensusEngine(ABC, Generic[S, M]):
         )
 
     def _build_apply_request(self, entries: tuple[Entry, ...]) -> M | None:
-        """Build the message that asks the state machine to apply entries; None without entries."""
+        """Build the message that asks the state machine to apply entries.
+
+        Return None if there are no entries.
+        """
         report = self._build_apply_response(entries)
         if report is None:
             return None

@@ -18,14 +18,14 @@ from onceflow_consensus.raft.messages import NO_PEER, EntryId, Message, MessageK
 from onceflow_consensus.raft.read_index import handle_read_ack, release_early_reads
 from onceflow_consensus.raft.sending import broadcast_append, send_append, send_pending_entries
 from onceflow_consensus.raft.state import RaftState
-from onceflow_consensus.raft.tracker import Progress, ProgressState
+from onceflow_consensus.raft.tracker import FollowerProgress, FollowerReplicationMode
 
 
 def advance_commit(state: RaftState) -> bool:
-    """Advance the commit index to the last entry that a quorum has persisted, if that entry belongs
-    to the current term.
+    """Advance the commit index, and return whether it advanced.
 
-    Return whether the commit index advanced.
+    The new index is the last entry that a quorum has persisted. The index advances only if that
+    entry belongs to the current term.
     """
     index = state.tracker.committed_index()
     if index <= state.log.commit_index or not state.log.matches(EntryId(state.term, index)):
@@ -43,25 +43,27 @@ def handle_append_response(state: RaftState, message: Message) -> None:
         _handle_rejection(state, progress, message)
         return
     rose = progress.acknowledged(message.index)
-    found = progress.match_index == message.index and progress.state is ProgressState.PROBE
+    found = (
+        progress.match_index == message.index and progress.state is FollowerReplicationMode.PROBE
+    )
     if rose or found:
         progress.resume(state.log.first_index)
         _commit_and_replicate(state, progress, message.sender)
         _finish_transfer_if_caught_up(state, progress, message.sender)
 
 
-def _handle_rejection(state: RaftState, progress: Progress, message: Message) -> None:
+def _handle_rejection(state: RaftState, progress: FollowerProgress, message: Message) -> None:
     hint = message.reject_hint
     if message.log_term > 0:
         # The follower named the term at its hint: entries of higher terms here cannot match.
         hint = find_conflict_by_term(state.log, hint, message.log_term).index
     if progress.rejected(message.index, hint):
-        if progress.state is ProgressState.REPLICATE:
+        if progress.state is FollowerReplicationMode.REPLICATE:
             progress.become_probe()
         send_append(state, message.sender)
 
 
-def _commit_and_replicate(state: RaftState, progress: Progress, peer_id: PeerId) -> None:
+def _commit_and_replicate(state: RaftState, progress: FollowerProgress, peer_id: PeerId) -> None:
     is_own = peer_id == state.peer_id
     if advance_commit(state):
         release_early_reads(state)
@@ -74,13 +76,15 @@ def _commit_and_replicate(state: RaftState, progress: Progress, peer_id: PeerId)
             pass
 
 
-def _finish_transfer_if_caught_up(state: RaftState, progress: Progress, peer_id: PeerId) -> None:
+def _finish_transfer_if_caught_up(
+    state: RaftState, progress: FollowerProgress, peer_id: PeerId
+) -> None:
     if peer_id == state.transferee and progress.match_index == state.log.last_index:
         send_timeout_now(state, peer_id)
 
 
 def send_timeout_now(state: RaftState, to: PeerId) -> None:
-    """Make an up-to-date follower campaign immediately."""
+    """Send the message that makes an up-to-date follower start an election immediately."""
     state.post(Message(MessageKind.TIMEOUT_NOW, to, state.peer_id, state.term))
 
 
@@ -92,32 +96,40 @@ def handle_heartbeat_response(state: RaftState, message: Message) -> None:
     progress.is_recently_active = True
     progress.is_flow_paused = False
     lags = progress.match_index < state.log.last_index
-    if lags or progress.state is ProgressState.PROBE:
+    if lags or progress.state is FollowerReplicationMode.PROBE:
         # Probe even a follower that has all entries: only an append response ends probing.
         send_append(state, message.sender)
     handle_read_ack(state, message)
 
 
 def handle_snapshot_report(state: RaftState, message: Message) -> None:
-    """Handle the driver's report on a snapshot transfer; ``rejected`` means that it failed."""
+    """Update a follower's progress after a snapshot transfer to it has ended.
+
+    The message comes from the driver. Its ``rejected`` field is true if the transfer failed.
+    """
     progress = state.tracker.progress.get(message.sender)
     if progress is not None:
         progress.handle_snapshot_report(is_delivered=not message.rejected)
 
 
 def handle_unreachable_follower(state: RaftState, message: Message) -> None:
-    """Switch a follower to probing, because the driver reports that a message was probably lost."""
+    """Stop pipelining entries to a follower after a message to it was probably lost.
+
+    The follower is put into the PROBE state, in which the leader finds out which entries it has.
+    """
     progress = state.tracker.progress.get(message.sender)
-    if progress is not None and progress.state is ProgressState.REPLICATE:
+    if progress is not None and progress.state is FollowerReplicationMode.REPLICATE:
         progress.become_probe()
 
 
 def start_leadership_transfer(state: RaftState, message: Message) -> None:
-    """Start transferring leadership to the peer in the message's ``sender`` field. A transfer to
-    any other peer is aborted.
+    """Start transferring leadership to the peer in the message's ``sender`` field.
 
-    The request is ignored for a non-member, a learner, and the current target. If the target is the
-    leader itself, the current transfer is only aborted.
+    A running transfer to another peer is aborted. If the target is the leader itself, no new
+    transfer is started.
+
+    The request is ignored if the target is not a member, is a learner, or is already the target of
+    the running transfer.
     """
     transferee = message.sender
     progress = state.tracker.progress.get(transferee)
@@ -137,6 +149,9 @@ def start_leadership_transfer(state: RaftState, message: Message) -> None:
 
 
 def forward_transfer_to_leader(state: RaftState, message: Message) -> None:
-    """Forward a transfer request to the leader, if known. ``sender`` still names the target."""
+    """Forward a leadership transfer request to the leader, if the leader is known.
+
+    The message's ``sender`` field is not changed, because it names the transfer's target.
+    """
     if state.raft_leader != NO_PEER:
         state.post(replace(message, to=state.raft_leader, term=state.term))

@@ -10,7 +10,7 @@ from onceflow_consensus.errors import invariant
 from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.raft.messages import Message, MessageKind, payload_bytes
 from onceflow_consensus.raft.state import RaftState
-from onceflow_consensus.raft.tracker import Progress, ProgressState
+from onceflow_consensus.raft.tracker import FollowerProgress, FollowerReplicationMode
 
 
 def send_append(state: RaftState, to: PeerId) -> bool:
@@ -40,7 +40,7 @@ def _send_append(state: RaftState, to: PeerId, *, may_be_empty: bool) -> bool:
     entries = ()
     # Send an empty append even if the window is full. If all in-flight messages were lost, its
     # rejection reveals that the follower is behind.
-    if progress.state is not ProgressState.REPLICATE or not progress.inflights.is_full:
+    if progress.state is not FollowerReplicationMode.REPLICATE or not progress.inflights.is_full:
         entries = state.log.entries_from(progress.next_index, state.options.max_message_bytes)
     if not entries and not may_be_empty:
         return False
@@ -61,7 +61,7 @@ def _send_append(state: RaftState, to: PeerId, *, may_be_empty: bool) -> bool:
     return True
 
 
-def _send_snapshot(state: RaftState, to: PeerId, progress: Progress) -> bool:
+def _send_snapshot(state: RaftState, to: PeerId, progress: FollowerProgress) -> bool:
     # Snapshots are large, so they are sent only to recently active followers.
     if not progress.is_recently_active:
         return False
@@ -89,10 +89,12 @@ def broadcast_pending_entries(state: RaftState) -> None:
 
 
 def broadcast_heartbeat(state: RaftState) -> None:
-    """Send a heartbeat to every other member, requesting confirmation of the pending reads.
+    """Send a heartbeat to every other member.
 
-    The commit index is capped at the follower's match index. Beyond it the follower may have
-    different entries, which it must not consider committed.
+    The heartbeat also asks the member to confirm the leadership for the pending reads.
+
+    The commit index in the heartbeat is capped at the last entry that is known to match on the
+    follower. The follower's later entries may differ from the leader's, and must not be committed.
     """
     context = state.reads.build_confirm_context()
     for peer_id, progress in state.tracker.progress.items():

@@ -26,7 +26,7 @@ import msgspec
 
 from onceflow_consensus.errors import invariant
 from onceflow_consensus.quorum.majority import JointVoters, PeerId
-from onceflow_consensus.raft.log import ApplyCursor, RaftLog, StableLog
+from onceflow_consensus.raft.log import AppliedIndexTracker, RaftLog, StableLog
 from onceflow_consensus.raft.messages import (
     AFTER_PERSIST_KINDS,
     EMPTY_HARD_STATE,
@@ -46,7 +46,7 @@ M = TypeVar("M")
 _NUMBER_BYTES = 8
 
 
-class ReadState(msgspec.Struct, frozen=True, gc=False):
+class ConfirmedRead(msgspec.Struct, frozen=True, gc=False):
     """A confirmed read, which may be served once ``index`` is applied.
 
     ``request_context`` is the value with which the reader identified its request.
@@ -83,9 +83,9 @@ class ReadQueue(Generic[M]):
         self._unconfirmed.append(read)
 
     def build_confirm_context(self) -> bytes:
-        """Encode the number of the newest pending read, for a request to confirm leadership.
+        """Return the ``context`` value for a message that asks peers to confirm leadership.
 
-        Return empty bytes if no read is pending.
+        The value encodes the number of the newest pending read. It is empty if no read is pending.
         """
         if not self._unconfirmed:
             return b""
@@ -176,7 +176,10 @@ def render_mermaid_state_diagram(
 
 
 _WITHOUT_TERM = frozenset({MessageKind.PROP, MessageKind.READ_INDEX})
-"""Requests that carry no term, because they are forwarded to any current leader."""
+"""The kinds of requests that carry no term.
+
+These requests are forwarded to whichever replica is currently the leader.
+"""
 
 _FOR_ANOTHER_TERM = frozenset(
     {
@@ -186,7 +189,10 @@ _FOR_ANOTHER_TERM = frozenset(
         MessageKind.PRE_VOTE_RESP,
     }
 )
-"""Election messages. Their term may differ from the sender's, as in a pre-vote."""
+"""The kinds of election messages.
+
+Their term may differ from the sender's own term. For example, a pre-vote carries the next term.
+"""
 
 
 class RaftState:
@@ -222,11 +228,11 @@ class RaftState:
         self.role = Role.FOLLOWER
         self.raft_leader: PeerId = NO_PEER
         self.log = RaftLog(stable)
-        self.cursor = ApplyCursor(self.log, options.max_applying_bytes)
+        self.cursor = AppliedIndexTracker(self.log, options.max_applying_bytes)
         self.tracker = ProgressTracker(options.max_inflight_messages, options.max_inflight_bytes)
         self.messages: list[Message] = []
         self.messages_after_persist: list[Message] = []
-        self.read_states: list[ReadState] = []
+        self.read_states: list[ConfirmedRead] = []
         hard_state, configuration = stable.initial_state()
         self.tracker.restore(configuration, self.log.last_index)
         self.configuration_index: LogIndex = max(applied_index, self.log.commit_index)
@@ -251,10 +257,10 @@ class RaftState:
 
     @property
     def is_promotable(self) -> bool:
-        """Whether this replica may campaign.
+        """Whether this replica may start an election.
 
-        Learners and non-members may not. Nor may a replica whose snapshot is not yet durable,
-        because its log starts beyond the data on its disk.
+        Only voters may start an election. A voter must also wait until a received snapshot is
+        durable, because until then its log starts beyond the data on its disk.
         """
         return (
             self.peer_id in self.tracker.progress
@@ -291,7 +297,7 @@ class RaftState:
         self.messages.append(message)
 
     def become_follower(self, cause: RoleChangeCause, term: Term, raft_leader: PeerId) -> None:
-        """Become a follower of ``raft_leader``, which may be ``NO_PEER``, in ``term``."""
+        """Become a follower in ``term``. ``raft_leader`` is ``NO_PEER`` if it is unknown."""
         self.role = next_role(self.role, cause)
         self._reset(term)
         self.raft_leader = raft_leader

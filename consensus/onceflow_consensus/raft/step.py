@@ -92,7 +92,11 @@ def step(state: RaftState, message: Message) -> None:
 
 
 def _admit_term(state: RaftState, message: Message) -> bool:
-    """Reconcile the local term with the message's. Return whether to dispatch the message."""
+    """Compare a message's term with the local term, and step down if it is higher.
+
+    Some election messages do not cause a step-down. Return whether the message should be passed on
+    to its handler.
+    """
     if message.term > state.term:
         return _admit_higher_term(state, message)
     if message.term < state.term:
@@ -137,9 +141,9 @@ def tick(state: RaftState, fresh_timeout_ticks: int) -> None:
 
     Args:
         state: the replica.
-        fresh_timeout_ticks: the election timeout to use if a period begins with this tick: at
-            least ``election_ticks``, with a random part that differs between replicas. It is
-            used by the first tick after the role or the term changed, else ignored.
+        fresh_timeout_ticks: a new randomized election timeout. It must be at least
+            ``election_ticks``, with a random part that differs between replicas. Only the first
+            tick after a change of the role or the term uses it.
     """
     if state.election_timeout_ticks is None:
         state.election_timeout_ticks = fresh_timeout_ticks

@@ -3,10 +3,10 @@
 ``ProgressTracker`` is the single place that answers "does a quorum agree". Whether a member is a
 learner is read from the configuration alone, never kept beside it.
 
-``Progress`` is the leader's view of one follower, and has three states. PROBE: it is unknown where
-the logs match, so one append is sent per heartbeat interval. REPLICATE: the match is known, so
-appends are pipelined within the in-flight window. SNAPSHOT: the entries the follower needs are
-compacted, so nothing is sent until a snapshot arrived.
+``FollowerProgress`` is the leader's view of one follower, and has three states. PROBE: it is
+unknown where the logs match, so one append is sent per heartbeat interval. REPLICATE: the match is
+known, so appends are pipelined within the in-flight window. SNAPSHOT: the entries the follower
+needs are compacted, so nothing is sent until a snapshot arrived.
 
 ``InflightAppends`` limits the number and size of unacknowledged appends. This limits the memory
 that a slow follower costs, and the data that is resent after a loss.
@@ -19,16 +19,23 @@ from enum import Enum
 
 from onceflow_consensus.errors import invariant
 from onceflow_consensus.quorum.majority import PeerId, VoteResult
-from onceflow_consensus.raft.confchange import EMPTY_CONFIGURATION, ConfChangeResult, Configuration
+from onceflow_consensus.raft.confchange import (
+    EMPTY_CONFIGURATION,
+    ConfChangeResult,
+    MembershipConfiguration,
+)
 from onceflow_consensus.raft.messages import LogIndex
 
 
 class InflightAppends:
-    """In-flight append messages, oldest first, as pairs of last index and size in bytes.
+    """The append messages that a follower has not yet acknowledged, oldest first.
 
-    A message may exceed the byte bound as the last one of the window, since an entry larger than
-    the whole window could otherwise never be sent.
-    inflight_bytes: the total size of the in-flight messages.
+    Each message is stored as its last log index and its size in bytes. The newest message may take
+    the total above the byte limit. Otherwise an entry that is larger than the limit could never be
+    sent.
+
+    Attributes:
+        inflight_bytes: the total size of the in-flight messages.
     """
 
     def __init__(self, max_messages: int, max_bytes: int) -> None:
@@ -56,8 +63,8 @@ class InflightAppends:
         self._window.append((last_index, message_bytes))
         self.inflight_bytes += message_bytes
 
-    def free_up_to(self, index: LogIndex) -> None:
-        """Drop the messages that an acknowledgement of ``index`` covers. Idempotent."""
+    def drop_acknowledged_messages(self, index: LogIndex) -> None:
+        """Drop the messages whose entries are all at or before ``index``. Idempotent."""
         while self._window and self._window[0][0] <= index:
             self.inflight_bytes -= self._window.popleft()[1]
 
@@ -67,7 +74,7 @@ class InflightAppends:
         self.inflight_bytes = 0
 
 
-class ProgressState(Enum):
+class FollowerReplicationMode(Enum):
     """How the leader replicates to a follower."""
 
     PROBE = "StateProbe"
@@ -75,7 +82,7 @@ class ProgressState(Enum):
     SNAPSHOT = "StateSnapshot"
 
 
-class Progress:
+class FollowerProgress:
     """The leader's view of a follower's replication progress.
 
     match_index: the highest index known to be durable at the follower. Raised by acknowledgements.
@@ -100,7 +107,7 @@ class Progress:
         self.match_index = match_index
         self.next_index = next_index
         self.sent_commit_index: LogIndex = 0
-        self.state = ProgressState.PROBE
+        self.state = FollowerReplicationMode.PROBE
         self.pending_snapshot_index: LogIndex = 0
         self.is_recently_active = False
         self.is_flow_paused = False
@@ -109,28 +116,29 @@ class Progress:
     @property
     def is_paused(self) -> bool:
         """Whether no append with entries may be sent at present."""
-        return self.is_flow_paused or self.state is ProgressState.SNAPSHOT
+        return self.is_flow_paused or self.state is FollowerReplicationMode.SNAPSHOT
 
     def become_probe(self) -> None:
-        """Switch to probing for the position up to which the follower's log matches.
+        """Switch to the PROBE state, to find out how much of the follower's log matches.
 
-        Probing starts at the match index, or after a snapshot that was just delivered.
+        Probing starts at the match index. If a snapshot was just delivered, it starts after that
+        snapshot.
         """
         floor = self.match_index
-        if self.state is ProgressState.SNAPSHOT:
+        if self.state is FollowerReplicationMode.SNAPSHOT:
             floor = max(floor, self.pending_snapshot_index)
-        self._reset_state(ProgressState.PROBE)
+        self._reset_state(FollowerReplicationMode.PROBE)
         self.next_index = floor + 1
         self._lower_sent_commit_index()
 
     def become_replicate(self) -> None:
         """Start pipelining appends, because the logs match up to ``match_index``."""
-        self._reset_state(ProgressState.REPLICATE)
+        self._reset_state(FollowerReplicationMode.REPLICATE)
         self.next_index = self.match_index + 1
 
     def become_snapshot(self, snapshot_index: LogIndex) -> None:
         """Pause appends until the snapshot at ``snapshot_index`` has been delivered."""
-        self._reset_state(ProgressState.SNAPSHOT)
+        self._reset_state(FollowerReplicationMode.SNAPSHOT)
         self.pending_snapshot_index = snapshot_index
         self.next_index = snapshot_index + 1
         self.sent_commit_index = snapshot_index
@@ -146,7 +154,7 @@ class Progress:
         Probing starts after the snapshot if the snapshot was delivered. Otherwise it starts at the
         match index.
         """
-        if self.state is ProgressState.SNAPSHOT:
+        if self.state is FollowerReplicationMode.SNAPSHOT:
             if is_delivered:
                 self.become_probe()
             else:
@@ -155,10 +163,13 @@ class Progress:
             self.is_flow_paused = True
 
     def resume(self, first_index: LogIndex) -> None:
-        """Resume replication after an ack. The leader's log starts at ``first_index``."""
-        if self.state is ProgressState.REPLICATE:
-            self.inflights.free_up_to(self.match_index)
-        elif self.state is ProgressState.PROBE:
+        """Resume replication after the follower has acknowledged entries.
+
+        ``first_index`` is the index of the first entry in the leader's log.
+        """
+        if self.state is FollowerReplicationMode.REPLICATE:
+            self.inflights.drop_acknowledged_messages(self.match_index)
+        elif self.state is FollowerReplicationMode.PROBE:
             self.become_replicate()
         elif self.match_index + 1 >= first_index:
             # The follower caught up by itself or by a snapshot, perhaps not the one under way.
@@ -166,13 +177,13 @@ class Progress:
             self.become_replicate()
 
     def record_sent_entries(self, count: int, message_bytes: int) -> None:
-        """Account for an append of ``count`` entries that was sent."""
+        """Record that an append message with ``count`` entries was sent to the follower."""
         invariant(
-            self.state is not ProgressState.SNAPSHOT,
+            self.state is not FollowerReplicationMode.SNAPSHOT,
             "INV-RAFT-18: no append is sent while a snapshot is under way",
             pending_snapshot_index=self.pending_snapshot_index,
         )
-        if self.state is ProgressState.PROBE:
+        if self.state is FollowerReplicationMode.PROBE:
             self.is_flow_paused = self.is_flow_paused or count > 0
             return
         if count > 0:
@@ -205,7 +216,7 @@ class Progress:
         Returns:
             False if the rejection is stale and was ignored.
         """
-        if self.state is ProgressState.REPLICATE:
+        if self.state is FollowerReplicationMode.REPLICATE:
             if index <= self.match_index:
                 return False
             self.next_index = self.match_index + 1
@@ -219,7 +230,7 @@ class Progress:
         self.is_flow_paused = False
         return True
 
-    def _reset_state(self, state: ProgressState) -> None:
+    def _reset_state(self, state: FollowerReplicationMode) -> None:
         self.is_flow_paused = False
         self.pending_snapshot_index = 0
         self.state = state
@@ -230,18 +241,18 @@ class Progress:
 
 
 class ProgressTracker:
-    """Progress of every member of ``configuration``, and the votes of a campaign."""
+    """Tracks each member's replication progress, and the votes of an election."""
 
     def __init__(self, max_inflight_messages: int, max_inflight_bytes: int) -> None:
         self._max_inflight_messages = max_inflight_messages
         self._max_inflight_bytes = max_inflight_bytes
-        self.configuration: Configuration = EMPTY_CONFIGURATION
-        self.progress: dict[PeerId, Progress] = {}
+        self.configuration: MembershipConfiguration = EMPTY_CONFIGURATION
+        self.progress: dict[PeerId, FollowerProgress] = {}
         self.votes: dict[PeerId, bool] = {}
 
     @property
     def voters(self) -> frozenset[PeerId]:
-        """All voters, from both halves of a joint configuration."""
+        """All voters. In a joint configuration, these are both the old and the new voters."""
         return self.configuration.voters.peer_ids
 
     @property
@@ -252,8 +263,8 @@ class ProgressTracker:
     def install(self, outcome: ConfChangeResult, last_index: LogIndex) -> None:
         """Activate a changed configuration, keeping the progress of the remaining members.
 
-        A newcomer counts as recently active: it has had no time to respond, and would otherwise
-        make a healthy leader fail its quorum check.
+        A new member counts as recently active, because it has had no time to respond. Otherwise it
+        could make a healthy leader fail its quorum check.
         """
         known = self.progress
         self.configuration = outcome.configuration
@@ -264,7 +275,7 @@ class ProgressTracker:
             for peer_id in sorted(outcome.configuration.peer_ids)
         }
 
-    def restore(self, configuration: Configuration, last_index: LogIndex) -> None:
+    def restore(self, configuration: MembershipConfiguration, last_index: LogIndex) -> None:
         """Reset all progress for a configuration from storage or from a snapshot."""
         self.configuration = configuration.validate()
         self.progress = {
@@ -276,7 +287,9 @@ class ProgressTracker:
         self.votes = {}
         for peer_id in self.progress:
             match_index = last_index if peer_id == own_id else 0
-            self.progress[peer_id] = Progress(match_index, last_index + 1, self._create_inflights())
+            self.progress[peer_id] = FollowerProgress(
+                match_index, last_index + 1, self._create_inflight_window()
+            )
 
     def committed_index(self) -> LogIndex:
         """Return the highest index that a quorum has made durable."""
@@ -299,10 +312,10 @@ class ProgressTracker:
             if peer_id != own_id:
                 item.is_recently_active = False
 
-    def _create_progress(self, last_index: LogIndex) -> Progress:
-        progress = Progress(0, max(last_index, 1), self._create_inflights())
+    def _create_progress(self, last_index: LogIndex) -> FollowerProgress:
+        progress = FollowerProgress(0, max(last_index, 1), self._create_inflight_window())
         progress.is_recently_active = True
         return progress
 
-    def _create_inflights(self) -> InflightAppends:
+    def _create_inflight_window(self) -> InflightAppends:
         return InflightAppends(self._max_inflight_messages, self._max_inflight_bytes)

@@ -1,7 +1,8 @@
-"""Administrative requests: status, membership changes, leadership transfers and backups.
+"""Administrative requests: status, membership changes, leadership transfers, backups.
 
-A membership change gets its response when it is applied on this node, and a transfer when another
-node leads. Both are rejected if they are abandoned. At most one of each is in progress at a time.
+A membership change gets its response when it is applied on this node. A leadership transfer gets
+its response when another node has become the leader. A change or transfer that is abandoned gets a
+rejection. At most one membership change and one leadership transfer are in progress at a time.
 """
 
 from __future__ import annotations
@@ -14,15 +15,15 @@ from dataclasses import dataclass
 from onceflow_consensus.errors import ConfChangeRefused, InvalidOptions, ProposalDropped
 from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.raft.confchange import (
-    ChangeOp,
     ConfChange,
+    MembershipChangeOp,
     SinglePeerChange,
     change_configuration,
 )
 from onceflow_consensus.raft.messages import Entry, EntryKind
 from onceflow_consensus.raft.state import Role
 from onceflow_consensus.server.client_connection import ClientConnection
-from onceflow_consensus.server.core import MemberCore
+from onceflow_consensus.server.core import SharedNodeState
 from onceflow_consensus.server.state_files import create_state_header, encode_state_file
 from onceflow_consensus.transport.addresses import (
     MemberAddresses,
@@ -32,14 +33,21 @@ from onceflow_consensus.transport.addresses import (
 from onceflow_consensus.transport.codec import (
     AdminResponse,
     BackupRequest,
-    ChangeMember,
-    Refusal,
+    ChangeMemberRequest,
+    RefusalReason,
     StatusRequest,
     TransferLeadershipRequest,
     encode_message,
 )
 
-_OPS = {op.value: op for op in (ChangeOp.ADD_VOTER, ChangeOp.ADD_LEARNER, ChangeOp.REMOVE)}
+_OPS = {
+    op.value: op
+    for op in (
+        MembershipChangeOp.ADD_VOTER,
+        MembershipChangeOp.ADD_LEARNER,
+        MembershipChangeOp.REMOVE,
+    )
+}
 
 _TRANSFER_TIMEOUTS = 20
 """A leadership transfer fails after this many election timeouts.
@@ -72,7 +80,7 @@ class _PendingLeadershipTransfer:
     askers: dict[ClientConnection, int]
     ticks: int = 0
 
-    def reject_all(self, refusal: Refusal, detail: str = "") -> None:
+    def reject_all(self, refusal: RefusalReason, detail: str = "") -> None:
         for connection, request_id in self.askers.items():
             connection.send_refusal(request_id, refusal, 0, detail)
 
@@ -80,7 +88,7 @@ class _PendingLeadershipTransfer:
 class AdminRequestHandler:
     """Executes the administrative requests that one node receives."""
 
-    def __init__(self, member: MemberCore, metrics: Callable[[], dict[str, float]]) -> None:
+    def __init__(self, member: SharedNodeState, metrics: Callable[[], dict[str, float]]) -> None:
         self._member = member
         self._metrics = metrics
         self._pending_change: _PendingMemberChange | None = None
@@ -90,7 +98,7 @@ class AdminRequestHandler:
     def handle_request(
         self,
         connection: ClientConnection,
-        request: StatusRequest | TransferLeadershipRequest | ChangeMember | BackupRequest,
+        request: StatusRequest | TransferLeadershipRequest | ChangeMemberRequest | BackupRequest,
     ) -> None:
         """Execute an administrative request, or start it if it completes later."""
         if isinstance(request, StatusRequest):
@@ -101,7 +109,7 @@ class AdminRequestHandler:
             self._backups.add(backup)
             backup.add_done_callback(self._backups.discard)
         elif self._member.role is not Role.LEADER:
-            connection.send_refusal(request.request_id, Refusal.NOT_LEADER)
+            connection.send_refusal(request.request_id, RefusalReason.NOT_LEADER)
         elif isinstance(request, TransferLeadershipRequest):
             self._start_leadership_transfer(connection, request)
         else:
@@ -158,17 +166,17 @@ class AdminRequestHandler:
         member = self._member
         if request.to not in member.replica.status.configuration.voters.peer_ids:
             detail = f"node {request.to} is not a voter in this cluster"
-            connection.send_refusal(request.request_id, Refusal.BAD_REQUEST, 0, detail)
+            connection.send_refusal(request.request_id, RefusalReason.BAD_REQUEST, 0, detail)
         elif request.to == member.options.peer_id:
             connection.send_response(AdminResponse(request.request_id))
         elif self._pending_transfer is not None and self._pending_transfer.to == request.to:
             # A client that retries after a timeout waits for the current attempt.
             self._pending_transfer.askers[connection] = request.request_id
         elif self._pending_transfer is not None:
-            connection.send_refusal(request.request_id, Refusal.OVERLOADED)
+            connection.send_refusal(request.request_id, RefusalReason.OVERLOADED)
         elif request.to not in member.links.connected:
             detail = f"node {request.to} is not connected"
-            connection.send_refusal(request.request_id, Refusal.NOT_TAKEN_OVER, 0, detail)
+            connection.send_refusal(request.request_id, RefusalReason.NOT_TAKEN_OVER, 0, detail)
         else:
             self._pending_transfer = _PendingLeadershipTransfer(
                 request.to, {connection: request.request_id}
@@ -176,17 +184,19 @@ class AdminRequestHandler:
             member.replica.transfer_leadership(request.to)
             member.wake()
 
-    def _propose_member_change(self, connection: ClientConnection, request: ChangeMember) -> None:
+    def _propose_member_change(
+        self, connection: ClientConnection, request: ChangeMemberRequest
+    ) -> None:
         refusal = self._find_member_change_error(request)
         if refusal:
-            connection.send_refusal(request.request_id, Refusal.BAD_REQUEST, 0, refusal)
+            connection.send_refusal(request.request_id, RefusalReason.BAD_REQUEST, 0, refusal)
             return
         if self._pending_change is not None:
-            connection.send_refusal(request.request_id, Refusal.OVERLOADED)
+            connection.send_refusal(request.request_id, RefusalReason.OVERLOADED)
             return
         op = _OPS[request.op]
         context = b""
-        if op is not ChangeOp.REMOVE and request.peer_address:
+        if op is not MembershipChangeOp.REMOVE and request.peer_address:
             addresses = MemberAddresses(
                 parse_address(request.peer_address), parse_address(request.client_address)
             )
@@ -196,7 +206,7 @@ class AdminRequestHandler:
         try:
             replica.propose_conf_change(change)
         except ProposalDropped:
-            connection.send_refusal(request.request_id, Refusal.OVERLOADED)
+            connection.send_refusal(request.request_id, RefusalReason.OVERLOADED)
             return
         status = replica.status
         self._pending_change = _PendingMemberChange(
@@ -204,12 +214,12 @@ class AdminRequestHandler:
         )
         self._member.wake()
 
-    def _find_member_change_error(self, request: ChangeMember) -> str:
+    def _find_member_change_error(self, request: ChangeMemberRequest) -> str:
         member = self._member
         op = _OPS.get(request.op)
         if op is None:
             return f"unknown operation {request.op!r}; use one of {sorted(_OPS)}"
-        if op is ChangeOp.REMOVE:
+        if op is MembershipChangeOp.REMOVE:
             return ""
         if request.peer_id in member.data.removed:
             return (
@@ -226,13 +236,16 @@ class AdminRequestHandler:
         return ""
 
     def on_entry_applied(self, entry: Entry) -> None:
-        """Respond to a pending membership request once the entry at its index is applied."""
+        """Respond to the pending membership request once its log entry has been applied.
+
+        The request is rejected if another entry has replaced that entry.
+        """
         change = self._pending_change
         if change is None or entry.index < change.index:
             return
         self._pending_change = None
         if (entry.index, entry.term) != (change.index, change.term):
-            change.conversation.send_refusal(change.request_id, Refusal.NOT_LEADER)
+            change.conversation.send_refusal(change.request_id, RefusalReason.NOT_LEADER)
         elif entry.kind is EntryKind.NORMAL:
             self._reject_dropped_member_change(change)
         else:
@@ -247,12 +260,17 @@ class AdminRequestHandler:
             change_configuration(self._member.replica.status.configuration, change.change)
         except ConfChangeRefused as refused:
             detail = f"the change is not valid for the current membership: {refused}"
-            change.conversation.send_refusal(change.request_id, Refusal.BAD_REQUEST, 0, detail)
+            change.conversation.send_refusal(
+                change.request_id, RefusalReason.BAD_REQUEST, 0, detail
+            )
         else:
-            change.conversation.send_refusal(change.request_id, Refusal.OVERLOADED)
+            change.conversation.send_refusal(change.request_id, RefusalReason.OVERLOADED)
 
     def on_leader_changed(self, raft_leader: PeerId) -> None:
-        """Respond to the leadership transfer or membership request that a leader change ended."""
+        """Respond to the pending requests that a change of leader completes or cancels.
+
+        These are the requests for a leadership transfer and for a membership change.
+        """
         transfer = self._pending_transfer
         if transfer is not None and raft_leader not in (0, self._member.options.peer_id):
             self._pending_transfer = None
@@ -261,18 +279,19 @@ class AdminRequestHandler:
                     connection.send_response(AdminResponse(request_id))
             else:
                 # Another node was elected meanwhile. The client can request the transfer there.
-                transfer.reject_all(Refusal.NOT_LEADER)
+                transfer.reject_all(RefusalReason.NOT_LEADER)
         if self._pending_change is not None and raft_leader != self._member.options.peer_id:
             self._pending_change.conversation.send_refusal(
-                self._pending_change.request_id, Refusal.NOT_LEADER
+                self._pending_change.request_id, RefusalReason.NOT_LEADER
             )
             self._pending_change = None
 
     def tick(self) -> None:
-        """Retry a transfer that the engine has aborted, and fail a transfer that takes too long.
+        """Retry the pending leadership transfer, or fail it if it has taken too long.
 
-        The engine's request to take over may be lost, and a node with an unapplied membership
-        change ignores it.
+        This method is called on every tick. Retries are needed because the message that asks the
+        target to take over may be lost. The target also ignores that message while it has an
+        unapplied membership change.
         """
         transfer = self._pending_transfer
         if transfer is None:
@@ -283,7 +302,7 @@ class AdminRequestHandler:
         if transfer.ticks >= _TRANSFER_TIMEOUTS * election_ticks:
             self._pending_transfer = None
             transfer.reject_all(
-                Refusal.NOT_TAKEN_OVER, f"node {transfer.to} did not become the leader"
+                RefusalReason.NOT_TAKEN_OVER, f"node {transfer.to} did not become the leader"
             )
         elif transfer.ticks % (_TRANSFER_RETRY_TIMEOUTS * election_ticks) == 0:
             self._member.replica.transfer_leadership(transfer.to)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, fields
 from onceflow_consensus.limits import MAX_CLIENT_QUEUE_BYTES
 from onceflow_consensus.transport.codec import (
     NodeResponse,
-    Refusal,
+    RefusalReason,
     RefusalResponse,
     encode_message,
 )
@@ -34,9 +34,10 @@ DURATION_BOUNDS_S = (
     2.5,
     10.0,
 )
-"""Upper bounds of the histogram buckets for disk write durations.
+"""The upper bounds of the histogram buckets for disk write durations.
 
-They range from one sync on a fast disk to a stall during which the node stops sending.
+The lowest bound is about one sync on a fast disk. The highest bounds cover disk stalls, during
+which the node stops sending messages.
 """
 
 
@@ -49,7 +50,10 @@ class NodeCounters:
     entries_applied_total: int = 0
     queries_total: int = 0
     read_rounds_total: int = 0
-    """Number of leadership confirmations for linearizable reads. One serves many reads."""
+    """The number of leadership confirmations for linearizable reads.
+
+    A single confirmation can serve many reads.
+    """
     refused_not_leader_total: int = 0
     refused_overloaded_total: int = 0
     refused_other_total: int = 0
@@ -111,7 +115,7 @@ class ClientConnection:
             self._outbox.unsent.append(self.link)
 
     def send_refusal(
-        self, request_id: int, refusal: Refusal, count: int = 0, detail: str = ""
+        self, request_id: int, refusal: RefusalReason, count: int = 0, detail: str = ""
     ) -> None:
         """Reject a request, and include the leader's address if it is known."""
         self._outbox.count_refusal(refusal)
@@ -131,7 +135,7 @@ class ResponseBuffer:
         self.unsent: list[FramedConnection] = []
         self.leader_address = ""
 
-    def count_refusal(self, refusal: Refusal) -> None:
+    def count_refusal(self, refusal: RefusalReason) -> None:
         name = refusal.name
         if name == "NOT_LEADER":
             self._counters.refused_not_leader_total += 1

@@ -11,9 +11,9 @@ from collections.abc import Callable
 from functools import partial
 
 from onceflow_consensus.quorum.majority import PeerId
-from onceflow_consensus.raft.confchange import Configuration
+from onceflow_consensus.raft.confchange import MembershipConfiguration
 from onceflow_consensus.raft.messages import NO_PEER
-from onceflow_consensus.raft.ready import SendReport
+from onceflow_consensus.raft.ready import PeerSendResult
 from onceflow_consensus.raft.state import Role
 from onceflow_consensus.replica import Replica
 from onceflow_consensus.server.client_connection import NodeCounters, ResponseBuffer
@@ -21,7 +21,7 @@ from onceflow_consensus.server.options import ServerOptions
 from onceflow_consensus.server.requests import ProposalQueue, QueryScheduler
 from onceflow_consensus.server.state_files import open_member_directory
 from onceflow_consensus.server.writes import WriteQueue
-from onceflow_consensus.sessions import ReplicatedState
+from onceflow_consensus.sessions import StateMachineWithSessions
 from onceflow_consensus.state_machine import StateMachine
 from onceflow_consensus.transport.addresses import (
     Address,
@@ -32,7 +32,7 @@ from onceflow_consensus.transport.codec import CODECS
 from onceflow_consensus.transport.peers import NodeIdentity, PeerConnectionPool
 
 
-class MemberCore:
+class SharedNodeState:
     """The state that the components of one node share.
 
     Attributes:
@@ -57,7 +57,7 @@ class MemberCore:
         self.options = options
         self.counters = NodeCounters()
         self.outbox = ResponseBuffer(self.counters)
-        self.data = open_member_directory(options, ReplicatedState(machine))
+        self.data = open_member_directory(options, StateMachineWithSessions(machine))
         self._loop = asyncio.get_running_loop()
         self.failed: asyncio.Future[None] = self._loop.create_future()
         self.identity = NodeIdentity(options.cluster_id, options.engine.value, options.peer_id)
@@ -84,7 +84,7 @@ class MemberCore:
             self.is_awake = True
             self._loop.call_soon(self.turn)
 
-    def run_guarded(self, action: Callable[[], None]) -> None:
+    def run_or_stop_node_on_error(self, action: Callable[[], None]) -> None:
         """Run an action unless the node has stopped. Any exception stops the node.
 
         Event loop callbacks have no caller that could handle an error, and a node in an unknown
@@ -98,22 +98,22 @@ class MemberCore:
             self.fail(error)
 
     def fail(self, error: Exception) -> None:
-        """Stop the node, and set the error on ``failed``."""
+        """Stop the node, and complete the future ``failed`` with the error."""
         self.is_stopped = True
         if not self.failed.done():
             self.failed.set_exception(error)
 
-    def report(self, peer_id: PeerId, report: SendReport) -> None:
-        """Report the result of sending to a peer to the engine."""
+    def report(self, peer_id: PeerId, report: PeerSendResult) -> None:
+        """Report to the engine whether a message or snapshot reached a peer."""
         if not self.is_stopped:
-            self.run_guarded(partial(self.replica.report, peer_id, report))
+            self.run_or_stop_node_on_error(partial(self.replica.report, peer_id, report))
             self.wake()
 
     def _on_peer_unreachable(self, peer_id: PeerId) -> None:
         if peer_id != NO_PEER:
-            self.report(peer_id, SendReport.UNREACHABLE)
+            self.report(peer_id, PeerSendResult.UNREACHABLE)
 
-    def connect_to_members(self, configuration: Configuration) -> None:
+    def connect_to_members(self, configuration: MembershipConfiguration) -> None:
         """Keep connections open to the members of a configuration.
 
         If the configuration is empty, connect to all nodes whose address is known.

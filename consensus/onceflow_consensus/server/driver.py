@@ -34,36 +34,42 @@ from onceflow_consensus.raft.ready import SoftState
 from onceflow_consensus.raft.state import Role
 from onceflow_consensus.replica import PeerMessage, ReplicaReady
 from onceflow_consensus.server.administration import AdminRequestHandler
-from onceflow_consensus.server.core import MemberCore
+from onceflow_consensus.server.core import SharedNodeState
 from onceflow_consensus.server.snapshots import SnapshotManager
 from onceflow_consensus.server.writes import WriteQueue
-from onceflow_consensus.sessions import LogClock
+from onceflow_consensus.sessions import LogTimestampClock
 from onceflow_consensus.storage import WriteRequest
-from onceflow_consensus.transport.codec import Refusal
+from onceflow_consensus.transport.codec import RefusalReason
 
 _MS = 1000
 
 _TIMER_S = 0.001
-"""How early a timer may fire: the loop's clock counts milliseconds."""
+"""The amount by which a timer may fire early, in seconds.
+
+The event loop's clock has a resolution of one millisecond.
+"""
 
 
 class NodeDriver:
     """Drives the engine of one node: ticks, messages, disk writes and applying entries."""
 
     def __init__(
-        self, member: MemberCore, snapshots: SnapshotManager, administration: AdminRequestHandler
+        self,
+        member: SharedNodeState,
+        snapshots: SnapshotManager,
+        administration: AdminRequestHandler,
     ) -> None:
         self._member = member
         self._snapshots = snapshots
         self._administration = administration
         self._loop = asyncio.get_running_loop()
-        self._log_clock = LogClock(0, 0)
+        self._log_clock = LogTimestampClock(0, 0)
         self._random = random.Random()  # noqa: S311 - spreads timeouts, protects nothing
         self._tick_timer: asyncio.TimerHandle | None = None
         self._notice_timer: asyncio.TimerHandle | None = None
         # The term in which this member last learned of a leader, or lost one.
         self._led_term = member.replica.status.term
-        member.turn = self._on_wake
+        member.turn = self._run_scheduled_iteration
         member.writes = WriteQueue(
             member.data.log, self.deliver_persisted_responses, self.on_batch_written, member.fail
         )
@@ -80,10 +86,10 @@ class NodeDriver:
                 timer.cancel()
 
     def handle_peer_messages(self, messages: list[PeerMessage]) -> None:
-        """Step a peer's batch of messages, and process the result immediately."""
-        self._member.run_guarded(partial(self._step_messages, messages))
+        """Pass a peer's messages to the engine, and immediately do the resulting work."""
+        self._member.run_or_stop_node_on_error(partial(self._pass_messages_to_engine, messages))
 
-    def _step_messages(self, messages: list[PeerMessage]) -> None:
+    def _pass_messages_to_engine(self, messages: list[PeerMessage]) -> None:
         replica, counters = self._member.replica, self._member.counters
         counters.peer_messages_received_total += len(messages)
         for message in messages:
@@ -94,10 +100,13 @@ class NodeDriver:
             except (ProposalDropped, ReadDropped):
                 # A forwarded request. The forwarding peer's own timeout notifies the requester.
                 counters.proposals_dropped_total += 1
-        self._process_unless_scheduled()
+        self._process_work_unless_scheduled()
 
     def deliver_persisted_responses(self, promises: tuple[PeerMessage, ...]) -> None:
-        """Deliver votes and acknowledgements, locally or to peers, once they are durable."""
+        """Deliver votes and acknowledgements whose disk write has completed.
+
+        Each message goes to a peer, or to the local engine if it is addressed to this node.
+        """
         links, own_id = self._member.links, self._member.options.peer_id
         for promise in promises:
             if promise.to == own_id:
@@ -106,18 +115,22 @@ class NodeDriver:
                 links.queue(promise)
 
     def on_batch_written(self, deliver: Callable[[], None]) -> None:
-        """Run ``deliver`` for a completed disk write, then process the result immediately."""
-        self._member.run_guarded(deliver)
-        self._member.run_guarded(self._process_unless_scheduled)
+        """Handle a completed disk write.
+
+        Call ``deliver``, which releases the messages that waited for the write. Then immediately do
+        the resulting work.
+        """
+        self._member.run_or_stop_node_on_error(deliver)
+        self._member.run_or_stop_node_on_error(self._process_work_unless_scheduled)
 
     def process_requests_now(self) -> None:
         """Process pending requests without waiting for the next event loop iteration.
 
         Use this when only one client is connected, so that waiting could not enlarge the batch.
         """
-        self._member.run_guarded(self._process_unless_scheduled)
+        self._member.run_or_stop_node_on_error(self._process_work_unless_scheduled)
 
-    def _process_unless_scheduled(self) -> None:
+    def _process_work_unless_scheduled(self) -> None:
         if not self._member.is_awake and not self._member.is_stopped:
             self._process_pending_work()
 
@@ -130,7 +143,7 @@ class NodeDriver:
         return int(self._loop.time() * _MS)
 
     def _on_tick_timer(self) -> None:
-        self._member.run_guarded(self._process_tick)
+        self._member.run_or_stop_node_on_error(self._process_tick)
 
     def _process_tick(self) -> None:
         member = self._member
@@ -151,17 +164,17 @@ class NodeDriver:
     def _election_timeout_spread(self) -> int:
         """The range of the randomized election timeout, as a multiple of the base timeout.
 
-        A vote takes two consecutive syncs. If a disk needs longer for them than the time between
-        campaigns, each campaign aborts the previous one. The range therefore grows with each failed
-        election.
+        The range grows with each failed election. A vote needs two consecutive disk syncs. On a
+        slow disk, these syncs can take longer than the time between two elections. With a fixed
+        range, each election would then abort the previous election.
         """
         if self._member.raft_leader:
             return 1
         return min(1 + self._member.replica.status.term - self._led_term, ELECTION_SPREAD_MAX)
 
-    def _on_wake(self) -> None:
+    def _run_scheduled_iteration(self) -> None:
         self._member.is_awake = False
-        self._member.run_guarded(self._process_pending_work)
+        self._member.run_or_stop_node_on_error(self._process_pending_work)
 
     def _process_pending_work(self) -> None:
         member, replica = self._member, self._member.replica
@@ -169,7 +182,7 @@ class NodeDriver:
         member.proposals.propose(replica, self._log_clock.to_log_time(self._now_ms))
         member.reads.request_read_index(replica)
         while replica.has_ready():
-            self._handle_ready(replica.ready())
+            self._execute_engine_work(replica.ready())
         member.links.flush()
         member.outbox.flush()
         if self._notice_timer is None:
@@ -181,7 +194,7 @@ class NodeDriver:
         Such messages are held back, because a later message with entries would make them
         unnecessary.
         """
-        oldest_s = self._member.links.oldest_deferred_s
+        oldest_s = self._member.links.oldest_deferred_append_s
         if oldest_s is not None:
             due_s = oldest_s + COMMIT_NOTICE_MS / _MS
             self._notice_timer = self._loop.call_at(due_s, self._send_deferred_commit_indices)
@@ -197,7 +210,7 @@ class NodeDriver:
         links.flush()
         self._schedule_commit_index_send()
 
-    def _handle_ready(self, ready: ReplicaReady) -> None:
+    def _execute_engine_work(self, ready: ReplicaReady) -> None:
         member = self._member
         if ready.soft_state is not None:
             self._handle_role_or_leader_change(ready.soft_state)
@@ -210,7 +223,7 @@ class NodeDriver:
             if ready.must_sync:
                 # Send first, so that the followers write in parallel with this node.
                 member.links.flush()
-            self._persist_ready(ready)
+            self._persist_entries_and_state(ready)
             # Acknowledge an inline write before applying any entries.
             member.links.flush()
         for read_state in ready.read_states:
@@ -231,15 +244,15 @@ class NodeDriver:
         if is_changed:
             self._led_term = self._member.replica.status.term
             member.counters.leader_changes_total += 1
-            member.reads.reject_all(Refusal.NOT_LEADER)
+            member.reads.reject_pending_reads(RefusalReason.NOT_LEADER)
             self._administration.on_leader_changed(member.raft_leader)
         if member.role is Role.LEADER and not was_leading:
             member.counters.elections_won_total += 1
-            self._log_clock = LogClock(member.data.state.log_time_ms, self._now_ms)
+            self._log_clock = LogTimestampClock(member.data.state.log_time_ms, self._now_ms)
         elif was_leading and member.role is not Role.LEADER:
-            member.proposals.reject_all(Refusal.NOT_LEADER)
+            member.proposals.reject_pending_commands(RefusalReason.NOT_LEADER)
 
-    def _persist_ready(self, ready: ReplicaReady) -> None:
+    def _persist_entries_and_state(self, ready: ReplicaReady) -> None:
         append = ready.storage_append
         if append is None:
             return

@@ -8,7 +8,8 @@ require. The number of clients and their outstanding requests are limited.
 
 A peer must specify the cluster, the engine and this node's id. With TLS its certificate must be
 signed by the peers' CA. A snapshot arrives as an announcing message followed by its file. The
-message is stepped only when the file is durable, so the engine never refers to a missing state.
+message is passed to the engine only when the file is durable, so the engine never refers to a
+missing file.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ from onceflow_consensus.raft.state import Role
 from onceflow_consensus.replica import PeerMessage
 from onceflow_consensus.server.administration import AdminRequestHandler
 from onceflow_consensus.server.client_connection import ClientConnection
-from onceflow_consensus.server.core import MemberCore
+from onceflow_consensus.server.core import SharedNodeState
 from onceflow_consensus.server.driver import NodeDriver
 from onceflow_consensus.server.state_files import (
     PartialStateFile,
-    StateReference,
+    StateFileSizeAndChecksum,
     decode_state_reference,
 )
 from onceflow_consensus.transport.addresses import Address, TlsFiles, create_server_tls_context
@@ -37,10 +38,10 @@ from onceflow_consensus.transport.codec import (
     PROTOCOL_VERSION,
     AdminResponse,
     ConnectionPurpose,
-    Hello,
-    HelloAccepted,
+    HandshakeAccepted,
+    HandshakeRequest,
     ReadRequest,
-    Refusal,
+    RefusalReason,
     RefusalResponse,
     Request,
     SessionRequest,
@@ -51,7 +52,7 @@ from onceflow_consensus.transport.codec import (
 )
 from onceflow_consensus.transport.connection import FramedConnection, FrameReader
 
-HandshakeVerdict = tuple[Refusal | None, str]
+HandshakeVerdict = tuple[RefusalReason | None, str]
 FrameHandler = Callable[[FramedConnection, list[bytes]], None]
 
 _HANDSHAKE_TIMEOUT_S = 5.0
@@ -73,7 +74,7 @@ class ConnectionListener(ABC):
     """
 
     def __init__(
-        self, member: MemberCore, address: Address, tls: TlsFiles | None, max_frame_bytes: int
+        self, member: SharedNodeState, address: Address, tls: TlsFiles | None, max_frame_bytes: int
     ) -> None:
         """Create a listener that closes connections on frames above ``max_frame_bytes``."""
         self._member = member
@@ -85,11 +86,14 @@ class ConnectionListener(ABC):
         self._awaiting_handshake: dict[FramedConnection, None] = {}
 
     @abstractmethod
-    def _authorize_connection(self, hello: Hello) -> HandshakeVerdict:
-        """Return the reason for rejecting a caller, or ``(None, "")`` to accept it."""
+    def _authorize_connection(self, hello: HandshakeRequest) -> HandshakeVerdict:
+        """Decide from a caller's handshake whether to accept the connection.
+
+        Return ``(None, "")`` to accept it. To reject it, return the reason and a detail message.
+        """
 
     @abstractmethod
-    def _accept_connection(self, link: FramedConnection, hello: Hello) -> FrameHandler:
+    def _accept_connection(self, link: FramedConnection, hello: HandshakeRequest) -> FrameHandler:
         """Register an accepted connection, and return the handler for its further frames."""
 
     @abstractmethod
@@ -100,7 +104,7 @@ class ConnectionListener(ABC):
         context = None if self._tls is None else create_server_tls_context(self._tls)
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(
-            self._create_frame_link,
+            self._create_framed_connection,
             self._address.host,
             self._address.port,
             ssl=context,
@@ -123,9 +127,9 @@ class ConnectionListener(ABC):
             await asyncio.sleep(0)
         self._server.close()
 
-    def _create_frame_link(self) -> FramedConnection:
+    def _create_framed_connection(self) -> FramedConnection:
         frames = FrameReader(self._max_frame_bytes, limits.MAX_GREETING_BYTES)
-        return FramedConnection(frames, self._handle_hello, self._on_closed, self._on_opened)
+        return FramedConnection(frames, self._handle_handshake, self._on_closed, self._on_opened)
 
     def _on_opened(self, link: FramedConnection) -> None:
         # A connection that fails the TLS handshake reaches neither this nor _on_closed.
@@ -151,9 +155,9 @@ class ConnectionListener(ABC):
         self._awaiting_handshake.pop(link, None)
         self._forget_connection(link)
 
-    def _handle_hello(self, link: FramedConnection, bodies: list[bytes]) -> None:
+    def _handle_handshake(self, link: FramedConnection, bodies: list[bytes]) -> None:
         hello = decode_hello(bodies[0])
-        refusal, detail = self._check_hello(hello)
+        refusal, detail = self._validate_handshake(hello)
         if refusal is not None:
             self._member.counters.connections_refused_total += 1
             link.send(encode_message(RefusalResponse(0, refusal, "", detail)))
@@ -162,17 +166,20 @@ class ConnectionListener(ABC):
         self._awaiting_handshake.pop(link, None)
         link.on_bodies = self._accept_connection(link, hello)
         link.send(
-            encode_message(HelloAccepted(self._member.options.peer_id, self._max_frame_bytes))
+            encode_message(HandshakeAccepted(self._member.options.peer_id, self._max_frame_bytes))
         )
         link.flush()
         if len(bodies) > 1:
             link.on_bodies(link, bodies[1:])
 
-    def _check_hello(self, hello: Hello) -> HandshakeVerdict:
+    def _validate_handshake(self, hello: HandshakeRequest) -> HandshakeVerdict:
         if hello.version != PROTOCOL_VERSION:
-            return Refusal.WRONG_VERSION, f"this node uses protocol version {PROTOCOL_VERSION}"
+            return (
+                RefusalReason.WRONG_VERSION,
+                f"this node uses protocol version {PROTOCOL_VERSION}",
+            )
         if hello.cluster_id != self._member.options.cluster_id:
-            return Refusal.WRONG_CLUSTER, "this node belongs to another cluster"
+            return RefusalReason.WRONG_CLUSTER, "this node belongs to another cluster"
         return self._authorize_connection(hello)
 
 
@@ -180,7 +187,7 @@ class ClientListener(ConnectionListener):
     """Listens for clients."""
 
     def __init__(
-        self, member: MemberCore, driver: NodeDriver, administration: AdminRequestHandler
+        self, member: SharedNodeState, driver: NodeDriver, administration: AdminRequestHandler
     ) -> None:
         listen, tls = member.options.listen, member.options.client_tls
         super().__init__(member, listen.client, tls, limits.MAX_CLIENT_FRAME_BYTES)
@@ -194,29 +201,29 @@ class ClientListener(ConnectionListener):
         """The number of connected clients that have completed the handshake."""
         return len(self._connections)
 
-    def _authorize_connection(self, hello: Hello) -> HandshakeVerdict:
+    def _authorize_connection(self, hello: HandshakeRequest) -> HandshakeVerdict:
         presented, expected = hello.token.encode(), self._member.options.client_token.encode()
         rules = (
             (
                 hello.purpose is not ConnectionPurpose.CLIENT,
-                Refusal.BAD_REQUEST,
+                RefusalReason.BAD_REQUEST,
                 "this is the client address; peers must use the peer address",
             ),
             (
                 not hmac.compare_digest(presented, expected),
-                Refusal.NOT_AUTHENTICATED,
+                RefusalReason.NOT_AUTHENTICATED,
                 "the token is missing or wrong",
             ),
-            (self._is_closing, Refusal.SHUTTING_DOWN, ""),
+            (self._is_closing, RefusalReason.SHUTTING_DOWN, ""),
             (
                 self.client_count >= limits.MAX_CLIENTS,
-                Refusal.OVERLOADED,
+                RefusalReason.OVERLOADED,
                 f"the limit of {limits.MAX_CLIENTS} client connections is reached",
             ),
         )
         return next(((why, detail) for is_met, why, detail in rules if is_met), (None, ""))
 
-    def _accept_connection(self, link: FramedConnection, hello: Hello) -> FrameHandler:
+    def _accept_connection(self, link: FramedConnection, hello: HandshakeRequest) -> FrameHandler:
         del hello
         self._connections[link] = ClientConnection(link, self._member.outbox)
         return self._on_request_frames
@@ -236,10 +243,10 @@ class ClientListener(ConnectionListener):
     def _dispatch_request(self, connection: ClientConnection, request: Request) -> None:
         member = self._member
         if self._is_closing:
-            connection.send_refusal(request.request_id, Refusal.SHUTTING_DOWN)
+            connection.send_refusal(request.request_id, RefusalReason.SHUTTING_DOWN)
         elif isinstance(request, SubmitRequest | SessionRequest):
             if member.role is not Role.LEADER:
-                connection.send_refusal(request.request_id, Refusal.NOT_LEADER)
+                connection.send_refusal(request.request_id, RefusalReason.NOT_LEADER)
             elif isinstance(request, SubmitRequest):
                 member.proposals.enqueue_commands(connection, request)
             else:
@@ -253,8 +260,8 @@ class ClientListener(ConnectionListener):
         """Reject all pending requests and close all connections."""
         self._is_closing = True
         await self.stop_listening()
-        self._member.proposals.reject_all(Refusal.SHUTTING_DOWN)
-        self._member.reads.reject_all(Refusal.SHUTTING_DOWN)
+        self._member.proposals.reject_pending_commands(RefusalReason.SHUTTING_DOWN)
+        self._member.reads.reject_pending_reads(RefusalReason.SHUTTING_DOWN)
         self._member.outbox.flush()
         for link in [*self.links]:
             link.close()
@@ -264,26 +271,26 @@ class ClientListener(ConnectionListener):
 class PeerListener(ConnectionListener):
     """Listens for peers."""
 
-    def __init__(self, member: MemberCore, driver: NodeDriver) -> None:
+    def __init__(self, member: SharedNodeState, driver: NodeDriver) -> None:
         listen, tls = member.options.listen, member.options.peer_tls
         super().__init__(member, listen.peer, tls, limits.MAX_FRAME_BYTES)
         self._driver = driver
         self._receiving: dict[FramedConnection, _SnapshotReceiver] = {}
 
-    def _authorize_connection(self, hello: Hello) -> HandshakeVerdict:
+    def _authorize_connection(self, hello: HandshakeRequest) -> HandshakeVerdict:
         options = self._member.options
         if hello.purpose is ConnectionPurpose.CLIENT:
             return (
-                Refusal.BAD_REQUEST,
+                RefusalReason.BAD_REQUEST,
                 "this is the peer address; clients must use the client address",
             )
         if hello.engine != options.engine.value:
-            return Refusal.WRONG_CLUSTER, f"this cluster's engine is {options.engine.value}"
+            return RefusalReason.WRONG_CLUSTER, f"this cluster's engine is {options.engine.value}"
         if hello.to != options.peer_id:
-            return Refusal.WRONG_CLUSTER, f"this is node {options.peer_id}, not {hello.to}"
+            return RefusalReason.WRONG_CLUSTER, f"this is node {options.peer_id}, not {hello.to}"
         return None, ""
 
-    def _accept_connection(self, link: FramedConnection, hello: Hello) -> FrameHandler:
+    def _accept_connection(self, link: FramedConnection, hello: HandshakeRequest) -> FrameHandler:
         del link
         is_stream = hello.purpose is not ConnectionPurpose.MESSAGES
         return self._begin_receiving_snapshot if is_stream else self._on_message_frames
@@ -353,11 +360,11 @@ class _SnapshotReceiver:
 
     def __init__(
         self,
-        member: MemberCore,
+        member: SharedNodeState,
         driver: NodeDriver,
         link: FramedConnection,
         message: PeerMessage,
-        expected: StateReference,
+        expected: StateFileSizeAndChecksum,
         partial: PartialStateFile,
     ) -> None:
         self._member = member
@@ -370,7 +377,7 @@ class _SnapshotReceiver:
         self.sender = message.sender
 
     def write_chunk(self, chunk: bytes) -> None:
-        """Write a chunk, and finish the file after the last one."""
+        """Write one chunk of the snapshot file. After the last chunk, finalize the file."""
         partial, expected = self._partial, self._expected
         if partial.size_bytes + len(chunk) > expected.size_bytes:
             raise FrameRefused("a snapshot is longer than announced")

@@ -13,7 +13,7 @@ from contextlib import AsyncExitStack
 from onceflow_consensus.raft.state import Role
 from onceflow_consensus.replica import Replica, start_replica
 from onceflow_consensus.server.administration import AdminRequestHandler
-from onceflow_consensus.server.core import MemberCore
+from onceflow_consensus.server.core import SharedNodeState
 from onceflow_consensus.server.driver import NodeDriver
 from onceflow_consensus.server.listener import ClientListener, PeerListener
 from onceflow_consensus.server.options import ServerOptions
@@ -23,13 +23,13 @@ from onceflow_consensus.state_machine import StateMachine
 _HAND_OVER_CHECK_S = 0.005
 
 
-class Member(MemberCore):
+class ClusterNode(SharedNodeState):
     """A running node. Create it with ``start_member``, on the event loop that will run it."""
 
     def __init__(
         self, options: ServerOptions, machine: StateMachine, start: Callable[..., Replica]
     ) -> None:
-        """Recover the node's data and create its components; see ``MemberCore``."""
+        """Recover the node's data and create its components; see ``SharedNodeState``."""
         super().__init__(options, machine, start)
         self.snapshots = SnapshotManager(self)
         self.administration = AdminRequestHandler(self, self.metrics)
@@ -89,7 +89,10 @@ class Member(MemberCore):
             await asyncio.sleep(_HAND_OVER_CHECK_S)
 
     async def stop(self) -> None:
-        """Shut down gracefully: reject clients, transfer leadership if possible, close the log."""
+        """Shut the node down gracefully.
+
+        The node rejects client requests, transfers leadership if possible, and closes its log.
+        """
         await self.client_listener.close()
         self.administration.close()
         if not self.failed.done():
@@ -106,7 +109,7 @@ async def start_member(
     options: ServerOptions,
     machine: StateMachine,
     start: Callable[..., Replica] = start_replica,
-) -> Member:
+) -> ClusterNode:
     """Create and start a node.
 
     Raises:
@@ -114,7 +117,7 @@ async def start_member(
         OSError: a listen address cannot be bound.
     """
     async with AsyncExitStack() as cleanup:
-        member = Member(options, machine, start)
+        member = ClusterNode(options, machine, start)
         cleanup.push_async_callback(member.stop)
         await member.start()
         cleanup.pop_all()

@@ -1,7 +1,7 @@
 """The startup options of a node.
 
-Only what differs between installations is an option; bounds are in ``limits``.
-Must never import anything that does I/O.
+A value is an option only if it differs between installations. Fixed limits are in ``limits``. This
+module must not import anything that does I/O.
 """
 
 from __future__ import annotations
@@ -20,11 +20,13 @@ from onceflow_consensus.transport.addresses import MemberAddresses, TlsFiles
 
 
 class Start(Enum):
-    """The startup mode of a node with an empty directory. A node with data resumes from it.
+    """How a node with an empty data directory starts: it founds or joins a cluster.
 
-    FOUND bootstraps a new cluster together with the other ``members``. JOIN waits to be added to an
-    existing cluster. A node that lost its directory must JOIN with a new id, because with FOUND it
-    would forget its earlier votes and acknowledgements.
+    A node that already has data resumes from that data. FOUND bootstraps a new cluster together
+    with the other ``members``. JOIN waits to be added to an existing cluster.
+
+    A node that has lost its directory must use JOIN with a new id. With FOUND, it would forget its
+    earlier votes and acknowledgements.
     """
 
     FOUND = "found"

@@ -1,9 +1,9 @@
 """Tunes and runs a process that is dedicated to one node.
 
 The server does not do this itself, because a library should not reconfigure its host process. The
-event loop is uvloop: with three members and a client on two cores it spends a quarter to a third
-less processor time for each command than asyncio's own. No other module of this package imports
-uvloop.
+event loop is uvloop, which needs a quarter to a third less CPU time per command than asyncio's
+default loop. That was measured with three nodes and a client on two cores. No other module of this
+package imports uvloop.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ report would take longer than the write itself.
 """
 
 _GC_THRESHOLDS = (50_000, 20, 100)
-"""High garbage collection thresholds: a node creates few cycles, and each collection pauses it."""
+"""The garbage collection thresholds of a node's process.
+
+They are high because a node creates few reference cycles, and each collection pauses the node.
+"""
 
 
 def run_process(main: Coroutine[object, object, None]) -> None:

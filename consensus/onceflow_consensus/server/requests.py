@@ -21,15 +21,15 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from onceflow_consensus import limits
-from onceflow_consensus.errors import DropReason, ProposalDropped, ReadDropped
+from onceflow_consensus.errors import ProposalDropped, ReadDropped, RequestDropReason
 from onceflow_consensus.replica import Replica
 from onceflow_consensus.server.client_connection import ClientConnection, NodeCounters
 from onceflow_consensus.state_machine import CommandKind, SessionCommand, encode_batch
 from onceflow_consensus.transport.codec import (
-    Consistency,
+    QueryConsistencyLevel,
     ReadRequest,
     ReadResponse,
-    Refusal,
+    RefusalReason,
     SessionRequest,
     SubmitRequest,
     SubmitResponse,
@@ -39,7 +39,7 @@ _COMMAND = int(CommandKind.COMMAND)
 _OVERHEAD_BYTES = 32
 """Approximate size of a command in an entry, excluding its payload."""
 
-_OVERLOAD = frozenset({DropReason.UNCOMMITTED_BOUND, DropReason.TRANSFERRING})
+_OVERLOAD = frozenset({RequestDropReason.UNCOMMITTED_BOUND, RequestDropReason.TRANSFERRING})
 
 
 @dataclass(slots=True)
@@ -51,7 +51,7 @@ class _SubmittedCommands:
 
 
 @dataclass(slots=True)
-class _InFlightEntry:
+class _ProposedLogEntry:
     term: int
     submissions: list[_SubmittedCommands]
 
@@ -63,7 +63,7 @@ class ProposalQueue:
         self._counters = counters
         self._waiting: deque[_SubmittedCommands] = deque()
         self._waiting_bytes = 0
-        self._in_flight: dict[int, _InFlightEntry] = {}
+        self._in_flight: dict[int, _ProposedLogEntry] = {}
 
     @property
     def waiting_bytes(self) -> int:
@@ -77,7 +77,7 @@ class ProposalQueue:
         session, first_unanswered = submit.session, submit.first_unanswered
         if not commands or max(map(len, commands)) > limits.MAX_COMMAND_BYTES:
             detail = f"a command must have at most {limits.MAX_COMMAND_BYTES} bytes"
-            connection.send_refusal(submit.request_id, Refusal.BAD_REQUEST, 0, detail)
+            connection.send_refusal(submit.request_id, RefusalReason.BAD_REQUEST, 0, detail)
             return
         packed: list[SessionCommand] = [
             (_COMMAND, session, sequence, first_unanswered, command)
@@ -90,7 +90,7 @@ class ProposalQueue:
     ) -> None:
         """Queue or reject a request to open, keep alive or close a session."""
         if request.kind == _COMMAND or len(request.payload) > limits.MAX_COMMAND_BYTES:
-            connection.send_refusal(request.request_id, Refusal.BAD_REQUEST)
+            connection.send_refusal(request.request_id, RefusalReason.BAD_REQUEST)
             return
         command = (request.kind, request.session, 0, request.first_unanswered, request.payload)
         size_bytes = len(request.payload) + _OVERHEAD_BYTES
@@ -104,14 +104,14 @@ class ProposalQueue:
             or self._waiting_bytes + submission.size_bytes > limits.MAX_WAITING_BYTES
         )
         if is_over:
-            connection.send_refusal(submission.request_id, Refusal.OVERLOADED)
+            connection.send_refusal(submission.request_id, RefusalReason.OVERLOADED)
             return
         connection.outstanding += count
         self._waiting.append(submission)
         self._waiting_bytes += submission.size_bytes
 
     def propose(self, replica: Replica, log_time_ms: int) -> None:
-        """Propose the queued commands until the pipeline is full."""
+        """Propose the queued commands as log entries, up to the limit on entries in flight."""
         while self._waiting and len(self._in_flight) < limits.MAX_PIPELINED_ENTRIES:
             submissions = self._take_next_batch()
             commands = (
@@ -124,11 +124,11 @@ class ProposalQueue:
             except ProposalDropped as dropped:
                 self._counters.proposals_dropped_total += 1
                 is_overload = dropped.reason in _OVERLOAD
-                refusal = Refusal.OVERLOADED if is_overload else Refusal.NOT_LEADER
+                refusal = RefusalReason.OVERLOADED if is_overload else RefusalReason.NOT_LEADER
                 _reject_submissions(submissions, refusal)
                 continue
             status = replica.status
-            self._in_flight[status.last_index] = _InFlightEntry(status.term, submissions)
+            self._in_flight[status.last_index] = _ProposedLogEntry(status.term, submissions)
 
     def _take_next_batch(self) -> list[_SubmittedCommands]:
         taken: list[_SubmittedCommands] = []
@@ -142,13 +142,16 @@ class ProposalQueue:
         return taken
 
     def on_entry_applied(self, index: int, term: int, outcomes: list[bytes]) -> None:
-        """Respond to the commands of an applied entry, if this node proposed them."""
+        """Send clients the results of their commands in an applied log entry.
+
+        Do nothing if this node did not propose an entry at that index.
+        """
         in_flight = self._in_flight.pop(index, None)
         if in_flight is None:
             return
         if in_flight.term != term:
             # Another leader's entry replaced ours at this index.
-            _reject_submissions(in_flight.submissions, Refusal.NOT_LEADER)
+            _reject_submissions(in_flight.submissions, RefusalReason.NOT_LEADER)
             return
         start = 0
         for each in in_flight.submissions:
@@ -158,7 +161,7 @@ class ProposalQueue:
             start += count
         self._counters.commands_total += start
 
-    def reject_all(self, refusal: Refusal) -> None:
+    def reject_pending_commands(self, refusal: RefusalReason) -> None:
         """Reject all queued and in-flight commands.
 
         It is called when this node can no longer report their outcomes, for example after losing
@@ -172,7 +175,7 @@ class ProposalQueue:
         self._in_flight.clear()
 
 
-def _reject_submissions(submissions: list[_SubmittedCommands], refusal: Refusal) -> None:
+def _reject_submissions(submissions: list[_SubmittedCommands], refusal: RefusalReason) -> None:
     for each in submissions:
         each.conversation.send_refusal(each.request_id, refusal, len(each.commands))
 
@@ -203,8 +206,8 @@ class _WaitingRead:
 class _ReadsAwaitingApply:
     """Reads that wait until the state machine has applied the entry at ``index``.
 
-    ``round_began_s`` is the time at which their read index was requested. It is -inf if the reads
-    needed no read index.
+    ``round_began_s`` is the time at which the node requested the read index for these reads. It is
+    negative infinity if the reads needed no read index.
     """
 
     index: int
@@ -214,9 +217,11 @@ class _ReadsAwaitingApply:
 
 
 class QueryScheduler:
-    """Holds client queries until the state satisfies their consistency level, then serves them.
+    """Delays client queries until the state is recent enough, and then serves them.
 
-    ``_fresh_s`` is the start of the last round that the state reflects, on the event loop's clock.
+    Each query's consistency level determines how recent the state must be. ``_fresh_s`` is the
+    latest time at which the state is known to have been up to date, on the event loop's clock. It
+    is the start time of the last read index request whose index has been applied.
     """
 
     def __init__(
@@ -237,10 +242,10 @@ class QueryScheduler:
         count = len(read.queries)
         if not count or max(map(len, read.queries)) > limits.MAX_COMMAND_BYTES:
             detail = f"a query must have at most {limits.MAX_COMMAND_BYTES} bytes"
-            connection.send_refusal(read.request_id, Refusal.BAD_REQUEST, 0, detail)
+            connection.send_refusal(read.request_id, RefusalReason.BAD_REQUEST, 0, detail)
             return
         if connection.outstanding + count > limits.MAX_OUTSTANDING_COMMANDS:
-            connection.send_refusal(read.request_id, Refusal.OVERLOADED)
+            connection.send_refusal(read.request_id, RefusalReason.OVERLOADED)
             return
         connection.outstanding += count
         waiting = _WaitingRead(connection, read)
@@ -253,9 +258,9 @@ class QueryScheduler:
             self._serve_read(waiting)
 
     def _needs_read_index(self, read: ReadRequest) -> bool:
-        if read.consistency is Consistency.LINEARIZABLE:
+        if read.consistency is QueryConsistencyLevel.LINEARIZABLE:
             return True
-        if read.consistency is Consistency.SESSION or not read.max_age_ms:
+        if read.consistency is QueryConsistencyLevel.SESSION or not read.max_age_ms:
             return False
         return self._clock() - self._fresh_s > read.max_age_ms / 1000
 
@@ -309,7 +314,7 @@ class QueryScheduler:
             for each in late:
                 self._reject_reads(each.reads)
 
-    def reject_all(self, refusal: Refusal) -> None:
+    def reject_pending_reads(self, refusal: RefusalReason) -> None:
         """Reject all pending reads."""
         reads = self._awaiting_round
         self._awaiting_round = []
@@ -326,8 +331,8 @@ class QueryScheduler:
     def _reject_reads(self, reads: list[_WaitingRead]) -> None:
         for waiting in reads:
             read = waiting.read
-            is_linearizable = read.consistency is Consistency.LINEARIZABLE
-            refusal = Refusal.NOT_LEADER if is_linearizable else Refusal.TOO_STALE
+            is_linearizable = read.consistency is QueryConsistencyLevel.LINEARIZABLE
+            refusal = RefusalReason.NOT_LEADER if is_linearizable else RefusalReason.TOO_STALE
             waiting.conversation.send_refusal(read.request_id, refusal, len(read.queries))
 
     def _serve_read(self, waiting: _WaitingRead) -> None:

@@ -19,9 +19,9 @@ from onceflow_consensus import limits
 from onceflow_consensus.errors import FrameRefused, RequestRefused, StorageFailed
 from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.raft.messages import Entry, RaftSnapshot, payload_bytes
-from onceflow_consensus.raft.ready import SendReport
+from onceflow_consensus.raft.ready import PeerSendResult
 from onceflow_consensus.replica import PeerMessage
-from onceflow_consensus.server.core import MemberCore
+from onceflow_consensus.server.core import SharedNodeState
 from onceflow_consensus.server.state_files import create_state_header, encode_reference
 from onceflow_consensus.storage import WriteRequest
 from onceflow_consensus.transport.codec import ConnectionPurpose
@@ -29,20 +29,20 @@ from onceflow_consensus.transport.connection import FramedConnection
 from onceflow_consensus.transport.peers import open_framed_connection
 
 _SAMPLES_PER_TAIL = 16
-"""How many size samples cover the part of the log that compaction keeps.
+"""The number of log size samples across the part of the log that compaction keeps.
 
-A sample pairs a log index with the log's size up to it. The samples determine the index to compact
-to.
+Each sample records a log index and the size of the log up to that index. Compaction uses the
+samples to choose how many entries to delete.
 """
 
 _RECEIVER_TIMEOUT_S = 60.0
-"""Longest wait for a receiver to make a snapshot durable."""
+"""How long to wait for a peer to confirm that a received snapshot is durable."""
 
 
 class SnapshotManager:
     """Takes and sends the snapshots of one node, and compacts its log."""
 
-    def __init__(self, member: MemberCore) -> None:
+    def __init__(self, member: SharedNodeState) -> None:
         self._member = member
         self._log_bytes = 0
         self._due_bytes = member.options.snapshot_log_bytes or limits.SNAPSHOT_LOG_BYTES
@@ -69,7 +69,7 @@ class SnapshotManager:
         self._size_samples = deque([(self._total_bytes, self._member.data.applied_index)])
 
     def take_snapshot(self) -> None:
-        """Take a snapshot of the present state, unless one is being taken."""
+        """Take a snapshot of the current state, unless a snapshot is already in progress."""
         if self._taking is not None:
             return
         data = self._member.data
@@ -84,7 +84,7 @@ class SnapshotManager:
         )
         pieces = data.state.take_snapshot()
 
-        async def write() -> None:
+        async def write_snapshot_file() -> None:
             try:
                 reference = await asyncio.to_thread(data.files.write, header, pieces)
                 own = RaftSnapshot(index, term, configuration, encode_reference(reference))
@@ -95,7 +95,7 @@ class SnapshotManager:
             finally:
                 self._taking = None
 
-        self._taking = asyncio.create_task(write(), name="take-snapshot")
+        self._taking = asyncio.create_task(write_snapshot_file(), name="take-snapshot")
 
     def _compact_log(self) -> None:
         """Delete the log entries and state files that the new snapshot has made unnecessary.
@@ -129,17 +129,17 @@ class SnapshotManager:
             # A snapshot from before the peer was added does not list it as a member. The engine
             # retries, and gets the one that is taken now.
             self.take_snapshot()
-            self._member.report(peer_id, SendReport.SNAPSHOT_FAILED)
+            self._member.report(peer_id, PeerSendResult.SNAPSHOT_FAILED)
             return
         self._sending[peer_id] = asyncio.create_task(
             self._send_snapshot_and_report(message, received), name=f"snapshot-to-{peer_id}"
         )
 
     async def _send_snapshot_and_report(self, message: PeerMessage, sent: RaftSnapshot) -> None:
-        report = SendReport.SNAPSHOT_FAILED
+        report = PeerSendResult.SNAPSHOT_FAILED
         try:
             await self._stream_snapshot(message, sent)
-            report = SendReport.SNAPSHOT_DELIVERED
+            report = PeerSendResult.SNAPSHOT_DELIVERED
         except (OSError, FrameRefused, RequestRefused):
             self._member.counters.snapshot_failures_total += 1
         finally:
@@ -168,7 +168,7 @@ class SnapshotManager:
                 acknowledged.set_result(None)
 
         address = member.links.get_address(message.to)
-        hello = member.identity.encode_hello(ConnectionPurpose.SNAPSHOT, message.to)
+        hello = member.identity.encode_handshake(ConnectionPurpose.SNAPSHOT, message.to)
         link = await open_framed_connection(address, hello, member.links.tls, on_closed)
         link.on_bodies = on_response
         try:

@@ -26,10 +26,10 @@ import msgspec
 from onceflow_consensus import limits
 from onceflow_consensus.errors import FrameRefused, StorageCorrupt, StorageFailed
 from onceflow_consensus.quorum.majority import PeerId
-from onceflow_consensus.raft.confchange import ChangeOp, ConfChange, create_configuration
+from onceflow_consensus.raft.confchange import ConfChange, MembershipChangeOp, create_configuration
 from onceflow_consensus.raft.messages import HardState, RaftSnapshot
 from onceflow_consensus.server.options import ServerOptions, Start
-from onceflow_consensus.sessions import ReplicatedState
+from onceflow_consensus.sessions import StateMachineWithSessions
 from onceflow_consensus.storage import DurableLog, OsDisk, WriteRequest
 from onceflow_consensus.storage.records import extend_crc32c
 from onceflow_consensus.storage.segments import REJOIN_ADVICE
@@ -44,7 +44,7 @@ _NAME = re.compile(r"state-(\d{20})-(\d{20})\.bin")
 _VERSION = 1
 
 
-class MemberRecord(msgspec.Struct, array_like=True, frozen=True):
+class StoredMembership(msgspec.Struct, array_like=True, frozen=True):
     """The cluster's membership, as stored in the header of a state file.
 
     ``book`` holds the members' encoded addresses. ``removed`` lists the ids of removed nodes, which
@@ -55,7 +55,7 @@ class MemberRecord(msgspec.Struct, array_like=True, frozen=True):
     removed: list[int]
 
 
-class StateHeader(msgspec.Struct, array_like=True, frozen=True):
+class StateFileHeader(msgspec.Struct, array_like=True, frozen=True):
     """The first frame of a state file.
 
     Fields:
@@ -67,32 +67,35 @@ class StateHeader(msgspec.Struct, array_like=True, frozen=True):
     cluster_id: str
     index: int
     term: int
-    members: MemberRecord
+    members: StoredMembership
 
 
-class StateReference(msgspec.Struct, array_like=True, frozen=True):
-    """Size and checksum of a state file, as stored in its snapshot."""
+class StateFileSizeAndChecksum(msgspec.Struct, array_like=True, frozen=True):
+    """The size and checksum of a state file.
+
+    A snapshot in the log stores these values in place of the state itself.
+    """
 
     size_bytes: int
     checksum: int
 
 
 encode_reference = msgspec.msgpack.Encoder().encode
-"""Encode a ``StateReference`` for ``RaftSnapshot.data``."""
+"""Encode a ``StateFileSizeAndChecksum`` for ``RaftSnapshot.data``."""
 
-_decode_header = msgspec.msgpack.Decoder(StateHeader).decode
-_decode_reference = msgspec.msgpack.Decoder(StateReference).decode
+_decode_header = msgspec.msgpack.Decoder(StateFileHeader).decode
+_decode_reference = msgspec.msgpack.Decoder(StateFileSizeAndChecksum).decode
 
 
 def create_state_header(
-    cluster_id: str, index: int, term: int, members: MemberRecord
-) -> StateHeader:
+    cluster_id: str, index: int, term: int, members: StoredMembership
+) -> StateFileHeader:
     """Create a state file header with the current format version."""
-    return StateHeader(_VERSION, cluster_id, index, term, members)
+    return StateFileHeader(_VERSION, cluster_id, index, term, members)
 
 
-def decode_state_reference(data: bytes) -> StateReference:
-    """Decode and validate the ``StateReference`` in a snapshot's data."""
+def decode_state_reference(data: bytes) -> StateFileSizeAndChecksum:
+    """Decode and validate the ``StateFileSizeAndChecksum`` in a snapshot's data."""
     try:
         reference = _decode_reference(data)
     except msgspec.DecodeError as error:
@@ -126,9 +129,9 @@ class PartialStateFile:
         self.checksum = extend_crc32c(self.checksum, data)
 
     @property
-    def reference(self) -> StateReference:
+    def reference(self) -> StateFileSizeAndChecksum:
         """The size and checksum of the data written so far."""
-        return StateReference(self.size_bytes, self.checksum)
+        return StateFileSizeAndChecksum(self.size_bytes, self.checksum)
 
     def abandon(self) -> None:
         """Close and delete the file."""
@@ -162,7 +165,7 @@ class StateFileStore:
             partial.path.rename(self.get_path(index, term))
             self._sync_directory()
 
-    def write(self, header: StateHeader, pieces: Iterable[bytes]) -> StateReference:
+    def write(self, header: StateFileHeader, pieces: Iterable[bytes]) -> StateFileSizeAndChecksum:
         """Write and sync a complete state file, and return its size and checksum."""
         partial = self.create_partial_file("own")
         with _convert_os_errors("write", partial.path):
@@ -178,8 +181,9 @@ class StateFileStore:
     def delete_old_files(self, newest_index: int) -> None:
         """Delete the state files of snapshots that are older than ``newest_index``.
 
-        The most recent of these files is kept, because it may still be in transfer to a peer. Files
-        of newer snapshots are kept too, because they are about to be recorded in the log.
+        The most recent of the older files is kept, because a peer may still be receiving it. Files
+        of snapshots after ``newest_index`` are kept too, because they are about to be recorded in
+        the log.
         """
         names = sorted(path.name for path in self._directory.iterdir())
         found = [match for match in map(_NAME.fullmatch, names) if match is not None]
@@ -196,7 +200,7 @@ class StateFileStore:
             os.close(directory_fd)
 
 
-def encode_state_file(header: StateHeader, pieces: Iterable[bytes]) -> Iterator[bytes]:
+def encode_state_file(header: StateFileHeader, pieces: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the bytes of a state file, about a chunk at a time."""
     yield encode_frame(msgspec.msgpack.encode(header))
     gathered: list[bytes] = []
@@ -212,7 +216,7 @@ def encode_state_file(header: StateHeader, pieces: Iterable[bytes]) -> Iterator[
     yield encode_frame(b"")
 
 
-def open_state_file(path: Path) -> tuple[StateHeader, Iterator[bytes]]:
+def open_state_file(path: Path) -> tuple[StateFileHeader, Iterator[bytes]]:
     """Return a state file's header, and a lazy iterator over its chunks."""
     frames = _read_frames(path)
     body = next(frames, b"")
@@ -229,7 +233,10 @@ def open_state_file(path: Path) -> tuple[StateHeader, Iterator[bytes]]:
 
 
 def _read_frames(path: Path) -> Iterator[bytes]:
-    """Yield a file's frames up to the empty end frame; raise if that frame is missing."""
+    """Yield the frames of a state file.
+
+    A complete file ends with an empty frame. Raise an error if that frame is missing.
+    """
     reader = FrameReader(limits.MAX_FRAME_BYTES)
     try:
         with path.open("rb") as file:
@@ -259,7 +266,7 @@ FIRST_INDEX, FIRST_TERM = 1, 1
 
 
 @dataclass(slots=True)
-class MemberData:
+class NodeStorage:
     """A node's data on disk and in memory.
 
     Fields:
@@ -271,7 +278,7 @@ class MemberData:
     disk: OsDisk
     log: DurableLog
     files: StateFileStore
-    state: ReplicatedState
+    state: StateMachineWithSessions
     applied_index: int = 0
     book: dict[PeerId, MemberAddresses] = field(default_factory=dict[int, MemberAddresses])
     removed: set[PeerId] = field(default_factory=set[int])
@@ -291,20 +298,20 @@ class MemberData:
         self.book = decode_address_book(header.members.book)
         self.removed = set(header.members.removed)
 
-    def encode_members(self) -> MemberRecord:
+    def encode_members(self) -> StoredMembership:
         """Return the address book and the removed ids, for the header of a state file."""
-        return MemberRecord(encode_address_book(self.book), sorted(self.removed))
+        return StoredMembership(encode_address_book(self.book), sorted(self.removed))
 
     def apply_membership_change(self, change: ConfChange) -> None:
         """Update the address book and the removed ids after a membership change."""
         self.book.update(decode_address_book(change.context))
         for each in change.changes:
-            if each.op is ChangeOp.REMOVE:
+            if each.op is MembershipChangeOp.REMOVE:
                 self.removed.add(each.peer_id)
                 self.book.pop(each.peer_id, None)
 
 
-def open_member_directory(options: ServerOptions, state: ReplicatedState) -> MemberData:
+def open_member_directory(options: ServerOptions, state: StateMachineWithSessions) -> NodeStorage:
     """Open a node's data directory, or initialise it if it is empty.
 
     Raises:
@@ -315,7 +322,7 @@ def open_member_directory(options: ServerOptions, state: ReplicatedState) -> Mem
         disk = OsDisk(options.directory / "log")
         cleanup.callback(disk.close)
         log = DurableLog(disk)
-        data = MemberData(disk, log, StateFileStore(options.directory / "state"), state)
+        data = NodeStorage(disk, log, StateFileStore(options.directory / "state"), state)
         if log.newest_snapshot.index == 0 and options.start is Start.FOUND:
             bootstrap_cluster(data, options)
         if log.newest_snapshot.index > 0:
@@ -324,9 +331,9 @@ def open_member_directory(options: ServerOptions, state: ReplicatedState) -> Mem
         return data
 
 
-def bootstrap_cluster(data: MemberData, options: ServerOptions, index: int = FIRST_INDEX) -> None:
+def bootstrap_cluster(data: NodeStorage, options: ServerOptions, index: int = FIRST_INDEX) -> None:
     """Write the initial snapshot of a new cluster from the current state."""
-    members = MemberRecord(encode_address_book(options.members), [])
+    members = StoredMembership(encode_address_book(options.members), [])
     header = create_state_header(options.cluster_id, index, FIRST_TERM, members)
     reference = data.files.write(header, data.state.take_snapshot())
     founding = RaftSnapshot(

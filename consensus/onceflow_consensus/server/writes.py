@@ -1,12 +1,13 @@
-"""Passes writes to the writer thread, and releases messages once the writes are durable.
+"""Passes log writes to the writer thread, and sends messages once they are durable.
 
-Requests are written and completed in order, so the oldest in-flight write belongs to the next
-completed request. Votes and acknowledgements ("promises") without a write of their own wait for the
-last in-flight write, because they depend on all earlier writes.
+Votes and acknowledgements (called "promises" here) must not be sent before the data behind them is
+on disk. Writes complete in the order in which they were submitted, so each completion belongs to
+the oldest in-flight write. A promise that needs no write of its own waits for the newest in-flight
+write, because it depends on all earlier writes.
 
-A small write runs on the event loop if no other write is in flight, because a round trip to the
-thread takes about as long as the sync. That blocks the loop, but the node would have to wait
-anyway. If the disk is slow, all writes go to the thread for a while.
+A small write runs directly on the event loop if no other write is in flight. Passing it to the
+thread and back would take about as long as the sync. The write blocks the event loop, but the node
+would have to wait for it anyway. If the disk is slow, all writes go to the thread for a while.
 """
 
 from __future__ import annotations
@@ -30,13 +31,14 @@ if TYPE_CHECKING:
 
 
 _AVERAGE_WINDOW = 8
-"""Approximate number of writes that the moving average covers."""
+"""The approximate number of writes in the moving average of the write duration."""
 
 _AVERAGE_AFTER_SLOW_S = 0.9 * SLOW_WRITE_MS / 1000
-"""The average write duration is reset to this value after the disk was found slow.
+"""The value to which the average write duration is reset after slow writes.
 
-The value is just below the threshold. One or two more slow writes thus switch to the writer thread
-again, while a few fast writes lower the average.
+The value is just below ``SLOW_WRITE_MS``. If the disk is still slow, one or two more writes move
+the writing back to the writer thread. If the disk has recovered, a few fast writes lower the
+average.
 """
 
 
@@ -79,7 +81,7 @@ class WriteQueue:
         call = self._loop.call_soon_threadsafe
 
         def on_written(batch: list[WriteRequest]) -> None:
-            call(run, partial(self._complete_batch, batch))
+            call(run, partial(self._on_writes_durable, batch))
 
         def on_write_failed(failure: StorageFailed) -> None:
             call(on_failed, failure)
@@ -145,7 +147,7 @@ class WriteQueue:
         else:
             self._on_durable(promises)
 
-    def _complete_batch(self, batch: list[WriteRequest]) -> None:
+    def _on_writes_durable(self, batch: list[WriteRequest]) -> None:
         self.syncs_count += 1
         now_s = self._loop.time()
         for request in batch:

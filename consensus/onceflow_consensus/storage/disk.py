@@ -1,8 +1,11 @@
-"""One directory of files, with syncs made explicit.
+"""A directory of files, in which data is durable only after an explicit sync.
 
-``Disk`` is the file system interface of the log and the snapshots; ``OsDisk`` is the real one, and
-``onceflow_consensus.testing.memory_disk`` one that loses what was not synced. Rules: a file's data
-is durable after ``sync``, its name after ``sync_directory``; a failed sync is never repeated.
+``Disk`` is the file system interface that the log and the snapshots use. ``OsDisk`` implements it
+with real files. ``onceflow_consensus.testing.memory_disk`` implements it in memory, and can lose
+data that was not synced.
+
+A file's content is durable after ``sync``. A file's name is durable after ``sync_directory``. A
+failed sync is never repeated.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ class Disk(Protocol):
         ...
 
     def write(self, name: str, offset: int, data: bytes) -> None:
-        """Write into a file; durable after ``sync``."""
+        """Write data into a file. The data is durable only after ``sync``."""
         ...
 
     def sync(self, name: str) -> None:
@@ -44,7 +47,10 @@ class Disk(Protocol):
         ...
 
     def rename(self, old: str, new: str) -> None:
-        """Atomically replace ``new`` with ``old``; durable after ``sync_directory``."""
+        """Rename the file ``old`` to ``new`` atomically, replacing any file with that name.
+
+        The new name is durable only after ``sync_directory``.
+        """
         ...
 
     def remove(self, name: str) -> None: ...

@@ -28,7 +28,7 @@ from msgspec.structs import replace
 
 from onceflow_consensus.errors import StorageCorrupt, StorageFailed
 from onceflow_consensus.limits import MAX_BATCH_BYTES, SEGMENT_BYTES
-from onceflow_consensus.raft.confchange import Configuration
+from onceflow_consensus.raft.confchange import MembershipConfiguration
 from onceflow_consensus.raft.log import InMemoryEntries
 from onceflow_consensus.raft.messages import (
     EMPTY_HARD_STATE,
@@ -120,10 +120,10 @@ class LogFiles:
         # The end of the log, which a new segment records as its floor.
         self._floor = LogBase(held.last_index, held.term_at(held.last_index) or 0)
         if segments:
-            self._resume_segment(segments[-1])
+            self._reopen_segment_for_append(segments[-1])
         else:
             header = SegmentHeader(1, 1, os.urandom(SALT_BYTES))
-            self._begin_segment(header)
+            self._start_new_segment(header)
 
     def take_replayed_log(self) -> ReplayedLog:
         """Return the entries and hard state that were read when the log was opened.
@@ -140,14 +140,15 @@ class LogFiles:
     def drop_segments(self, base: LogBase) -> None:
         """Delete the segment files whose entries are all at or before ``base``.
 
-        The record of ``base`` must already be durable.
+        The caller must first write ``base`` to the log durably.
         """
         self._run_unless_failed(lambda: self._drop_segments(base))
 
     def close(self) -> None:
         """Write a record that marks a clean shutdown.
 
-        With this record, recovery cannot mistake damage to the last data for an interrupted write.
+        The record tells recovery that no write was interrupted. Damage at the end of the log is
+        then detected as corruption.
         """
         self.write((CleanCloseRecord(),))
 
@@ -165,7 +166,7 @@ class LogFiles:
         needed = BATCH_HEADER_BYTES + len(payload)
         if self._offset + needed > self._segment_bytes and self._offset > self._head_end:
             next_number = self._header.number + 1
-            self._begin_segment(SegmentHeader(next_number, self._sequence, self._header.salt))
+            self._start_new_segment(SegmentHeader(next_number, self._sequence, self._header.salt))
         self._write_batch(payload)
         self._track_written_records(records)
 
@@ -193,7 +194,7 @@ class LogFiles:
         if floor is not None:
             self._floor = LogBase(floor.index, floor.term)
 
-    def _resume_segment(self, segment: ParsedSegment) -> None:
+    def _reopen_segment_for_append(self, segment: ParsedSegment) -> None:
         self._header = segment.header
         self._name = segment.name
         self._offset = segment.end_offset
@@ -207,7 +208,7 @@ class LogFiles:
         if segment.end_offset == SEGMENT_HEADER_BYTES:
             self._write_head()
 
-    def _begin_segment(self, header: SegmentHeader) -> None:
+    def _start_new_segment(self, header: SegmentHeader) -> None:
         self._header = header
         self._name = format_segment_name(header.number)
         self._last_indices[self._name] = 0
@@ -220,10 +221,10 @@ class LogFiles:
         self._write_head()
 
     def _write_head(self) -> None:
-        """Write the first batch of a segment, so that older segments can be deleted.
+        """Write the first batch of a new segment, so that older segments can be deleted.
 
-        The batch repeats the position before the log's first entry, the position of its last entry,
-        and the hard state.
+        The batch repeats three things from the older segments: the position before the log's first
+        entry, the position of the log's last entry, and the hard state.
         """
         head = (
             LogBase(self._base.index, self._base.term),
@@ -287,7 +288,7 @@ class DurableLog(InMemoryEntries):
         """The number of unacknowledged bytes that recovery truncated from the log's tail."""
         return self._files.torn_bytes
 
-    def initial_state(self) -> tuple[HardState, Configuration]:
+    def initial_state(self) -> tuple[HardState, MembershipConfiguration]:
         """Return the hard state and the configuration of the newest snapshot."""
         return self.hard_state, self.newest_snapshot.configuration
 
@@ -295,9 +296,9 @@ class DurableLog(InMemoryEntries):
         return self.newest_snapshot if self.newest_snapshot.index else None
 
     def compaction_to(self, index: LogIndex) -> WriteRequest:
-        """Return the request that drops the entries up to ``index``.
+        """Build the write request that deletes the log entries up to ``index``.
 
-        Entries after the newest snapshot are never dropped, because a restart needs them.
+        Entries after the newest snapshot are never deleted, because a restart needs them.
         """
         index = min(index, self.newest_snapshot.index, self.last_index)
         term = self.term_at(index)
@@ -381,7 +382,10 @@ class DurableLog(InMemoryEntries):
         return self._snapshots.load(*positions[0])
 
     def _finish_snapshot_install(self) -> None:
-        """Complete a snapshot installation that a crash interrupted, by dropping the old log."""
+        """Finish installing a snapshot after a crash interrupted the installation.
+
+        The remaining step is to drop the old log.
+        """
         newest = self.newest_snapshot
         if newest.index <= self.base.index or self.term_at(newest.index) == newest.term:
             return
@@ -407,14 +411,18 @@ class DurableLog(InMemoryEntries):
 
 
 _JOIN_S = 30.0
-"""Timeout for the final sync when the writer closes. A slower disk counts as failed."""
+"""How long to wait for the writer thread's final sync on close.
+
+If the sync takes longer, the disk counts as failed.
+"""
 
 
 class LogWriter:
-    """Persists requests in the order in which they were submitted.
+    """A thread that writes log requests to disk in the order of their submission.
 
-    ``on_written`` gets the requests that one sync made durable, in order; ``on_failed`` the error,
-    once. Both are called in the writer's thread, and must pass the result to the engine's thread.
+    After each sync, ``on_written`` is called with the requests that are now durable, in order. If
+    the disk fails, ``on_failed`` is called once with the error. Both callbacks run in the writer
+    thread, and must pass their result on to the engine's thread.
     """
 
     def __init__(
@@ -457,7 +465,7 @@ class LogWriter:
 
     def _run_write_loop(self) -> None:
         try:
-            while batch := self._wait_for_batch():
+            while batch := self._wait_for_write_requests():
                 self._log.persist(batch)
                 self._on_written(batch)
             self._log.close()
@@ -466,7 +474,7 @@ class LogWriter:
                 self._failure = failure
             self._on_failed(failure)
 
-    def _wait_for_batch(self) -> list[WriteRequest]:
+    def _wait_for_write_requests(self) -> list[WriteRequest]:
         with self._wake:
             while not self._waiting and not self._is_closing:
                 self._wake.wait()

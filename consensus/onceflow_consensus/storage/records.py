@@ -29,12 +29,12 @@ import msgspec
 
 from onceflow_consensus.limits import MAX_RECORD_BYTES
 from onceflow_consensus.quorum.majority import JointVoters
-from onceflow_consensus.raft.confchange import Configuration
+from onceflow_consensus.raft.confchange import MembershipConfiguration
 from onceflow_consensus.raft.messages import Entry, EntryKind, HardState
 
 # The library's functions carry no types.
 extend_crc32c = cast("Callable[[int, bytes], int]", google_crc32c.extend)  # pyright: ignore[reportUnknownMemberType]
-"""Extend the checksum in the first argument with the bytes in the second."""
+"""Continue a CRC32C checksum: takes the checksum so far, and the further bytes."""
 
 
 def crc32c(*parts: bytes) -> int:
@@ -70,9 +70,12 @@ BATCH_HEADER_BYTES = _BATCH.size
 class LogBaseKind(Enum):
     """How a ``LogBase`` record affects the earlier entries when the log is recovered.
 
-    DROPPED: entries up to its position are compacted. RESET: all entries are dropped, because a
-    snapshot has replaced the log. FLOOR: none; it records where the log ended when the segment was
-    started, and is used if the earlier segments were deleted.
+    DROPPED: the entries up to the record's position have been compacted.
+
+    RESET: all entries are dropped, because a snapshot has replaced the log.
+
+    FLOOR: no entries are dropped. The record stores where the log ended when the segment was
+    started. Recovery needs that position if the earlier segments have been deleted.
     """
 
     DROPPED = 0
@@ -89,14 +92,20 @@ class LogBase(msgspec.Struct, frozen=True, gc=False):
 
 
 class CleanCloseRecord(msgspec.Struct, frozen=True, gc=False):
-    """Marks a clean shutdown: everything before it was acknowledged."""
+    """A log record that marks a clean shutdown.
+
+    All data before this record was completely written and acknowledged.
+    """
 
 
 Record = Entry | HardState | LogBase | CleanCloseRecord
 
 
 class CorruptDataError(Exception):
-    """Stored bytes are truncated or corrupt. The caller decides whether that is a torn write."""
+    """Stored bytes are truncated or corrupt.
+
+    The caller decides whether the cause is a write that a crash interrupted.
+    """
 
 
 def encode_record(record: Record) -> bytes:
@@ -170,7 +179,7 @@ def _decode_record(kind: int, body: bytes) -> Record:
     raise CorruptDataError(f"a record has the unknown kind {kind}")
 
 
-def encode_configuration(configuration: Configuration) -> bytes:
+def encode_configuration(configuration: MembershipConfiguration) -> bytes:
     """Encode a configuration as JSON, which is readable when a disk is examined."""
     return json.dumps(
         {
@@ -183,12 +192,12 @@ def encode_configuration(configuration: Configuration) -> bytes:
     ).encode()
 
 
-def decode_configuration(data: bytes) -> Configuration:
+def decode_configuration(data: bytes) -> MembershipConfiguration:
     """Return the configuration that ``encode_configuration`` wrote."""
     try:
         fields = cast("dict[str, list[int]]", json.loads(data))
         voters = JointVoters(frozenset(fields["incoming"]), frozenset(fields["outgoing"]))
-        return Configuration(
+        return MembershipConfiguration(
             voters,
             frozenset(fields["learners"]),
             frozenset(fields["learners_next"]),

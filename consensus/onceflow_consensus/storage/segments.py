@@ -52,7 +52,11 @@ REJOIN_ADVICE = (
 
 @dataclass(frozen=True, slots=True)
 class SegmentHeader:
-    """A segment's header: its number, first batch sequence number and checksum salt."""
+    """The header of a segment file.
+
+    It holds the segment's number, the sequence number of its first batch, and the salt for
+    checksums.
+    """
 
     number: int
     first_sequence: int
@@ -176,8 +180,8 @@ def _measure_torn_tail(
 ) -> int:
     """Return the length of the interrupted write that begins at ``offset``.
 
-    Raise ``StorageCorrupt`` if an intact batch follows, because the damaged data was then already
-    acknowledged.
+    Raise ``StorageCorrupt`` if an intact batch follows the damaged data. A later batch proves that
+    the damaged data was completely written and acknowledged.
     """
     written = len(data[offset:].rstrip(b"\0"))
     candidate = data.find(BATCH_MAGIC, offset + 1)

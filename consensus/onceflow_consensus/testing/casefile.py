@@ -35,13 +35,16 @@ _ARGUMENT = re.compile(
 )
 
 
-class CaseUnreadable(Exception):  # noqa: N818 - named by what is wrong with the case
+class CaseFileFormatError(Exception):
     """A case file is malformed or uses an unknown directive. Reaction: correct the file."""
 
 
 @dataclass(frozen=True, slots=True)
 class DirectiveArgument:
-    """``key``, ``key=value`` or ``key=(v1,v2)``; a bare key has no values."""
+    """One argument of a test case directive: ``key``, ``key=value`` or ``key=(v1,v2)``.
+
+    An argument that is only a key has no values.
+    """
 
     key: str
     values: tuple[str, ...] = ()
@@ -49,7 +52,7 @@ class DirectiveArgument:
 
 
 @dataclass(frozen=True, slots=True)
-class Directive:
+class CaseDirective:
     """One step of a test case. ``line`` is its line number, counted from one."""
 
     line: int
@@ -60,7 +63,7 @@ class Directive:
 
     @property
     def words(self) -> list[str]:
-        """The arguments that are bare keys, in order."""
+        """The arguments that have no ``=value`` part, in order."""
         return [argument.key for argument in self.arguments if argument.is_bare]
 
     def parse_options(self, allowed: Iterable[str]) -> dict[str, tuple[str, ...]]:
@@ -68,20 +71,22 @@ class Directive:
         options = [item for item in self.arguments if not item.is_bare]
         found = {item.key: item.values for item in options}
         if len(found) < len(options):
-            raise CaseUnreadable(f"line {self.line}: {self.command} has an argument twice")
+            raise CaseFileFormatError(f"line {self.line}: {self.command} has an argument twice")
         unknown = sorted(set(found) - set(allowed))
         if unknown:
-            raise CaseUnreadable(f"line {self.line}: {self.command} has no argument {unknown[0]!r}")
+            raise CaseFileFormatError(
+                f"line {self.line}: {self.command} has no argument {unknown[0]!r}"
+            )
         return found
 
 
-DirectiveRunner = Callable[[Directive], str]
+DirectiveRunner = Callable[[CaseDirective], str]
 """Performs a directive and returns its output."""
 
 
-def parse_directives(text: str) -> list[Directive]:
+def parse_directives(text: str) -> list[CaseDirective]:
     lines = text.splitlines()
-    directives: list[Directive] = []
+    directives: list[CaseDirective] = []
     position = 0
     while position < len(lines):
         line = lines[position].strip()
@@ -93,7 +98,7 @@ def parse_directives(text: str) -> list[Directive]:
     return directives
 
 
-def _parse_directive(lines: Sequence[str], start: int) -> tuple[Directive, int]:
+def _parse_directive(lines: Sequence[str], start: int) -> tuple[CaseDirective, int]:
     position = start
     header = lines[position].strip()
     while header.endswith("\\") and position + 1 < len(lines):
@@ -106,10 +111,10 @@ def _parse_directive(lines: Sequence[str], start: int) -> tuple[Directive, int]:
         body.append(lines[position])
         position += 1
     if position == len(lines):
-        raise CaseUnreadable(f"line {start + 1}: {command} has no line {_SEPARATOR!r}")
+        raise CaseFileFormatError(f"line {start + 1}: {command} has no line {_SEPARATOR!r}")
     expected, position = _parse_expected_output(lines, position + 1)
     arguments = _parse_arguments(rest, start + 1)
-    return Directive(start + 1, command, arguments, "\n".join(body).strip(), expected), position
+    return CaseDirective(start + 1, command, arguments, "\n".join(body).strip(), expected), position
 
 
 def _parse_expected_output(lines: Sequence[str], start: int) -> tuple[str, int]:
@@ -117,7 +122,7 @@ def _parse_expected_output(lines: Sequence[str], start: int) -> tuple[str, int]:
         for end in range(start + 1, len(lines) - 1):
             if lines[end].rstrip() == _SEPARATOR == lines[end + 1].rstrip():
                 return "\n".join(lines[start + 1 : end]), end + 2
-        raise CaseUnreadable(f"line {start + 1}: a doubled {_SEPARATOR!r} is not closed")
+        raise CaseFileFormatError(f"line {start + 1}: a doubled {_SEPARATOR!r} is not closed")
     end = start
     while end < len(lines) and lines[end].strip():
         end += 1
@@ -131,7 +136,9 @@ def _parse_arguments(text: str, line: int) -> tuple[DirectiveArgument, ...]:
     while position < len(text):
         match = _ARGUMENT.match(text, position)
         if match is None:
-            raise CaseUnreadable(f"line {line}: cannot read the arguments at {text[position:]!r}")
+            raise CaseFileFormatError(
+                f"line {line}: cannot read the arguments at {text[position:]!r}"
+            )
         arguments.append(_build_argument(match))
         position = match.end()
         while position < len(text) and text[position].isspace():
@@ -155,7 +162,7 @@ def normalize_whitespace(output: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class CaseFileType:
-    """A type of test case file, with its runner.
+    """A kind of test case file, and how to run it.
 
     ``new_runner`` creates a runner for each file. ``project`` normalizes both the expected and the
     actual output before they are compared.
@@ -166,10 +173,10 @@ class CaseFileType:
     project: Callable[[str], str] = normalize_whitespace
 
 
-def run_case_directives(kind: CaseFileType, text: str) -> list[tuple[Directive, str]]:
+def run_case_directives(kind: CaseFileType, text: str) -> list[tuple[CaseDirective, str]]:
     """Run the directives of one file, and return each failing directive with its diff."""
     runner = kind.new_runner()
-    differences: list[tuple[Directive, str]] = []
+    differences: list[tuple[CaseDirective, str]] = []
     for directive in parse_directives(text):
         try:
             got = runner(directive)
@@ -209,7 +216,7 @@ def _run_case_file(kind: CaseFileType, path: Path) -> int:
         text = decode_text(path.read_bytes())
         directives = parse_directives(text)
         differences = run_case_directives(kind, text)
-    except (OSError, EncodingError, CaseUnreadable) as error:
+    except (OSError, EncodingError, CaseFileFormatError) as error:
         sys.stderr.write(f"unreadable {path}: {error}\n")
         return EXIT_UNREADABLE
     if not directives:

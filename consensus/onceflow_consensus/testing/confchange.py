@@ -13,15 +13,20 @@ import sys
 
 from onceflow_consensus.errors import ConfChangeRefusalReason, ConfChangeRefused
 from onceflow_consensus.raft.confchange import (
-    ChangeOp,
     ConfChangeResult,
+    MembershipChangeOp,
     SinglePeerChange,
-    apply_simple_change,
-    enter_joint,
-    leave_joint,
+    apply_single_voter_change,
+    enter_joint_configuration,
+    leave_joint_configuration,
 )
 from onceflow_consensus.raft.tracker import ProgressTracker
-from onceflow_consensus.testing.casefile import CaseFileType, CaseUnreadable, Directive, main
+from onceflow_consensus.testing.casefile import (
+    CaseDirective,
+    CaseFileFormatError,
+    CaseFileType,
+    main,
+)
 from onceflow_consensus.testing.rendering import format_configuration, format_members_progress
 
 REFUSALS = {
@@ -48,7 +53,7 @@ class ConfChangeCaseRunner:
         self._tracker = ProgressTracker(_MAX_INFLIGHT, _UNBOUNDED_BYTES)
         self._last_index = 0
 
-    def __call__(self, directive: Directive) -> str:
+    def __call__(self, directive: CaseDirective) -> str:
         try:
             outcome = self._apply_directive(directive)
         except ConfChangeRefused as error:
@@ -61,33 +66,33 @@ class ConfChangeCaseRunner:
         finally:
             self._last_index += 1
 
-    def _apply_directive(self, directive: Directive) -> ConfChangeResult:
+    def _apply_directive(self, directive: CaseDirective) -> ConfChangeResult:
         before = self._tracker.configuration
         changes = parse_membership_changes(directive)
         options = directive.parse_options(
             {"autoleave"} if directive.command == "enter-joint" else ()
         )
         if directive.words:
-            raise CaseUnreadable(f"line {directive.line}: cannot use {directive.words[0]!r}")
+            raise CaseFileFormatError(f"line {directive.line}: cannot use {directive.words[0]!r}")
         if directive.command == "simple":
-            return apply_simple_change(before, changes)
+            return apply_single_voter_change(before, changes)
         if directive.command == "enter-joint":
             value = options.get("autoleave", ("false",))
             if len(value) != 1 or value[0] not in _BOOLEANS:
-                raise CaseUnreadable(f"line {directive.line}: autoleave is true or false")
-            return enter_joint(before, changes, auto_leave=_BOOLEANS[value[0]])
+                raise CaseFileFormatError(f"line {directive.line}: autoleave is true or false")
+            return enter_joint_configuration(before, changes, auto_leave=_BOOLEANS[value[0]])
         if directive.command == "leave-joint" and not changes:
-            return leave_joint(before)
-        raise CaseUnreadable(f"line {directive.line}: unknown directive {directive.command!r}")
+            return leave_joint_configuration(before)
+        raise CaseFileFormatError(f"line {directive.line}: unknown directive {directive.command!r}")
 
 
-def parse_membership_changes(directive: Directive) -> tuple[SinglePeerChange, ...]:
+def parse_membership_changes(directive: CaseDirective) -> tuple[SinglePeerChange, ...]:
     """Parse the changes in a directive's input, such as ``v1 l2 r3 u4``."""
-    ops = {op.value: op for op in ChangeOp}
+    ops = {op.value: op for op in MembershipChangeOp}
     changes: list[SinglePeerChange] = []
     for word in directive.input_text.split():
         if word[0] not in ops or not word[1:].isdecimal():
-            raise CaseUnreadable(f"line {directive.line}: unknown change {word!r}")
+            raise CaseFileFormatError(f"line {directive.line}: unknown change {word!r}")
         changes.append(SinglePeerChange(ops[word[0]], int(word[1:])))
     return tuple(changes)
 

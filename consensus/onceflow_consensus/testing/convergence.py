@@ -18,8 +18,8 @@ from onceflow_consensus.testing.casefile import EXIT_DIFFERENCE, EXIT_PASS
 from onceflow_consensus.testing.history import (
     INITIAL_VALUE,
     ClientOperation,
-    HistoryUnreadable,
     OperationKind,
+    UncheckableHistoryError,
     group_operations_by_key,
     run_history_checker,
 )
@@ -49,7 +49,7 @@ def find_reads_after_last_write(
             found.setdefault(item.key, {})[item.replica] = item
     replicas = {replica for reads in found.values() for replica in reads}
     if len(replicas) < 2:  # noqa: PLR2004 - one replica agrees with itself
-        raise HistoryUnreadable(
+        raise UncheckableHistoryError(
             "no two replicas were read after the last write: read each key from each replica, "
             "and name it in the field 'replica'"
         )
@@ -57,7 +57,7 @@ def find_reads_after_last_write(
     for key in sorted(keys):
         missing = sorted(replicas - set(found.get(key, {})))
         if missing:
-            raise HistoryUnreadable(
+            raise UncheckableHistoryError(
                 f"key {key} was not read from replica {missing[0]} after the last write"
             )
     return found

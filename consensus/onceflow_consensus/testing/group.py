@@ -1,8 +1,8 @@
 """An in-memory Raft cluster that a test advances step by step.
 
 Nothing happens on its own: the caller delivers messages and processes each replica's work. Every
-step is recorded in a ``Transcript`` in the notation of the test cases. The state machine appends
-the data of each entry to a string, and every state is kept as a snapshot.
+step is recorded in a ``CaseOutputRecorder`` in the notation of the test cases. The state machine
+appends the data of each entry to a string, and every state is kept as a snapshot.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from onceflow_consensus.errors import (
     ReadDropped,
 )
 from onceflow_consensus.quorum.majority import PeerId
-from onceflow_consensus.raft.confchange import Configuration, decode_conf_change
+from onceflow_consensus.raft.confchange import MembershipConfiguration, decode_conf_change
 from onceflow_consensus.raft.messages import (
     EMPTY_HARD_STATE,
     LOCAL_THREADS,
@@ -44,7 +44,10 @@ _REFUSALS = {
 
 
 def run_and_describe_error(action: Callable[[], None]) -> str:
-    """Run an action and return its rejection in the wording of the test cases, or "" on success."""
+    """Run an action, and return an error message if the engine rejects the action.
+
+    The message has the wording that the test case files expect. Return "" on success.
+    """
     try:
         action()
     except ProposalDropped:
@@ -56,7 +59,7 @@ def run_and_describe_error(action: Callable[[], None]) -> str:
     return ""
 
 
-class Transcript:
+class CaseOutputRecorder:
     """Collects the output of test steps. Output is discarded while ``is_quiet`` is set."""
 
     def __init__(self) -> None:
@@ -71,7 +74,10 @@ class Transcript:
 
     @contextmanager
     def section(self, header: str, *, is_named: bool) -> Generator[None]:
-        """Indent the block's output under ``header`` if ``is_named`` is set."""
+        """Write ``header``, and indent the output of the ``with`` block under it.
+
+        If ``is_named`` is false, write no header and do not indent.
+        """
         if is_named:
             self.write(header)
             self._indent += "  "
@@ -100,7 +106,7 @@ class ScriptedReplica:
     apply_work: list[Message] = field(default_factory=list[Message])
 
     @property
-    def uses_threads(self) -> bool:
+    def uses_storage_threads(self) -> bool:
         """Whether the replica sends its storage work to local threads as messages."""
         return self.options.storage is StorageMode.MESSAGES
 
@@ -115,10 +121,10 @@ class ScriptedReplica:
         self.log.put(entries)
 
     def apply(self, entries: tuple[Entry, ...]) -> None:
-        """Apply committed entries, and record a snapshot after each."""
+        """Apply committed entries, and record a snapshot of the state after each entry."""
         for entry in entries:
             data = entry.data
-            configuration: Configuration = self.history[-1].configuration
+            configuration: MembershipConfiguration = self.history[-1].configuration
             if entry.kind is not EntryKind.NORMAL:
                 changed = self.node.apply_conf_change(entry)
                 if changed is None:
@@ -135,7 +141,7 @@ class ScriptedCluster:
     def __init__(self) -> None:
         self.members: dict[PeerId, ScriptedReplica] = {}
         self.messages: list[Message] = []
-        self.transcript = Transcript()
+        self.transcript = CaseOutputRecorder()
 
     def add_member(self, options: RaftOptions, begun_with: RaftSnapshot) -> None:
         """Add a replica that starts from a snapshot, which may be empty."""
@@ -150,7 +156,7 @@ class ScriptedCluster:
         member = self.members[peer_id]
         ready = member.node.ready()
         self.transcript.write(format_ready(ready))
-        if member.uses_threads:
+        if member.uses_storage_threads:
             self.messages.extend(ready.messages)
             if ready.storage_append is not None:
                 member.append_work.append(ready.storage_append)

@@ -32,7 +32,7 @@ INITIAL_VALUE = "null"
 """The value of a key that was never written."""
 
 
-class HistoryUnreadable(Exception):  # noqa: N818 - named by what is wrong with the history
+class UncheckableHistoryError(Exception):
     """A history cannot be checked. Reaction: correct the file, or the program that recorded it."""
 
 
@@ -44,8 +44,11 @@ class OperationKind(Enum):
     CAS = "cas"
 
 
-class OpResult(Enum):
-    """The known outcome of an operation. Failed operations had no effect and are discarded."""
+class OperationOutcome(Enum):
+    """Whether an operation succeeded or its outcome is unknown.
+
+    There is no value for failure, because failed operations had no effect and are discarded.
+    """
 
     OK = "ok"
     UNKNOWN = "info"
@@ -70,7 +73,7 @@ class ClientOperation:
     op: OperationKind
     key: str
     value: str
-    outcome: OpResult
+    outcome: OperationOutcome
     invoked: int
     returned: int | None = None
     expected: str = INITIAL_VALUE
@@ -111,7 +114,10 @@ _FIELDS = ("process", "type", "op", "key", "time")
 
 
 def parse_history(text: str) -> list[ClientOperation]:
-    """Return the operations that may have had an effect, in the order in which they began."""
+    """Parse a history, and return its operations in the order in which they began.
+
+    Operations that are known to have failed are omitted.
+    """
     lines = [
         _parse_history_line(number, line)
         for number, line in enumerate(text.split("\n"), 1)
@@ -140,12 +146,15 @@ def parse_history(text: str) -> list[ClientOperation]:
     return sorted(operations, key=lambda operation: operation.invoked)
 
 
-def _create_line_error(number: int, problem: str) -> HistoryUnreadable:
-    return HistoryUnreadable(f"line {number}: {problem}")
+def _create_line_error(number: int, problem: str) -> UncheckableHistoryError:
+    return UncheckableHistoryError(f"line {number}: {problem}")
 
 
 def encode_canonical_json(value: object) -> str:
-    """Encode a JSON value so that equal values, and only those, give equal strings."""
+    """Encode a JSON value as a canonical string.
+
+    Two values give the same string if and only if they are equal.
+    """
     return json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
 
 
@@ -156,7 +165,10 @@ def _parse_json_number(text: str) -> float:
 
 
 def _is_finite_time(time: float) -> bool:
-    """Return whether a time is finite. Integers always are, even beyond the range of a float."""
+    """Return whether a timestamp is finite.
+
+    An integer is always finite, even if it is too large for a float.
+    """
     return isinstance(time, int) or math.isfinite(time)
 
 
@@ -205,7 +217,7 @@ def _begin_operation(line: _HistoryLine, position: int) -> ClientOperation:
         op=line.op,
         key=line.key,
         value=value,
-        outcome=OpResult.UNKNOWN,
+        outcome=OperationOutcome.UNKNOWN,
         invoked=position,
         expected=expected,
         began=line.time,
@@ -244,7 +256,7 @@ def _complete_operation(
     return replace(
         begun,
         value=begun.value if begun.is_update else encode_canonical_json(line.value),
-        outcome=OpResult.OK,
+        outcome=OperationOutcome.OK,
         returned=position,
         ended=line.time,
         replica=line.replica,
@@ -275,7 +287,7 @@ def run_history_checker(
     path = Path(arguments[0])
     try:
         code, verdict = check(parse_history(decode_text(path.read_bytes())))
-    except (OSError, EncodingError, HistoryUnreadable) as error:
+    except (OSError, EncodingError, UncheckableHistoryError) as error:
         sys.stderr.write(f"unreadable {path}: {error}\n")
         return EXIT_UNREADABLE
     sys.stdout.write(verdict + "\n")

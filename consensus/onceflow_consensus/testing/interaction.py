@@ -20,11 +20,20 @@ from functools import partial
 from msgspec import structs
 
 from onceflow_consensus.quorum.majority import JointVoters, PeerId
-from onceflow_consensus.raft.confchange import ConfChange, ConfChangeTransition, Configuration
+from onceflow_consensus.raft.confchange import (
+    ConfChange,
+    ConfChangeTransition,
+    MembershipConfiguration,
+)
 from onceflow_consensus.raft.messages import Message, MessageKind, RaftSnapshot
 from onceflow_consensus.raft.options import RaftOptions, ReadMode, StorageMode
-from onceflow_consensus.raft.ready import SendReport
-from onceflow_consensus.testing.casefile import CaseFileType, CaseUnreadable, Directive, main
+from onceflow_consensus.raft.ready import PeerSendResult
+from onceflow_consensus.testing.casefile import (
+    CaseDirective,
+    CaseFileFormatError,
+    CaseFileType,
+    main,
+)
 from onceflow_consensus.testing.confchange import parse_membership_changes
 from onceflow_consensus.testing.group import ScriptedCluster, run_and_describe_error
 from onceflow_consensus.testing.rendering import (
@@ -76,11 +85,13 @@ class InteractionCaseRunner:
     def __init__(self) -> None:
         self._group = ScriptedCluster()
 
-    def __call__(self, directive: Directive) -> str:
+    def __call__(self, directive: CaseDirective) -> str:
         """Execute a directive and return its output, or ``ok`` if there is none."""
         handler = DIRECTIVES.get(directive.command)
         if handler is None:
-            raise CaseUnreadable(f"line {directive.line}: unknown directive {directive.command!r}")
+            raise CaseFileFormatError(
+                f"line {directive.line}: unknown directive {directive.command!r}"
+            )
         refusal = handler(self._group, directive)
         # Rejections are reported even when other output is suppressed.
         if refusal and self._group.transcript.is_quiet:
@@ -89,48 +100,48 @@ class InteractionCaseRunner:
         return self._group.transcript.drain() or "ok"
 
 
-def _create_directive_error(directive: Directive, problem: str) -> CaseUnreadable:
-    return CaseUnreadable(f"line {directive.line}: {directive.command}: {problem}")
+def _create_directive_error(directive: CaseDirective, problem: str) -> CaseFileFormatError:
+    return CaseFileFormatError(f"line {directive.line}: {directive.command}: {problem}")
 
 
-def _parse_number(directive: Directive, text: str) -> int:
+def _parse_number(directive: CaseDirective, text: str) -> int:
     if not text.isdecimal():
         raise _create_directive_error(directive, f"{text!r} is not a number")
     return int(text)
 
 
-def _parse_boolean(directive: Directive, text: str) -> bool:
+def _parse_boolean(directive: CaseDirective, text: str) -> bool:
     if text not in _BOOLEANS:
         raise _create_directive_error(directive, f"{text!r} is neither true nor false")
     return _BOOLEANS[text]
 
 
-def _require_single_value(directive: Directive, key: str, values: tuple[str, ...]) -> str:
+def _require_single_value(directive: CaseDirective, key: str, values: tuple[str, ...]) -> str:
     if len(values) != 1:
         raise _create_directive_error(directive, f"{key} takes one value")
     return values[0]
 
 
-def _require_positional_arguments(directive: Directive, count: int) -> list[str]:
+def _require_positional_arguments(directive: CaseDirective, count: int) -> list[str]:
     if len(directive.words) != count:
         raise _create_directive_error(directive, f"takes {count} words, not {len(directive.words)}")
     return directive.words
 
 
-def _parse_replica_id(group: ScriptedCluster, directive: Directive, text: str) -> PeerId:
+def _parse_replica_id(group: ScriptedCluster, directive: CaseDirective, text: str) -> PeerId:
     peer_id = _parse_number(directive, text)
     if peer_id not in group.members:
         raise _create_directive_error(directive, f"there is no replica {peer_id}")
     return peer_id
 
 
-def _parse_single_replica_argument(group: ScriptedCluster, directive: Directive) -> PeerId:
+def _parse_single_replica_argument(group: ScriptedCluster, directive: CaseDirective) -> PeerId:
     directive.parse_options(())
     return _parse_replica_id(group, directive, _require_positional_arguments(directive, 1)[0])
 
 
 def _parse_two_replica_arguments(
-    group: ScriptedCluster, directive: Directive
+    group: ScriptedCluster, directive: CaseDirective
 ) -> tuple[PeerId, PeerId]:
     directive.parse_options(())
     first, second = (
@@ -140,20 +151,20 @@ def _parse_two_replica_arguments(
     return first, second
 
 
-def _run_log_level_directive(group: ScriptedCluster, directive: Directive) -> str:
+def _run_log_level_directive(group: ScriptedCluster, directive: CaseDirective) -> str:
     directive.parse_options(())
     _set_transcript_log_level(group, directive, _require_positional_arguments(directive, 1)[0])
     return ""
 
 
-def _set_transcript_log_level(group: ScriptedCluster, directive: Directive, level: str) -> None:
+def _set_transcript_log_level(group: ScriptedCluster, directive: CaseDirective, level: str) -> None:
     # Log lines are left out in any case; only the level that silences everything matters.
     if level.lower() not in _LEVELS:
         raise _create_directive_error(directive, f"unknown level {level!r}")
     group.transcript.is_quiet = level.lower() == _LEVELS[-1]
 
 
-def _add_nodes(group: ScriptedCluster, directive: Directive) -> str:
+def _add_nodes(group: ScriptedCluster, directive: CaseDirective) -> str:
     count = _parse_number(directive, _require_positional_arguments(directive, 1)[0])
     arguments = directive.parse_options(
         {
@@ -179,7 +190,7 @@ def _add_nodes(group: ScriptedCluster, directive: Directive) -> str:
     }
     begun_with = RaftSnapshot(
         index=_parse_number(directive, single.pop("index", "0")),
-        configuration=Configuration(JointVoters(peers["voters"]), peers["learners"]),
+        configuration=MembershipConfiguration(JointVoters(peers["voters"]), peers["learners"]),
         data=single.pop("content", "").encode(),
     )
     if begun_with != RaftSnapshot():
@@ -192,7 +203,7 @@ def _add_nodes(group: ScriptedCluster, directive: Directive) -> str:
     return ""
 
 
-def _build_raft_options(directive: Directive, arguments: dict[str, str]) -> RaftOptions:
+def _build_raft_options(directive: CaseDirective, arguments: dict[str, str]) -> RaftOptions:
     changed: dict[str, object] = {
         field: _parse_boolean(directive, arguments[key])
         for key, field in _BOOLEAN_OPTIONS.items()
@@ -218,19 +229,19 @@ def _build_raft_options(directive: Directive, arguments: dict[str, str]) -> Raft
     return replace(CASE_OPTIONS, **changed)
 
 
-def _run_campaign_directive(group: ScriptedCluster, directive: Directive) -> str:
+def _run_campaign_directive(group: ScriptedCluster, directive: CaseDirective) -> str:
     group.members[_parse_single_replica_argument(group, directive)].node.campaign()
     return ""
 
 
-def _run_propose_directive(group: ScriptedCluster, directive: Directive) -> str:
+def _run_propose_directive(group: ScriptedCluster, directive: CaseDirective) -> str:
     directive.parse_options(())
     peer, data = _require_positional_arguments(directive, 2)
     node = group.members[_parse_replica_id(group, directive, peer)].node
     return run_and_describe_error(lambda: node.propose(data.encode()))
 
 
-def _propose_conf_change(group: ScriptedCluster, directive: Directive) -> str:
+def _propose_conf_change(group: ScriptedCluster, directive: CaseDirective) -> str:
     options = directive.parse_options({"v1", "transition"})
     node = group.members[
         _parse_replica_id(group, directive, _require_positional_arguments(directive, 1)[0])
@@ -247,7 +258,7 @@ def _propose_conf_change(group: ScriptedCluster, directive: Directive) -> str:
     return run_and_describe_error(lambda: node.propose_conf_change(change, as_v1=as_v1))
 
 
-def _compact_log(group: ScriptedCluster, directive: Directive) -> str:
+def _compact_log(group: ScriptedCluster, directive: CaseDirective) -> str:
     directive.parse_options(())
     peer, index = _require_positional_arguments(directive, 2)
     member = group.members[_parse_replica_id(group, directive, peer)]
@@ -267,7 +278,7 @@ def _print_log_entries(group: ScriptedCluster, peer_id: PeerId) -> str:
     return ""
 
 
-def _print_raft_state(group: ScriptedCluster, directive: Directive) -> str:
+def _print_raft_state(group: ScriptedCluster, directive: CaseDirective) -> str:
     directive.parse_options(())
     _require_positional_arguments(directive, 0)
     for peer_id, member in group.members.items():
@@ -281,13 +292,13 @@ def _print_raft_state(group: ScriptedCluster, directive: Directive) -> str:
     return ""
 
 
-def _print_replication_progress(group: ScriptedCluster, directive: Directive) -> str:
+def _print_replication_progress(group: ScriptedCluster, directive: CaseDirective) -> str:
     status = group.members[_parse_single_replica_argument(group, directive)].node.status
     group.transcript.write(format_members_progress(status.progress, status.configuration.learners))
     return ""
 
 
-def _tick_node(group: ScriptedCluster, directive: Directive, ticks: int) -> str:
+def _tick_node(group: ScriptedCluster, directive: CaseDirective, ticks: int) -> str:
     node = group.members[_parse_single_replica_argument(group, directive)].node
     for _ in range(ticks):
         # The longest timeout: a case that depends on it sets it.
@@ -295,7 +306,7 @@ def _tick_node(group: ScriptedCluster, directive: Directive, ticks: int) -> str:
     return ""
 
 
-def _set_election_timeout(group: ScriptedCluster, directive: Directive) -> str:
+def _set_election_timeout(group: ScriptedCluster, directive: CaseDirective) -> str:
     options = directive.parse_options({"timeout"})
     node = group.members[
         _parse_replica_id(group, directive, _require_positional_arguments(directive, 1)[0])
@@ -307,7 +318,7 @@ def _set_election_timeout(group: ScriptedCluster, directive: Directive) -> str:
     return ""
 
 
-def _transfer_leadership(group: ScriptedCluster, directive: Directive) -> str:
+def _transfer_leadership(group: ScriptedCluster, directive: CaseDirective) -> str:
     options = directive.parse_options({"from", "to"})
     _require_positional_arguments(directive, 0)
     source, target = (
@@ -320,18 +331,18 @@ def _transfer_leadership(group: ScriptedCluster, directive: Directive) -> str:
     return ""
 
 
-def _forget_leader(group: ScriptedCluster, directive: Directive) -> str:
+def _forget_leader(group: ScriptedCluster, directive: CaseDirective) -> str:
     group.members[_parse_single_replica_argument(group, directive)].node.forget_leader()
     return ""
 
 
-def _report_unreachable(group: ScriptedCluster, directive: Directive) -> str:
+def _report_unreachable(group: ScriptedCluster, directive: CaseDirective) -> str:
     reporter, peer_id = _parse_two_replica_arguments(group, directive)
-    group.members[reporter].node.report(peer_id, SendReport.UNREACHABLE)
+    group.members[reporter].node.report(peer_id, PeerSendResult.UNREACHABLE)
     return ""
 
 
-def _send_snapshot(group: ScriptedCluster, directive: Directive) -> str:
+def _send_snapshot(group: ScriptedCluster, directive: CaseDirective) -> str:
     sender, receiver = _parse_two_replica_arguments(group, directive)
     member = group.members[sender]
     message = Message(
@@ -346,7 +357,7 @@ def _send_snapshot(group: ScriptedCluster, directive: Directive) -> str:
     return ""
 
 
-def _deliver_messages(group: ScriptedCluster, directive: Directive) -> str:
+def _deliver_messages(group: ScriptedCluster, directive: CaseDirective) -> str:
     options = directive.parse_options({"type", "drop"})
     kind = None
     if "type" in options:
@@ -366,9 +377,9 @@ def _deliver_messages(group: ScriptedCluster, directive: Directive) -> str:
     return ""
 
 
-def _run_on_each_member(
+def _run_on_listed_replicas(
     group: ScriptedCluster,
-    directive: Directive,
+    directive: CaseDirective,
     what: str,
     work: Callable[[ScriptedCluster, PeerId], None],
 ) -> str:
@@ -382,7 +393,7 @@ def _run_on_each_member(
     return ""
 
 
-def _run_stabilize_directive(group: ScriptedCluster, directive: Directive) -> str:
+def _run_stabilize_directive(group: ScriptedCluster, directive: CaseDirective) -> str:
     options = directive.parse_options({"log-level"})
     peer_ids = [_parse_replica_id(group, directive, word) for word in directive.words]
     was_quiet = group.transcript.is_quiet
@@ -395,7 +406,7 @@ def _run_stabilize_directive(group: ScriptedCluster, directive: Directive) -> st
     return ""
 
 
-DIRECTIVES: dict[str, Callable[[ScriptedCluster, Directive], str]] = {
+DIRECTIVES: dict[str, Callable[[ScriptedCluster, CaseDirective], str]] = {
     "add-nodes": _add_nodes,
     "campaign": _run_campaign_directive,
     "compact": _compact_log,
@@ -403,17 +414,17 @@ DIRECTIVES: dict[str, Callable[[ScriptedCluster, Directive], str]] = {
     "forget-leader": _forget_leader,
     "log-level": _run_log_level_directive,
     "process-append-thread": partial(
-        _run_on_each_member,
+        _run_on_listed_replicas,
         what="processing append thread",
         work=ScriptedCluster.process_append_thread,
     ),
     "process-apply-thread": partial(
-        _run_on_each_member,
+        _run_on_listed_replicas,
         what="processing apply thread",
         work=ScriptedCluster.process_apply_thread,
     ),
     "process-ready": partial(
-        _run_on_each_member, what="handling Ready", work=ScriptedCluster.process_ready
+        _run_on_listed_replicas, what="handling Ready", work=ScriptedCluster.process_ready
     ),
     "propose": _run_propose_directive,
     "propose-conf-change": _propose_conf_change,
@@ -430,7 +441,10 @@ DIRECTIVES: dict[str, Callable[[ScriptedCluster, Directive], str]] = {
     "tick-heartbeat": partial(_tick_node, ticks=HEARTBEAT_TICKS),
     "transfer-leadership": _transfer_leadership,
 }
-"""The handler of each directive. It returns an error message, or "" on success."""
+"""The handler function for each directive.
+
+A handler returns an error message, or "" on success.
+"""
 
 _LOG_LINE = re.compile(r"\s*(DEBUG|INFO|WARN|ERROR|FATAL) ")
 _MUST_SYNC = re.compile(r"^(\s*Ready) MustSync=(?:true|false):$")
@@ -466,7 +480,10 @@ def normalize_case_output(output: str) -> str:
 
 
 def _find_message_end(lines: list[str], start: int) -> int:
-    """Return the index after the message at line ``start``, or ``start`` if there is none."""
+    """Return the index of the line after the message that begins at line ``start``.
+
+    Return ``start`` if no message begins at that line.
+    """
     match = _MESSAGE_LINE.match(lines[start])
     if match is None:
         return start

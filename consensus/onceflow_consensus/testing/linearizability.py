@@ -19,9 +19,9 @@ linearizability", 2017) and the following prunings, none of which loses an order
   several identical ones only the first is tried, and of two configurations that differ only in such
   operations, the one with fewer of them linearized.
 
-A configuration (`_SearchState`) is the set of linearized operations and the resulting value.
-Completed operations are stored relative to the first one that is not linearized, so the sets stay
-small.
+A configuration (`_PartialLinearization`) is the set of linearized operations and the resulting
+value. Completed operations are stored relative to the first one that is not linearized, so the sets
+stay small.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ from onceflow_consensus.testing.casefile import EXIT_DIFFERENCE, EXIT_PASS
 from onceflow_consensus.testing.history import (
     INITIAL_VALUE,
     ClientOperation,
-    HistoryUnreadable,
     OperationKind,
-    OpResult,
+    OperationOutcome,
+    UncheckableHistoryError,
     group_operations_by_key,
     run_history_checker,
 )
 
 MAX_CONFIGURATIONS = 2_000_000
-"""Maximum number of search states per key, which take about a gigabyte.
+"""The maximum number of search states per key. That many states take about 1 GB.
 
 Checking linearizability is NP-complete. A history with many concurrent writes of few values can
 therefore exceed any limit.
@@ -58,13 +58,16 @@ It is not valid JSON, so it cannot equal a real value.
 """
 
 
-class _SearchState(NamedTuple):
-    """The operations that have been linearized so far, and the resulting value.
+class _PartialLinearization(NamedTuple):
+    """A state of the search: the operations ordered so far, and the resulting value.
+
+    An operation is *required* if it completed, so that it must appear in the order.
 
     Fields:
-        base: all required operations below this index are linearized.
-        taken: a bit set; bit n means that the required operation ``base + n`` is linearized.
-        optional_taken: the same for operations of unknown outcome, counted from the first.
+        base: the index below which all required operations are linearized.
+        taken: a bit set. Bit n means that the required operation ``base + n`` is linearized.
+        optional_taken: a bit set. Bit n means that operation n of those with an unknown outcome is
+            linearized.
         value: the key's current value.
     """
 
@@ -83,8 +86,10 @@ def _select_relevant_operations(
     operations: Sequence[ClientOperation],
 ) -> tuple[list[ClientOperation], list[ClientOperation]]:
     """Return the completed operations, and the relevant operations of unknown outcome."""
-    required = [item for item in operations if item.outcome is OpResult.OK]
-    optional = [item for item in operations if item.outcome is OpResult.UNKNOWN and item.is_update]
+    required = [item for item in operations if item.outcome is OperationOutcome.OK]
+    optional = [
+        item for item in operations if item.outcome is OperationOutcome.UNKNOWN and item.is_update
+    ]
     while True:
         needed = _collect_observed_values([*required, *optional])
         relevant = [item for item in optional if item.value in needed]
@@ -129,7 +134,7 @@ class _LinearizationSearch:
         """Search depth-first for a valid order, skipping states that were already visited."""
         if any(value not in self._known_values for value in self._observers):
             return False
-        first = self._linearize_matching_reads(_SearchState(0, 0, 0, INITIAL_VALUE))
+        first = self._linearize_matching_reads(_PartialLinearization(0, 0, 0, INITIAL_VALUE))
         stack = [self._iter_next_states(first)]
         configurations = 0
         while stack:
@@ -139,22 +144,23 @@ class _LinearizationSearch:
                 continue
             if following.base == len(self._required):
                 return True
-            if self._visit_state(following):
+            if self._visit_and_check_redundant(following):
                 continue
             configurations += 1
             if configurations > MAX_CONFIGURATIONS:
-                raise HistoryUnreadable(
+                raise UncheckableHistoryError(
                     f"undecided after {MAX_CONFIGURATIONS} configurations; record fewer "
                     "concurrent operations per key, or write distinct values"
                 )
             stack.append(self._iter_next_states(following))
         return first.base == len(self._required)
 
-    def _visit_state(self, at: _SearchState) -> bool:
+    def _visit_and_check_redundant(self, at: _PartialLinearization) -> bool:
         """Mark a search state as visited, and return whether the search can skip it.
 
-        A state can be skipped if it was visited before. The same holds if an earlier state differed
-        only by using a subset of its operations of unknown outcome.
+        A state can be skipped if it was visited before. It can also be skipped if a visited state
+        has the same completed operations and the same value, and needed only some of this state's
+        operations of unknown outcome.
         """
         met = self._visited.setdefault((at.base, at.taken, at.value), [])
         if any(taken & ~at.optional_taken == 0 for taken in met):
@@ -162,10 +168,11 @@ class _LinearizationSearch:
         met.append(at.optional_taken)
         return False
 
-    def _find_possible_next_operations(self, at: _SearchState) -> tuple[list[int], int]:
-        """Return the required operations that can come next, and their earliest end.
+    def _find_possible_next_operations(self, at: _PartialLinearization) -> tuple[list[int], int]:
+        """Return the completed operations that can come next in the order.
 
-        An operation can come next unless another remaining operation ended before it began.
+        Also return the earliest position at which one of these operations ended. An operation can
+        come next unless another remaining operation ended before it began.
         """
         enabled: list[int] = []
         first_end = -1
@@ -180,7 +187,7 @@ class _LinearizationSearch:
             first_end = end if first_end < 0 else min(first_end, end)
             left ^= bit
 
-    def _linearize_matching_reads(self, at: _SearchState) -> _SearchState:
+    def _linearize_matching_reads(self, at: _PartialLinearization) -> _PartialLinearization:
         """Linearize all reads that can come next and that returned the key's current value."""
         while True:
             enabled, _ = self._find_possible_next_operations(at)
@@ -194,9 +201,9 @@ class _LinearizationSearch:
                 return at
             at = _linearize_operations(at, fitting, at.value)
 
-    def _iter_next_states(self, at: _SearchState) -> Iterator[_SearchState]:
+    def _iter_next_states(self, at: _PartialLinearization) -> Iterator[_PartialLinearization]:
         enabled, first_end = self._find_possible_next_operations(at)
-        awaiting = self._find_pending_observers(at)
+        awaiting = self._find_operations_needing_current_value(at)
         updates = [index for index in enabled if self._required[index].is_update]
         updates.sort(key=lambda index: self._required[index].returned or 0)
         for index in updates:
@@ -215,12 +222,12 @@ class _LinearizationSearch:
                 )
         if unseen:
             yield _linearize_operations(at, unseen, _UNSEEN)
-        for index in self._iter_needed_unknown_operations(at, enabled, first_end):
+        for index in self._iter_useful_unconfirmed_writes(at, enabled, first_end):
             taken = at.optional_taken | 1 << index
             value = self._optional[index].value
             yield self._linearize_matching_reads(at._replace(optional_taken=taken, value=value))
 
-    def _find_pending_observers(self, at: _SearchState) -> set[int]:
+    def _find_operations_needing_current_value(self, at: _PartialLinearization) -> set[int]:
         """Return up to two operations that must still see the key's current value.
 
         Return an empty set if a remaining write can set that value again.
@@ -233,11 +240,11 @@ class _LinearizationSearch:
         return set(self._find_unlinearized_operations(at, self._observers.get(at.value, ()), 2))
 
     def _find_unlinearized_operations(
-        self, at: _SearchState, indices: Sequence[int], count: int
+        self, at: _PartialLinearization, indices: Sequence[int], count: int
     ) -> list[int]:
-        """Return the operations among ``indices`` that are not yet linearized.
+        """Return up to ``count`` of the operations in ``indices`` that are not linearized.
 
-        At most ``count`` operations are returned, starting from the end.
+        The search goes backward from the end of ``indices``.
         """
         left: list[int] = []
         for index in reversed(indices):
@@ -247,8 +254,8 @@ class _LinearizationSearch:
                 left.append(index)
         return left
 
-    def _iter_needed_unknown_operations(
-        self, at: _SearchState, enabled: list[int], first_end: int
+    def _iter_useful_unconfirmed_writes(
+        self, at: _PartialLinearization, enabled: list[int], first_end: int
     ) -> Iterator[int]:
         """Yield the writes of unknown outcome that are worth linearizing next.
 
@@ -277,18 +284,23 @@ class _LinearizationSearch:
                     yield index
 
 
-def _linearize_operations(at: _SearchState, indices: Sequence[int], value: str) -> _SearchState:
+def _linearize_operations(
+    at: _PartialLinearization, indices: Sequence[int], value: str
+) -> _PartialLinearization:
     taken = at.taken
     for index in indices:
         taken |= 1 << (index - at.base)
     ones = (~taken & (taken + 1)).bit_length() - 1
-    return _SearchState(at.base + ones, taken >> ones, at.optional_taken, value)
+    return _PartialLinearization(at.base + ones, taken >> ones, at.optional_taken, value)
 
 
 _T = TypeVar("_T")
 
 MAX_EXPLAINED_KEYS = 8
-"""Number of failing keys whose counterexamples are shrunk. The smallest one is reported."""
+"""The maximum number of failing keys for which the counterexample is minimized.
+
+The checker reports the smallest of these counterexamples.
+"""
 
 SHRUNK_OPERATIONS_MAX = 300_000
 """Maximum number of operations to examine while shrinking one key's counterexample.
@@ -297,9 +309,9 @@ That takes about ten seconds. The limit does not affect the verdict.
 """
 
 RELAXED = ", whatever it found"
-"""Text that marks a compare-and-set in a printed counterexample.
+"""The text that is printed after a compare-and-set whose condition is irrelevant.
 
-It means that the counterexample holds even if the operation's condition is ignored.
+The counterexample holds even if that operation is treated as a plain write.
 """
 
 
@@ -329,7 +341,7 @@ def _truncate_history(
         if item.returned is None or item.returned <= position:
             known.append(item)
         elif item.is_update:
-            known.append(replace(item, outcome=OpResult.UNKNOWN, returned=None, ended=None))
+            known.append(replace(item, outcome=OperationOutcome.UNKNOWN, returned=None, ended=None))
     return known
 
 
@@ -364,13 +376,16 @@ class _CounterexampleShrinker:
         return _truncate_history(operations, ends[low])
 
     def _is_counterexample(self, operations: Sequence[ClientOperation]) -> bool:
-        """Return whether the operations are not linearizable; False if over budget."""
+        """Return True if the operations are not linearizable.
+
+        Return False if the search budget is too small to decide.
+        """
         self._budget -= len(operations)
         if self._budget < 0:
             return False
         try:
             return not is_linearizable(operations)
-        except HistoryUnreadable:
+        except UncheckableHistoryError:
             return False
 
     def _remove_unneeded_operations(
@@ -378,7 +393,11 @@ class _CounterexampleShrinker:
         candidates: AbstractSet[_T],
         without: Callable[[Sequence[ClientOperation], AbstractSet[_T]], list[ClientOperation]],
     ) -> None:
-        """Remove as many of the items as the counterexample allows, trying large chunks first."""
+        """Shrink the counterexample by removing as many ``candidates`` as possible.
+
+        Large groups of candidates are tried first. A removal is kept only if the remaining
+        operations are still not linearizable.
+        """
         left = sorted(candidates, key=str)
         size = max(1, len(left) // 2)
         while size:
@@ -400,8 +419,8 @@ def remove_operations_on_values(
 ) -> list[ClientOperation]:
     """Remove all operations that wrote or read the given values.
 
-    If the full history is linearizable, so is the result. A compare-and-set that expected a removed
-    value becomes a plain write, which is a weaker constraint.
+    A compare-and-set that expected a removed value becomes a plain write, which is a weaker
+    constraint. A linearizable history therefore stays linearizable.
     """
     return [
         replace(item, op=OperationKind.WRITE, expected=INITIAL_VALUE)

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from random import Random
 
 from onceflow_consensus.errors import StorageFailed, invariant
-from onceflow_consensus.raft.confchange import Configuration
+from onceflow_consensus.raft.confchange import MembershipConfiguration
 from onceflow_consensus.raft.log import InMemoryEntries
 from onceflow_consensus.raft.messages import (
     EMPTY_HARD_STATE,
@@ -41,14 +41,14 @@ class MemoryLog(InMemoryEntries):
         self.newest_snapshot: Callable[[], RaftSnapshot | None] = lambda: self._begun_with
         self._begun_with = begun_with
 
-    def initial_state(self) -> tuple[HardState, Configuration]:
+    def initial_state(self) -> tuple[HardState, MembershipConfiguration]:
         return self.hard_state, self._begun_with.configuration
 
     def latest_snapshot(self) -> RaftSnapshot | None:
         return self.newest_snapshot()
 
     def install_snapshot(self, received: RaftSnapshot) -> None:
-        """Reset the log to a snapshot, unless it is not newer than the current one."""
+        """Replace the log with a snapshot, if that snapshot is newer than the current one."""
         if received.index > self._begun_with.index:
             self._begun_with = received
             self.reset_to(EntryId(received.term, received.index))
@@ -76,7 +76,10 @@ class PowerCutError(Exception):
 
 @dataclass(slots=True)
 class _MemoryFile:
-    """A file's visible content, its durable content, and the unsynced writes between them."""
+    """A file in memory that tracks which of its writes have been synced.
+
+    It holds the content that reads see, the content that is durable, and the unsynced writes.
+    """
 
     content: bytearray
     durable: bytearray

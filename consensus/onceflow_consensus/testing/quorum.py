@@ -19,16 +19,21 @@ from onceflow_consensus.quorum.majority import (
     committed_index,
     vote_result,
 )
-from onceflow_consensus.testing.casefile import CaseFileType, CaseUnreadable, Directive, main
+from onceflow_consensus.testing.casefile import (
+    CaseDirective,
+    CaseFileFormatError,
+    CaseFileType,
+    main,
+)
 
 _NOT_GIVEN = "_"
 _VOTES = {"y": True, "n": False}
 
 
-def run_quorum_directive(directive: Directive) -> str:
+def run_quorum_directive(directive: CaseDirective) -> str:
     options = directive.parse_options({"cfg", "cfgj", "idx", "votes"})
     if directive.words:
-        raise CaseUnreadable(f"line {directive.line}: cannot use {directive.words[0]!r}")
+        raise CaseFileFormatError(f"line {directive.line}: cannot use {directive.words[0]!r}")
     incoming = _parse_peer_ids(directive, options.get("cfg", ()))
     second = options.get("cfgj")
     outgoing = [] if second is None or second == ("zero",) else _parse_peer_ids(directive, second)
@@ -38,11 +43,11 @@ def run_quorum_directive(directive: Directive) -> str:
         return _run_committed_directive(directive, voters, ordered, options.get("idx", ()))
     if directive.command == "vote":
         return _run_vote_directive(directive, voters, ordered, options.get("votes", ()))
-    raise CaseUnreadable(f"line {directive.line}: unknown directive {directive.command!r}")
+    raise CaseFileFormatError(f"line {directive.line}: unknown directive {directive.command!r}")
 
 
 def _run_committed_directive(
-    directive: Directive, voters: JointVoters, ordered: Sequence[PeerId], values: Sequence[str]
+    directive: CaseDirective, voters: JointVoters, ordered: Sequence[PeerId], values: Sequence[str]
 ) -> str:
     if len(values) != len(ordered):
         return _format_count_mismatch_error(ordered, values)
@@ -52,7 +57,7 @@ def _run_committed_directive(
         if value != _NOT_GIVEN
     }
     if 0 in acked.values():
-        raise CaseUnreadable(f"line {directive.line}: 0 is not an index; write {_NOT_GIVEN}")
+        raise CaseFileFormatError(f"line {directive.line}: 0 is not an index; write {_NOT_GIVEN}")
     index = voters.committed_index(acked)
     lines = [render_acked_indices(voters.peer_ids, acked), f"{_format_index(index)}\n"]
     mirrored = JointVoters(voters.outgoing, voters.incoming).committed_index(acked)
@@ -64,7 +69,7 @@ def _run_committed_directive(
 
 
 def _run_vote_directive(
-    directive: Directive, voters: JointVoters, ordered: Sequence[PeerId], values: Sequence[str]
+    directive: CaseDirective, voters: JointVoters, ordered: Sequence[PeerId], values: Sequence[str]
 ) -> str:
     if len(values) != len(ordered):
         return _format_count_mismatch_error(ordered, values)
@@ -73,7 +78,7 @@ def _run_vote_directive(
         if value in _VOTES:
             votes[peer] = _VOTES[value]
         elif value != _NOT_GIVEN:
-            raise CaseUnreadable(f"line {directive.line}: unknown vote {value!r}")
+            raise CaseFileFormatError(f"line {directive.line}: unknown vote {value!r}")
     result = voters.vote_result(votes)
     lines = [f"{result.value}\n"]
     mirrored = JointVoters(voters.outgoing, voters.incoming).vote_result(votes)
@@ -112,19 +117,19 @@ def _format_count_mismatch_error(ordered: Sequence[PeerId], values: Sequence[str
 
 
 _MISMATCH_CODES = {_NOT_GIVEN: "0", "n": "1", "y": "2"}
-"""The numbers that etcd-raft prints for input values in one of its error messages.
+"""The numeric code of each vote value, as etcd-raft prints it in an error message.
 
 That error is reported if the number of values differs from the number of voters.
 """
 
 
-def _parse_peer_ids(directive: Directive, values: Sequence[str]) -> list[PeerId]:
+def _parse_peer_ids(directive: CaseDirective, values: Sequence[str]) -> list[PeerId]:
     return [_parse_number(directive, value) for value in values]
 
 
-def _parse_number(directive: Directive, value: str) -> int:
+def _parse_number(directive: CaseDirective, value: str) -> int:
     if not value.isdecimal():
-        raise CaseUnreadable(f"line {directive.line}: {value!r} is not a number")
+        raise CaseFileFormatError(f"line {directive.line}: {value!r} is not a number")
     return int(value)
 
 

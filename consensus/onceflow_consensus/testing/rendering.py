@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
 
 from onceflow_consensus.quorum.majority import JointVoters, PeerId
-from onceflow_consensus.raft.confchange import Configuration, decode_conf_change
+from onceflow_consensus.raft.confchange import MembershipConfiguration, decode_conf_change
 from onceflow_consensus.raft.messages import (
     APPEND_THREAD,
     APPLY_THREAD,
@@ -18,7 +18,7 @@ from onceflow_consensus.raft.messages import (
     RaftSnapshot,
 )
 from onceflow_consensus.raft.ready import Ready
-from onceflow_consensus.raft.tracker import Progress
+from onceflow_consensus.raft.tracker import FollowerProgress
 
 
 def format_voter_set(peer_ids: Iterable[PeerId]) -> str:
@@ -31,7 +31,7 @@ def format_voters(voters: JointVoters) -> str:
     return f"{text}&&{format_voter_set(voters.outgoing)}" if voters.is_joint else text
 
 
-def format_configuration(configuration: Configuration) -> str:
+def format_configuration(configuration: MembershipConfiguration) -> str:
     """Format a configuration on one line, omitting empty fields."""
     parts = [f"voters={format_voters(configuration.voters)}"]
     if configuration.learners:
@@ -43,7 +43,7 @@ def format_configuration(configuration: Configuration) -> str:
     return " ".join(parts)
 
 
-def format_progress(progress: Progress, *, is_learner: bool) -> str:
+def format_progress(progress: FollowerProgress, *, is_learner: bool) -> str:
     """Format a member's replication progress, omitting default values."""
     inflight_count = len(progress.inflights)
     parts = [
@@ -62,7 +62,7 @@ def format_progress(progress: Progress, *, is_learner: bool) -> str:
 
 
 def format_members_progress(
-    progress: Mapping[PeerId, Progress], learners: AbstractSet[PeerId]
+    progress: Mapping[PeerId, FollowerProgress], learners: AbstractSet[PeerId]
 ) -> str:
     return "".join(
         f"{peer_id}: {format_progress(item, is_learner=peer_id in learners)}\n"
@@ -152,7 +152,7 @@ def format_message(message: Message, indent: str = "") -> str:
 
 
 def format_hard_state(hard_state: HardState) -> str:
-    """Return term, vote if one was given, and commit index."""
+    """Format a hard state as its term, its vote (if any) and its commit index."""
     vote = f" Vote:{hard_state.vote}" if hard_state.vote else ""
     return f"Term:{hard_state.term}{vote} Commit:{hard_state.commit_index}"
 

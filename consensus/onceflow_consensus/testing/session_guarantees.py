@@ -29,15 +29,15 @@ from onceflow_consensus.testing.casefile import EXIT_DIFFERENCE, EXIT_PASS
 from onceflow_consensus.testing.history import (
     INITIAL_VALUE,
     ClientOperation,
-    HistoryUnreadable,
     OperationKind,
-    OpResult,
+    OperationOutcome,
+    UncheckableHistoryError,
     run_history_checker,
 )
 
 
 class SessionGuarantee(Enum):
-    """The rule from which an ordering constraint follows."""
+    """The session guarantee that requires two values to be in a certain order."""
 
     READ_YOUR_WRITES = "read your writes"
     MONOTONIC_READS = "monotonic reads"
@@ -51,8 +51,9 @@ class SessionGuarantee(Enum):
 class OrderConstraint:
     """A requirement that one value of a key was written before another value.
 
-    The value ``older`` must precede ``newer``. ``operation`` is the operation from which this
-    follows. It is None if ``older`` is the key's initial value, which precedes all others.
+    The value ``older`` must precede the value ``newer``. ``operation`` is the operation that causes
+    the requirement. ``operation`` is None if ``older`` is the key's initial value, which precedes
+    all other values.
     """
 
     older: str
@@ -76,7 +77,10 @@ of its own.
 
 @dataclass(slots=True)
 class _WritesSeenBySession:
-    """Records how many of each session's writes one session has observed."""
+    """The writes that one client session has observed.
+
+    ``known`` maps each writing session to the number of its writes that were observed.
+    """
 
     writes: int = 0
     known: dict[str, int] = field(default_factory=dict[str, int])
@@ -104,13 +108,13 @@ class _OrderConstraintCollector:
         session = self._sessions.setdefault(item.process, _WritesSeenBySession())
         name = (item.key, item.value)
         if name in self._dependencies or item.value == INITIAL_VALUE:
-            raise HistoryUnreadable(
+            raise UncheckableHistoryError(
                 f"{item.value} is written to key {item.key} twice, or is null: a read of it does "
                 "not tell whose it is"
             )
-        if item.op is OperationKind.CAS and item.outcome is OpResult.OK:
-            self._observe_value(session, item, item.expected)
-        for author, value in self._iter_known_values(session, item.key):
+        if item.op is OperationKind.CAS and item.outcome is OperationOutcome.OK:
+            self._add_constraints_for_seen_value(session, item, item.expected)
+        for author, value in self._iter_newest_observed_values(session, item.key):
             guarantee = (
                 SessionGuarantee.MONOTONIC_WRITES
                 if author == item.process
@@ -130,7 +134,7 @@ class _OrderConstraintCollector:
         numbers, values = self._written.setdefault(item.key, {}).setdefault(author, ([], []))
         numbers.append(number)
         values.append(item.value)
-        if item.outcome is OpResult.OK:
+        if item.outcome is OperationOutcome.OK:
             session.known[author] = number
 
     def add_read(self, item: ClientOperation) -> None:
@@ -139,12 +143,12 @@ class _OrderConstraintCollector:
         The result must be at least as new as every value of the key that the session has observed.
         """
         session = self._sessions.setdefault(item.process, _WritesSeenBySession())
-        self._observe_value(session, item, item.value)
+        self._add_constraints_for_seen_value(session, item, item.value)
 
-    def _observe_value(
+    def _add_constraints_for_seen_value(
         self, session: _WritesSeenBySession, item: ClientOperation, seen: str
     ) -> None:
-        for author, value in self._iter_known_values(session, item.key):
+        for author, value in self._iter_newest_observed_values(session, item.key):
             guarantee = (
                 SessionGuarantee.READ_YOUR_WRITES
                 if author == item.process
@@ -162,15 +166,15 @@ class _OrderConstraintCollector:
             )
 
     def _assign_write_id(self, session: _WritesSeenBySession, item: ClientOperation) -> _Author:
-        if item.outcome is OpResult.UNKNOWN:
+        if item.outcome is OperationOutcome.UNKNOWN:
             return f"{item.process} at {item.invoked}", 1
         session.writes += 1
         return item.process, session.writes
 
-    def _iter_known_values(
+    def _iter_newest_observed_values(
         self, session: _WritesSeenBySession, key: str
     ) -> Iterator[tuple[str, str]]:
-        """For each writer of a key, yield its newest value that ``session`` has observed."""
+        """Yield each writer of a key, with the newest value that ``session`` saw from it."""
         for author, (numbers, values) in self._written.get(key, {}).items():
             count = bisect_right(numbers, session.known.get(author, 0))
             if count:
@@ -217,7 +221,10 @@ def _find_shortest_cycle(constraints: Sequence[OrderConstraint]) -> list[OrderCo
 
 
 def _find_cycle_candidates(following: dict[str, dict[str, OrderConstraint]]) -> set[str]:
-    """Return a set of values that contains all cycles. It is empty if there is no cycle."""
+    """Return the values that may be part of a cycle of ordering constraints.
+
+    Every value on a cycle is included. The result is empty if there is no cycle.
+    """
     forwards = {older: set(edges) for older, edges in following.items()}
     backwards: dict[str, set[str]] = {}
     for older, edges in forwards.items():

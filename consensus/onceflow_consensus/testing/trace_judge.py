@@ -29,10 +29,10 @@ from onceflow_consensus.quorum.majority import JointVoters
 from onceflow_consensus.raft.state import Role
 from onceflow_consensus.testing.casefile import EXIT_DIFFERENCE, EXIT_PASS, EXIT_UNREADABLE
 from onceflow_consensus.testing.trace_lines import (
+    ImpossibleTraceError,
     TracedEvent,
     TracedMessage,
-    TraceRejected,
-    TraceUnreadable,
+    TraceFormatError,
     parse_trace,
 )
 from onceflow_consensus.text_decoding import EncodingError, decode_text
@@ -44,9 +44,10 @@ LEADER_ROLE = Role.LEADER.value
 
 
 class TracedLog:
-    """A compact model of a replica's log: its last index, and where each term begins.
+    """A compact model of a replica's log, as reconstructed from a trace.
 
-    Terms below ``starts[0]`` are unknown.
+    The model stores only the last index, and the index at which each term begins. The terms of
+    entries before ``starts[0]`` are unknown.
     """
 
     def __init__(self, starts: tuple[tuple[int, int], ...], last_index: int) -> None:
@@ -81,7 +82,9 @@ class TracedLog:
 
 
 class ExpectedReplicaState:
-    """The expected state of one incarnation of a replica, starting from its ``InitState``.
+    """The state that a replica should have, as derived from its trace lines.
+
+    One instance covers one start of the replica, beginning with its ``InitState`` line.
 
     Attributes:
         last_received: the last message received. Its effect on the log appears in the next line.
@@ -119,9 +122,9 @@ class ExpectedReplicaState:
         else:
             change(self, event)
         if event.message is not None and event.name.startswith("Receive"):
-            self._on_receive(event, event.message)
+            self._record_received_message(event, event.message)
         elif event.message is not None:
-            self._on_send(event, event.message)
+            self._check_sent_message(event, event.message)
 
     def _apply_received_message(self) -> None:
         message, self.last_received = self.last_received, None
@@ -199,15 +202,15 @@ class ExpectedReplicaState:
 
     def become_pre_candidate(self, event: TracedEvent) -> None:
         """Become a pre-candidate, without changing the term."""
-        self._campaign(event, PRE_CANDIDATE_ROLE)
+        self._check_campaign_start(event, PRE_CANDIDATE_ROLE)
 
     def become_candidate(self, event: TracedEvent) -> None:
         """Become a candidate: increment the term and vote for this replica."""
         self.term += 1
         self.vote = self._peer_id
-        self._campaign(event, CANDIDATE_ROLE)
+        self._check_campaign_start(event, CANDIDATE_ROLE)
 
-    def _campaign(self, event: TracedEvent, role: str) -> None:
+    def _check_campaign_start(self, event: TracedEvent, role: str) -> None:
         if self.role == LEADER_ROLE:
             event.reject("a leader does not campaign")
         self._apply_received_message()
@@ -228,8 +231,8 @@ class ExpectedReplicaState:
     def propose(self, event: TracedEvent) -> None:
         """Append a proposed entry to the leader's expected log.
 
-        If a proposal has several entries, all of its trace lines show the state before the
-        proposal.
+        A proposal with several entries has one trace line per entry. All of these lines show the
+        state from before the proposal.
         """
         self._apply_received_message()
         proposed = self.log.last_index - event.last_index
@@ -267,7 +270,7 @@ class ExpectedReplicaState:
                 event.reject(f"commits {index} of an earlier term by counting")
         self.commit_index = index
 
-    def _on_receive(self, event: TracedEvent, message: TracedMessage) -> None:
+    def _record_received_message(self, event: TracedEvent, message: TracedMessage) -> None:
         if message.to != event.peer_id:
             event.reject("the message is for another replica")
         self.last_received = message
@@ -281,7 +284,7 @@ class ExpectedReplicaState:
             known = self.acked.get(message.sender, 0)
             self.acked[message.sender] = max(known, message.index)
 
-    def _on_send(self, event: TracedEvent, message: TracedMessage) -> None:
+    def _check_sent_message(self, event: TracedEvent, message: TracedMessage) -> None:
         if message.sender != event.peer_id:
             if message.kind not in {"MsgProp", "MsgReadIndex", "MsgTransferLeader"}:
                 event.reject("the message is another replica's")
@@ -292,7 +295,7 @@ class ExpectedReplicaState:
         if check is not None:
             check(self, event, message)
 
-    def check_append(self, event: TracedEvent, message: TracedMessage) -> None:
+    def check_append_message(self, event: TracedEvent, message: TracedMessage) -> None:
         """Check that an append comes from the leader and matches its log and commit index."""
         self.check_leader_message(event, message)
         if self.log.term_at(message.index) not in {None, message.log_term}:
@@ -333,13 +336,21 @@ class ExpectedReplicaState:
 
 
 def is_quorum(voters: JointVoters, agreeing: Collection[int]) -> bool:
-    """Return whether a majority of each half agrees, without using the engine's code."""
+    """Return whether the agreeing replicas form a quorum.
+
+    In a joint configuration, a quorum needs a majority of both the old and the new voters. This
+    function does not use the engine's code, so that a bug in the engine cannot hide itself.
+    """
     halves = [half for half in (voters.incoming, voters.outgoing) if half]
     return bool(halves) and all(2 * len(half.intersection(agreeing)) > len(half) for half in halves)
 
 
 def _check_conf_transition(event: TracedEvent, before: JointVoters) -> None:
-    """Check that at most one voter changes directly, and more only via a joint configuration."""
+    """Check that a change from one configuration to the next is allowed.
+
+    A direct change may add or remove at most one voter. Larger changes must go through a joint
+    configuration.
+    """
     after = event.voters
     if after.is_joint or before.is_joint:
         is_step = after.outgoing == (frozenset() if before.is_joint else before.incoming)
@@ -364,7 +375,7 @@ _CHANGES: dict[str, Callable[[ExpectedReplicaState, TracedEvent], None]] = {
 }
 
 _SENT: dict[str, Callable[[ExpectedReplicaState, TracedEvent, TracedMessage], None]] = {
-    "MsgApp": ExpectedReplicaState.check_append,
+    "MsgApp": ExpectedReplicaState.check_append_message,
     "MsgHeartbeat": ExpectedReplicaState.check_leader_message,
     "MsgSnap": ExpectedReplicaState.check_leader_message,
     "MsgAppResp": ExpectedReplicaState.check_acknowledgement,
@@ -492,7 +503,7 @@ def main(arguments: Sequence[str]) -> int:
     try:
         for name in arguments:
             events += parse_trace(decode_text(Path(name).read_bytes()), f"{name}, line")
-    except (OSError, EncodingError, TraceUnreadable) as error:
+    except (OSError, EncodingError, TraceFormatError) as error:
         sys.stderr.write(f"unreadable: {error}\n")
         return EXIT_UNREADABLE
     if not events:
@@ -502,7 +513,7 @@ def main(arguments: Sequence[str]) -> int:
         events.sort(key=lambda event: event.ts)
     try:
         check_trace(events)
-    except TraceRejected as error:
+    except ImpossibleTraceError as error:
         sys.stdout.write(f"invalid: {error}\n")
         return EXIT_DIFFERENCE
     replicas = len({event.peer_id for event in events})

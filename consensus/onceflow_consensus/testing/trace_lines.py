@@ -14,13 +14,14 @@ from onceflow_consensus.quorum.majority import JointVoters
 from onceflow_consensus.tracing.lines import MORE_TAG, TAG
 
 
-class TraceUnreadable(Exception):  # noqa: N818 - named by what is wrong with the trace
+class TraceFormatError(Exception):
     """A trace line is malformed. Reaction: correct the file, or the program that wrote it."""
 
 
-class TraceRejected(Exception):  # noqa: N818 - named by what happened to the trace
-    """Raised for a trace line that no correct replica could have written. The message gives the
-    line and the reason.
+class ImpossibleTraceError(Exception):
+    """Raised for a trace line that no correct replica could have written.
+
+    The error message gives the line and the reason.
     """
 
 
@@ -32,7 +33,10 @@ _Number = Annotated[int, Meta(ge=0)]
 
 
 class TracedMessage(msgspec.Struct, frozen=True):
-    """A message in a trace line. If it carries a snapshot, ``entries`` is the snapshot's index."""
+    """A consensus message, as it appears in a trace line.
+
+    If the message carries a snapshot, ``entries`` holds the snapshot's index.
+    """
 
     kind: str = field(name="type")
     term: _Number
@@ -55,11 +59,11 @@ class _TracedHardState(msgspec.Struct):
     commit_index: _Number = field(name="commit")
 
 
-class _NewMembers(msgspec.Struct):
+class _TracedNewVoters(msgspec.Struct):
     newconf: frozenset[TracedPeerId] = frozenset()
 
 
-class _EventDetails(msgspec.Struct):
+class _OptionalEventFields(msgspec.Struct):
     """Fields that only some events have.
 
     Fields:
@@ -69,12 +73,15 @@ class _EventDetails(msgspec.Struct):
     """
 
     index: _Number = 0
-    cc: _NewMembers = field(default_factory=_NewMembers)
+    cc: _TracedNewVoters = field(default_factory=_TracedNewVoters)
     terms: tuple[tuple[int, int], ...] = ()
 
 
 class TracedEvent(msgspec.Struct):
-    """One trace line: an event and the replica's state. ``where`` gives file and line."""
+    """One trace line, with an event and the replica's state.
+
+    ``where`` holds the file name and the line number.
+    """
 
     name: str
     peer_id: TracedPeerId = field(name="nid")
@@ -85,7 +92,7 @@ class TracedEvent(msgspec.Struct):
     conf: tuple[frozenset[TracedPeerId], frozenset[TracedPeerId]]
     learners: frozenset[TracedPeerId]
     message: TracedMessage | None = field(name="msg", default=None)
-    prop: _EventDetails = field(default_factory=_EventDetails)
+    prop: _OptionalEventFields = field(default_factory=_OptionalEventFields)
     where: str = ""
     ts: float = 0.0
 
@@ -94,11 +101,11 @@ class TracedEvent(msgspec.Struct):
         return JointVoters(*self.conf)
 
     def reject(self, what: str) -> NoReturn:
-        """Raise ``TraceRejected`` for this line."""
-        raise TraceRejected(f"{self.where}: {self.name} of replica {self.peer_id}: {what}")
+        """Raise ``ImpossibleTraceError`` for this line."""
+        raise ImpossibleTraceError(f"{self.where}: {self.name} of replica {self.peer_id}: {what}")
 
 
-class _LineTag(msgspec.Struct):
+class _TraceLineTag(msgspec.Struct):
     tag: str
 
 
@@ -118,14 +125,14 @@ def parse_trace(text: str, name: str = "line") -> list[TracedEvent]:
 
 def _parse_trace_line(text: str, where: str) -> TracedEvent | None:
     try:
-        if msgspec.json.decode(text, type=_LineTag).tag not in {TAG, MORE_TAG}:
+        if msgspec.json.decode(text, type=_TraceLineTag).tag not in {TAG, MORE_TAG}:
             return None
         line = msgspec.json.decode(text, type=_TraceLine, dec_hook=_decode_peer_id)
     except (msgspec.DecodeError, RecursionError) as error:
-        raise TraceUnreadable(f"{where}: {error}") from error
+        raise TraceFormatError(f"{where}: {error}") from error
     event = line.event
     if event.name == "InitState" and not event.prop.terms:
-        raise TraceUnreadable(f"{where}: the field `terms` of `prop` is missing or empty")
+        raise TraceFormatError(f"{where}: the field `terms` of `prop` is missing or empty")
     event.where, event.ts = where, line.ts
     return event
 

@@ -19,7 +19,7 @@ A message is traced when the engine posts it, before it is sent, so after a cras
 received. A rejected message is traced only if it has already changed the term.
 
 Multi-Paxos lines have the tag ``trace-paxos`` and the same form: ``role`` is the phase, ``term``
-and ``vote`` are the promised ballot, and the transitions are ``Promise``, ``TakeBallot``,
+and ``vote`` are the promised ballot, and the transitions are ``AcceptorPromise``, ``TakeBallot``,
 ``OpenBallot`` and ``GiveUp``.
 
 A traced replica (``raft``, ``paxos``, created by ``factory``) is a subclass that overrides the few

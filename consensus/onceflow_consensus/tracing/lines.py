@@ -13,7 +13,11 @@ from typing import Any, ClassVar, Generic, TypeVar
 from onceflow_consensus.errors import MessageRefused
 from onceflow_consensus.paxos.messages import PaxosMessage
 from onceflow_consensus.quorum.majority import PeerId
-from onceflow_consensus.raft.confchange import ChangeOp, Configuration, decode_conf_change
+from onceflow_consensus.raft.confchange import (
+    MembershipChangeOp,
+    MembershipConfiguration,
+    decode_conf_change,
+)
 from onceflow_consensus.raft.log import RaftLog, StableLog
 from onceflow_consensus.raft.messages import (
     LOCAL_THREADS,
@@ -31,20 +35,20 @@ from onceflow_consensus.raft.tracker import ProgressTracker
 _Message = TypeVar("_Message", Message, PaxosMessage)
 
 TAG = "trace"
-"""Marks the lines that etcd-raft's trace has too."""
+"""The tag of the trace lines that etcd-raft also writes."""
 
 MORE_TAG = "trace-more"
-"""Marks the lines that etcd-raft's trace does not have."""
+"""The tag of the additional Raft trace lines that etcd-raft does not write."""
 
 PAXOS_TAG = "trace-paxos"
-"""Marks the lines of Multi-Paxos."""
+"""The tag of the trace lines that the Paxos engine writes."""
 
 _UNBOUNDED = 2**62
 
 _ACTIONS = {
-    ChangeOp.ADD_VOTER: "AddNewServer",
-    ChangeOp.ADD_LEARNER: "AddLearner",
-    ChangeOp.REMOVE: "RemoveServer",
+    MembershipChangeOp.ADD_VOTER: "AddNewServer",
+    MembershipChangeOp.ADD_LEARNER: "AddLearner",
+    MembershipChangeOp.REMOVE: "RemoveServer",
 }
 """etcd-raft's names of membership changes. A change that only updates a member is not traced."""
 
@@ -62,10 +66,11 @@ class TraceWriter:
 
 
 class StateTracer(Generic[_Message]):
-    """Mixin for an engine's state class that traces every change.
+    """A mixin for an engine's state class that writes a trace line for every change.
 
-    The commit index, log and configuration change in many places, but a message, a role change or
-    the end of an event always follows. Their changes are traced just before these.
+    The commit index, the log and the configuration change in many places, so these changes are not
+    traced where they happen. They are traced just before the next message, role change or end of an
+    event.
 
     Attributes:
         arriving: the message that is being processed. It is traced with the preceding state, as
@@ -91,7 +96,7 @@ class StateTracer(Generic[_Message]):
         raise NotImplementedError
 
     def can_propose(self) -> bool:
-        """Return whether new log entries are this replica's own proposals."""
+        """Return whether this replica is the leader, so that it proposes its own entries."""
         raise NotImplementedError
 
     def trace_receive(self, message: _Message) -> None:
@@ -99,7 +104,7 @@ class StateTracer(Generic[_Message]):
         raise NotImplementedError
 
     def trace_proposal(self, entry: Entry, before: EntryId) -> None:
-        """Trace an entry that was proposed when the log ended at ``before``."""
+        """Trace a proposed entry. ``before`` is the end of the log before the proposal."""
         raise NotImplementedError
 
     def trace_commit(self) -> None:
@@ -131,7 +136,7 @@ class StateTracer(Generic[_Message]):
         self.trace_pending_changes()
         self.trace_event(self.tag, "Ready")
 
-    def step_traced(self, message: _Message, take: Callable[[], None]) -> None:
+    def process_and_trace_message(self, message: _Message, take: Callable[[], None]) -> None:
         """Call ``take`` to process a message, and trace the message and its effects.
 
         A message that the engine rejects immediately is not traced.
@@ -156,8 +161,8 @@ class StateTracer(Generic[_Message]):
     ) -> None:
         """Write one trace line with an event and the replica's state.
 
-        The commit index, log position and configuration are those that were last traced. ``last``
-        overrides the log position.
+        The line shows the most recently traced commit index, log position and configuration. If
+        ``last`` is given, the line shows it as the log position.
         """
         last = self._traced_last if last is None else last
         term, vote, role = self.get_term_vote_role()
@@ -178,8 +183,9 @@ class StateTracer(Generic[_Message]):
 
 
 def find_term_starts(log: RaftLog) -> list[tuple[LogIndex, Term]]:
-    """Return the first index of each term in the log, including the position just before the log's
-    first entry.
+    """Return the index at which each term begins in the log, as (index, term) pairs.
+
+    The first pair is for the position just before the log's first entry.
     """
     starts: list[tuple[LogIndex, Term]] = []
     for index in range(log.first_index - 1, log.last_index + 1):
@@ -194,7 +200,7 @@ def format_peer_ids(peer_ids: Iterable[PeerId]) -> list[str]:
     return [str(peer_id) for peer_id in sorted(peer_ids)]
 
 
-def build_configuration_fields(configuration: Configuration) -> dict[str, object]:
+def build_configuration_fields(configuration: MembershipConfiguration) -> dict[str, object]:
     """Return the fields of an event that describe the active configuration."""
     voters = configuration.voters
     return {
@@ -244,7 +250,7 @@ class TracedEngine(ConsensusEngine[S, _Message]):
     """Mixin that traces an engine's inputs and outputs. List it before the engine's class."""
 
     _traced_state: ClassVar[Callable[..., Any]]
-    """Creates the state object that traces every change."""
+    """The factory for the engine's state object, which traces every change."""
 
     def __init__(
         self,
@@ -265,9 +271,9 @@ class TracedEngine(ConsensusEngine[S, _Message]):
         self._traced.trace_pending_changes()
 
     def step(self, message: _Message) -> None:
-        self._traced.step_traced(message, partial(super().step, message))
+        self._traced.process_and_trace_message(message, partial(super().step, message))
 
-    def apply_conf_change(self, entry: Entry) -> Configuration | None:
+    def apply_conf_change(self, entry: Entry) -> MembershipConfiguration | None:
         configuration = super().apply_conf_change(entry)
         self._traced.trace_pending_changes()
         return configuration
@@ -278,9 +284,12 @@ class TracedEngine(ConsensusEngine[S, _Message]):
         return ready
 
     def advance(self) -> None:
-        """See ``ConsensusEngine``. The replica's responses to itself are traced one by one."""
+        """Report that the last ``Ready`` is done; see ``ConsensusEngine.advance``.
+
+        Each response that the replica then delivers to itself is traced separately.
+        """
         reports, self._on_advance = self._on_advance, []
         super().advance()
         for report in reports:
             self._on_advance = [report]
-            self._traced.step_traced(report, super().advance)
+            self._traced.process_and_trace_message(report, super().advance)

@@ -1,4 +1,7 @@
-"""A Paxos replica that writes a state trace in the same format as Raft. See the package."""
+"""A Paxos replica that writes a state trace in the same format as a Raft replica.
+
+The docstring of the ``tracing`` package describes the format.
+"""
 
 from __future__ import annotations
 

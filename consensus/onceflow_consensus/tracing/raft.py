@@ -1,4 +1,7 @@
-"""A Raft replica that writes a state trace, as etcd-raft does. See the package."""
+"""A Raft replica that writes a state trace, as etcd-raft does.
+
+The docstring of the ``tracing`` package describes the format.
+"""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
 """Node addresses and TLS configuration.
 
-A member has two addresses: one for its peers, one for clients, so that the two can have different
-certificate authorities (CAs) and firewall rules. Addresses of members that join later travel in the
-membership change.
+A node has one address for its peers and another address for clients. The two addresses can
+therefore have different certificate authorities (CAs) and firewall rules. When a node joins the
+cluster later, the membership change carries its addresses.
 
-TLS is always mutual: a side that presents a certificate also requires one from the other,
-signed by the same authority. TLS 1.3 only, since both ends are ours.
+TLS is always mutual: each side presents a certificate, and requires the other side's certificate to
+be signed by the same CA. Only TLS 1.3 is supported, because this package runs on both ends.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ _decode_book = msgspec.msgpack.Decoder(_Book).decode
 
 
 def encode_address_book(book: Mapping[PeerId, MemberAddresses]) -> bytes:
-    """Encode the members' addresses. Equal mappings give equal bytes."""
+    """Encode the members' addresses. The encoding is deterministic."""
     return msgspec.msgpack.encode(
         {peer_id: (str(book[peer_id].peer), str(book[peer_id].client)) for peer_id in sorted(book)}
     )

@@ -4,7 +4,7 @@ A frame between peers carries a bundle: all messages for that peer from one iter
 sender's event loop. Both engines' messages have the same fields, so a codec only needs to know
 their kinds. The codec checks the types of a message, and the engine checks its meaning.
 
-Every connection begins with ``Hello``, to which the response is ``HelloAccepted`` or
+Every connection begins with ``HandshakeRequest``, to which the response is ``HandshakeAccepted`` or
 ``RefusalResponse``. A client then sends requests, each with an id of its choice that the response
 repeats. Responses may arrive in any order. The order of the fields is the format, and changing it
 requires a new ``PROTOCOL_VERSION``. This module must not import anything that does I/O.
@@ -41,11 +41,17 @@ class ConnectionPurpose(IntEnum):
     CLIENT = 3
 
 
-class Refusal(IntEnum):
-    """Why a request was rejected. Each member documents how the client should react."""
+class RefusalReason(IntEnum):
+    """The reason why a node rejected a request.
+
+    The docstring of each value says how the client should react.
+    """
 
     NOT_LEADER = 1
-    """The request had no effect, or its outcome is unknown: resend it unchanged to the leader."""
+    """The node is not the leader. Resend the request unchanged to the leader.
+
+    The request may or may not have taken effect.
+    """
     OVERLOADED = 2
     """The request had no effect because too much is in flight: wait, then retry."""
     SHUTTING_DOWN = 3
@@ -64,7 +70,7 @@ class Refusal(IntEnum):
     """The leadership transfer failed. Check that its target is up to date, then retry."""
 
 
-class Consistency(IntEnum):
+class QueryConsistencyLevel(IntEnum):
     """How current the response to a query must be.
 
     LINEARIZABLE: it reflects every operation that completed before the query. SESSION: it reflects
@@ -77,7 +83,7 @@ class Consistency(IntEnum):
     STALE = 3
 
 
-class Hello(msgspec.Struct, array_like=True, frozen=True):
+class HandshakeRequest(msgspec.Struct, array_like=True, frozen=True):
     """The handshake that opens a connection. ``sender`` and ``to`` are zero for clients."""
 
     version: Number
@@ -89,11 +95,11 @@ class Hello(msgspec.Struct, array_like=True, frozen=True):
     token: str = ""
 
     def __repr__(self) -> str:
-        return f"Hello({self.purpose.name}, {self.cluster_id!r}, {self.sender} to {self.to})"
+        return f"HandshakeRequest({self.purpose.name}, {self.cluster_id!r}, {self.sender} to {self.to})"
 
 
-class HelloAccepted(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """The response to an accepted ``Hello``."""
+class HandshakeAccepted(msgspec.Struct, array_like=True, frozen=True, tag=1):
+    """The response to an accepted ``HandshakeRequest``."""
 
     peer_id: Number
     max_frame_bytes: Number
@@ -103,14 +109,16 @@ class RefusalResponse(msgspec.Struct, array_like=True, frozen=True, tag=2):
     """The response to a rejected request. ``leader_address`` is empty if the leader is unknown."""
 
     request_id: Number
-    refusal: Refusal
+    refusal: RefusalReason
     leader_address: str = ""
     detail: str = ""
 
 
 class SubmitResponse(msgspec.Struct, array_like=True, frozen=True, tag=3):
-    """The response to submitted commands: one outcome per command, as of the log index ``index``.
-    Decode an outcome with ``sessions.split_status_and_response``.
+    """The response to submitted commands, with one result per command.
+
+    ``index`` is the log index at which the commands were applied. Decode a result with
+    ``sessions.split_status_and_response``.
     """
 
     request_id: Number
@@ -119,7 +127,7 @@ class SubmitResponse(msgspec.Struct, array_like=True, frozen=True, tag=3):
 
 
 class ReadResponse(msgspec.Struct, array_like=True, frozen=True, tag=4):
-    """Query results, from the state at ``index``."""
+    """The results of queries. ``index`` is the last log entry that the results reflect."""
 
     request_id: Number
     index: Number
@@ -133,7 +141,7 @@ class AdminResponse(msgspec.Struct, array_like=True, frozen=True, tag=5):
     body: bytes = b""
 
 
-NodeResponse = HelloAccepted | RefusalResponse | SubmitResponse | ReadResponse | AdminResponse
+NodeResponse = HandshakeAccepted | RefusalResponse | SubmitResponse | ReadResponse | AdminResponse
 
 
 class SubmitRequest(msgspec.Struct, array_like=True, frozen=True, tag=1):
@@ -153,14 +161,17 @@ class ReadRequest(msgspec.Struct, array_like=True, frozen=True, tag=2):
     """A request to run queries on this node's state."""
 
     request_id: Number
-    consistency: Consistency
+    consistency: QueryConsistencyLevel
     queries: list[bytes]
     min_index: Number = 0
     max_age_ms: Number = 0
 
 
 class SessionRequest(msgspec.Struct, array_like=True, frozen=True, tag=3):
-    """Open, keep alive or close a session. ``kind`` is any ``CommandKind`` but COMMAND."""
+    """A request to open, keep alive or close a session.
+
+    ``kind`` is a ``CommandKind`` other than COMMAND.
+    """
 
     request_id: Number
     kind: Number
@@ -182,8 +193,8 @@ class TransferLeadershipRequest(msgspec.Struct, array_like=True, frozen=True, ta
     to: Number
 
 
-class ChangeMember(msgspec.Struct, array_like=True, frozen=True, tag=6):
-    """Add, promote or remove one member. ``op`` is the value of a ``ChangeOp``."""
+class ChangeMemberRequest(msgspec.Struct, array_like=True, frozen=True, tag=6):
+    """Add, promote or remove one member. ``op`` is the value of a ``MembershipChangeOp``."""
 
     request_id: Number
     op: str
@@ -210,7 +221,7 @@ Request = (
     | SessionRequest
     | StatusRequest
     | TransferLeadershipRequest
-    | ChangeMember
+    | ChangeMemberRequest
     | BackupRequest
 )
 
@@ -233,7 +244,7 @@ def _convert_decode_errors(decode: Callable[[bytes], T]) -> Callable[[bytes], T]
     return decode_or_refuse
 
 
-decode_hello = _convert_decode_errors(msgspec.msgpack.Decoder(Hello).decode)
+decode_hello = _convert_decode_errors(msgspec.msgpack.Decoder(HandshakeRequest).decode)
 """Decode the handshake, which is the first message of a connection."""
 decode_request = _convert_decode_errors(msgspec.msgpack.Decoder(Request).decode)
 """Decode a client's request."""
@@ -276,8 +287,8 @@ _Kind = MessageKind | PaxosKind
 class PeerMessageCodec:
     """Encodes and decodes the peer messages of one engine.
 
-    ``appends`` are the kinds that carry entries and the commit index. ``acknowledges`` is the kind
-    that reports up to which index entries are durable.
+    ``appends`` holds the message kinds that carry log entries and the commit index.
+    ``acknowledges`` is the message kind with which a replica reports its last durable entry.
     """
 
     def __init__(
@@ -356,17 +367,19 @@ class PeerMessageCodec:
         )
 
     def is_deferrable_empty_append(self, message: PeerMessage) -> bool:
-        """Return whether a message is an empty append, which can wait for an append with entries.
+        """Return whether a message is an append without entries, which may be delayed.
 
-        Most empty appends only carry the commit index, which the next append carries too.
+        Most empty appends only carry the commit index. The next append with entries carries that
+        index too.
         """
         return not message.entries and message.kind in self._appends
 
     def coalesce_acks(self, messages: Sequence[PeerMessage]) -> list[PeerMessage]:
-        """Drop each acknowledgement that is directly followed by an equal or higher one.
+        """Merge consecutive acknowledgements, keeping only the highest.
 
-        An acknowledgement covers all lower indices too. Dropping one is like a network loss, which
-        the engine must tolerate anyway.
+        An acknowledgement is dropped if the next message acknowledges the same or a higher index.
+        That is safe because an acknowledgement covers all lower indices, and because the engine
+        must tolerate lost messages anyway.
         """
         kept: list[PeerMessage] = []
         for message in messages:

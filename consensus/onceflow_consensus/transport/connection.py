@@ -200,10 +200,10 @@ class FramedConnection(StreamCallbacks):
 
 
 def _enable_keepalive(connected: socket.socket) -> None:
-    """Make TCP close the connection when the other side disappears without closing it.
+    """Enable TCP keepalive and timeouts, so that a dead connection is closed quickly.
 
-    After a network partition TCP retransmits with growing delays, whereas a new connection works
-    immediately. Idle connections are checked with keepalive probes.
+    After a network partition, an old connection retransmits with growing delays, whereas a new
+    connection works immediately. Idle connections are checked with keepalive probes.
     """
     connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     if sys.platform == "linux":

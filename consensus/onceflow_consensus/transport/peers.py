@@ -23,8 +23,8 @@ from onceflow_consensus.transport.addresses import Address
 from onceflow_consensus.transport.codec import (
     PROTOCOL_VERSION,
     ConnectionPurpose,
-    Hello,
-    HelloAccepted,
+    HandshakeAccepted,
+    HandshakeRequest,
     PeerMessageCodec,
     RefusalResponse,
     decode_node_response,
@@ -33,12 +33,23 @@ from onceflow_consensus.transport.codec import (
 from onceflow_consensus.transport.connection import FramedConnection, FrameReader
 
 _BUNDLE_BYTES = MAX_FRAME_BYTES // 8
-"""Soft size limit of the entries in one frame, well below what a receiver accepts."""
+"""The soft limit on the bytes of log entries in one frame.
+
+It is well below the maximum frame size that a receiver accepts.
+"""
 
 _CONNECT_S = 1.0
-"""Timeout for connecting and the handshake. It suffices on any network that suits a cluster."""
+"""The timeout for connecting to a peer and completing the handshake.
+
+It is long enough for any network that is fast enough to run a cluster.
+"""
 
 _RETRY_MIN_S, _RETRY_MAX_S = 0.02, 0.5
+"""The minimum and maximum delay between attempts to reconnect to a peer.
+
+The first delay is short because a restarting peer is back soon. The delay is capped because the
+cluster needs the peer.
+"""
 """Range of the reconnect backoff. It starts short because a restarting peer is back soon, and is
 capped because the cluster needs the peer.
 """
@@ -52,10 +63,12 @@ class NodeIdentity:
     engine: str
     peer_id: PeerId
 
-    def encode_hello(self, purpose: ConnectionPurpose, to: PeerId) -> bytes:
+    def encode_handshake(self, purpose: ConnectionPurpose, to: PeerId) -> bytes:
         """Encode the handshake for a connection to the peer ``to``."""
         return encode_message(
-            Hello(PROTOCOL_VERSION, purpose, self.cluster_id, self.engine, self.peer_id, to)
+            HandshakeRequest(
+                PROTOCOL_VERSION, purpose, self.cluster_id, self.engine, self.peer_id, to
+            )
         )
 
 
@@ -85,7 +98,7 @@ async def open_framed_connection(
     loop = asyncio.get_running_loop()
     greeting: asyncio.Future[bytes] = loop.create_future()
 
-    def on_greeting(_link: FramedConnection, bodies: list[bytes]) -> None:
+    def on_handshake_response(_link: FramedConnection, bodies: list[bytes]) -> None:
         if not greeting.done():
             greeting.set_result(bodies[0])
 
@@ -99,7 +112,9 @@ async def open_framed_connection(
     with ExitStack() as cleanup:
         async with asyncio.timeout(_CONNECT_S):
             _, link = await loop.create_connection(
-                lambda: FramedConnection(FrameReader(MAX_FRAME_BYTES), on_greeting, on_link_closed),
+                lambda: FramedConnection(
+                    FrameReader(MAX_FRAME_BYTES), on_handshake_response, on_link_closed
+                ),
                 address.host,
                 address.port,
                 ssl=tls,
@@ -112,7 +127,7 @@ async def open_framed_connection(
             raise RequestRefused(
                 f"{address} rejected the connection: {response.detail}", response.refusal.name
             )
-        if not isinstance(response, HelloAccepted):
+        if not isinstance(response, HandshakeAccepted):
             raise FrameRefused(f"{address} sent an unexpected handshake response: {response}")
         cleanup.pop_all()
         return link
@@ -121,8 +136,8 @@ async def open_framed_connection(
 class PeerConnectionPool:
     """Maintains the connections to all peers, and queues messages for them.
 
-    ``on_lost`` is called when a connection ends, and for the first message lost since the peer was
-    last reached.
+    ``on_lost`` is called when a connection ends. It is also called when a message is dropped, but
+    only once until the peer is reached again.
 
     Attributes:
         tls: the TLS context for connections to peers.
@@ -190,15 +205,19 @@ class PeerConnectionPool:
                 peer.deferred = None
 
     @property
-    def oldest_deferred_s(self) -> float | None:
-        """When the oldest waiting empty append was held back; None if no append is waiting."""
+    def oldest_deferred_append_s(self) -> float | None:
+        """The time at which the oldest delayed append was queued, or None if there is none.
+
+        Only appends without entries are delayed.
+        """
         waiting_s = [each.deferred_s for each in self._peers.values() if each.deferred is not None]
         return min(waiting_s) if waiting_s else None
 
     def queue_deferred_appends(self, until_s: float) -> None:
-        """Queue the empty appends that have been held back since ``until_s`` or earlier.
+        """Queue the empty appends that were delayed at or before the time ``until_s``.
 
-        An empty append is held back because a later append with entries would make it unnecessary.
+        An append without entries is delayed because a later append with entries would make it
+        unnecessary.
         """
         for peer in self._peers.values():
             if peer.deferred is not None and peer.deferred_s <= until_s:
@@ -238,7 +257,7 @@ class PeerConnectionPool:
                 ended.set()
 
             try:
-                hello = self._identity.encode_hello(ConnectionPurpose.MESSAGES, peer_id)
+                hello = self._identity.encode_handshake(ConnectionPurpose.MESSAGES, peer_id)
                 peer.link = await open_framed_connection(peer.address, hello, self.tls, on_closed)
             except (OSError, FrameRefused, RequestRefused) as error:
                 peer.refusal = str(error)

@@ -62,9 +62,9 @@ class BlockingOffsets(MemoryOffsetReader):
 
 
 class MemoryToolWriter:
-    """An in-memory `CommandTxnWriter`; no other producer shares its transactional id."""
+    """An in-memory `CliTransactionWriter`; no other producer shares its transactional id."""
 
-    holds_id = False
+    holds_transactional_id = False
 
     def __init__(self, log: MemoryLog) -> None:
         self._log = log
@@ -77,7 +77,7 @@ class MemoryToolWriter:
 
     def take_over(self) -> None:
         """Take over the transactional id."""
-        self.holds_id = True
+        self.holds_transactional_id = True
 
     def write(self, records) -> None:
         """Commit records."""
@@ -130,7 +130,7 @@ async def reset(app, log, directory, monkeypatch, wish, *, killed_in=None):
         for module in (lag, execute):
             memory.setattr(module, "CommittedOffsetReader", lambda _: BlockingOffsets(log))
         memory.setattr(execute, "fence_transactional_id", lambda *_: None)
-        memory.setattr(execute, "CommandTxnWriter", lambda *_: MemoryToolWriter(log))
+        memory.setattr(execute, "CliTransactionWriter", lambda *_: MemoryToolWriter(log))
         memory.setattr(execute, "commit_as_non_member", commit)
         plan = plan_reset(app.conf.id, wish, await execute.collect_app_state(app, wish, []))
         check_reset_allowed(plan)
@@ -180,7 +180,7 @@ class RestartableApp:
         async with self.start() as driver:
             await feed(driver, records)
             await driver._wait_for_processing()
-            await driver._end_epoch()
+            await driver._commit_current_epoch()
             driver._on_worker_exit(RuntimeError("killed"), 9)
 
     async def reset(self, wish, **options):
@@ -194,7 +194,7 @@ class RestartableApp:
             memory.setattr(
                 changelog_reader, "ChangelogReader", lambda _, at, **_how: MemoryReader(log, at)
             )
-            memory.setattr(redrive, "CommandTxnWriter", lambda *_: MemoryToolWriter(log))
+            memory.setattr(redrive, "CliTransactionWriter", lambda *_: MemoryToolWriter(log))
             box, ready = find_ready_dead_letters(log, "shop")
             note = RedriveReceipt(0, "me")
             return redrive.redrive_dead_letters(box, ready, note, lambda *_: None, time_ms)

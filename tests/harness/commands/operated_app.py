@@ -19,7 +19,7 @@ from harness.commands.command_line import run_command
 from harness.waiting import until
 from harness.workers.app_workers import Program
 from onceflow.supervisor.embedded_coordinator import (
-    build_directory_arguments,
+    build_coordinator_directory_args,
     find_running_coordinator,
     run_embedded_coordinator,
 )
@@ -34,7 +34,7 @@ _numbers = itertools.count()
 def running_coordinator(datadir):
     """Run a single-node coordinator, as a worker would have, so that no command starts one."""
     directory = datadir / "coordinator"
-    with run_embedded_coordinator(build_directory_arguments(directory)):
+    with run_embedded_coordinator(build_coordinator_directory_args(directory)):
         until(lambda: find_running_coordinator(directory) is not None)
         yield
 

@@ -23,7 +23,7 @@ from onceflow.coordinator.client import CoordinatorClient
 from onceflow.coordinator.messages import TxnCategory, TxnDecision
 from onceflow.errors import OnceflowError
 from onceflow.supervisor.embedded_coordinator import (
-    build_directory_arguments,
+    build_coordinator_directory_args,
     run_embedded_coordinator,
 )
 from onceflow_consensus.client import ClientOptions
@@ -188,7 +188,7 @@ class HostedSingleNode:
 
     def __enter__(self):
         address = self._stack.enter_context(
-            run_embedded_coordinator(build_directory_arguments(self._directory))
+            run_embedded_coordinator(build_coordinator_directory_args(self._directory))
         )
         self._passage = SingleLinkProxy(int(address.rpartition(":")[2]))
         self._loop.run(self._passage.open())

@@ -16,16 +16,16 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Self
 
 from harness.consensus.process_cluster import HOST
-from onceflow.cli.meta_options import ConnectionOptions
+from onceflow.cli.meta_options import CoordinatorConnectionOptions
 from onceflow.cli.meta_requests import stream_node_responses
 from onceflow_consensus.client import ClientOptions, GroupClient
 from onceflow_consensus.errors import ConsensusError, GroupUnreachable, SessionLost
 from onceflow_consensus.kv import (
-    CompareValue,
-    Found,
     Get,
+    GetValueResponse,
+    KeyWrittenResponse,
     Put,
-    Written,
+    PutIfValueMatches,
     decode_response,
     encode_command,
     encode_query,
@@ -33,7 +33,7 @@ from onceflow_consensus.kv import (
 from onceflow_consensus.testing.history import parse_history
 from onceflow_consensus.testing.linearizability import find_linearizability_violation
 from onceflow_consensus.transport.addresses import parse_address
-from onceflow_consensus.transport.codec import Consistency, ReadRequest
+from onceflow_consensus.transport.codec import QueryConsistencyLevel, ReadRequest
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -116,12 +116,14 @@ class HistoryRecorder:
         """Read from one fixed node, even if it is not the leader, was frozen or is cut off."""
         chance = random.Random(self._seed * 1_000 + 900 + member)
         process = next(self._processes)
-        options = ConnectionOptions(
+        options = CoordinatorConnectionOptions(
             endpoints=f"{HOST}:{self._group.client_ports[member]}"
         ).to_client_options()
         while not self._is_over:
             key = chance.choice(self._keys)
-            request = ReadRequest(1, Consistency.LINEARIZABLE, [encode_query(Get(key.encode()))])
+            request = ReadRequest(
+                1, QueryConsistencyLevel.LINEARIZABLE, [encode_query(Get(key.encode()))]
+            )
             self._note(process, "invoke", "read", key, None)
             try:
                 async with (
@@ -145,16 +147,16 @@ class HistoryRecorder:
     async def _carry_out(self, client: GroupClient, op: str, key: str, told) -> tuple[str, object]:
         if op == "read":
             answer = decode_response(await client.query(encode_query(Get(key.encode()))))
-            assert isinstance(answer, Found)
+            assert isinstance(answer, GetValueResponse)
             return "ok", json.loads(answer.value) if answer.version else None
         if op == "write":
             command = Put(key.encode(), json.dumps(told).encode())
         else:
             expected, value = told
             before = None if expected is None else json.dumps(expected).encode()
-            command = CompareValue(key.encode(), before, json.dumps(value).encode())
+            command = PutIfValueMatches(key.encode(), before, json.dumps(value).encode())
         response = decode_response(await client.submit(encode_command(command)))
-        return ("ok" if isinstance(response, Written) else "fail"), told
+        return ("ok" if isinstance(response, KeyWrittenResponse) else "fail"), told
 
     def _note(self, process: int, kind: str, op: str, key: str, value: object) -> None:
         self.lines.append(

@@ -12,7 +12,7 @@ import msgspec
 from harness.awaiting import until
 from onceflow.localkafka.cluster_config import find_free_ports
 from onceflow_consensus.client import ClientOptions, GroupClient
-from onceflow_consensus.kv import Found, Get, KeyValueMachine, Put
+from onceflow_consensus.kv import Get, GetValueResponse, KeyValueMachine, Put
 from onceflow_consensus.raft.state import Role
 from onceflow_consensus.replica import Engine
 from onceflow_consensus.server import ServerOptions, Start, start_member
@@ -160,7 +160,7 @@ def expire_election_timeout(member) -> None:
 
 
 async def read(client: GroupClient, key: bytes, *how) -> bytes:
-    return msgspec.msgpack.decode(await client.query(get(key), *how), type=Found).value
+    return msgspec.msgpack.decode(await client.query(get(key), *how), type=GetValueResponse).value
 
 
 async def status(client: GroupClient, make) -> dict:

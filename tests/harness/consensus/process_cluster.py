@@ -16,14 +16,14 @@ from typing import TYPE_CHECKING
 from harness.commands.command_line import run_command
 from harness.consensus.links import LinkState, NodeProxy
 from harness.workers.fork_server import ForkedProcess, script
-from onceflow.cli.meta_options import ConnectionOptions
+from onceflow.cli.meta_options import CoordinatorConnectionOptions
 from onceflow.localkafka.cluster_config import find_free_ports
 from onceflow_consensus.client import ClientOptions, GroupClient
 from onceflow_consensus.errors import GroupUnreachable
-from onceflow_consensus.kv import Put, Scan, encode_command, encode_query
+from onceflow_consensus.kv import PrefixScanQuery, Put, encode_command, encode_query
 from onceflow_consensus.limits import KEPT_LOG_BYTES, MAX_VALUE_BYTES
 from onceflow_consensus.transport.addresses import parse_address
-from onceflow_consensus.transport.codec import Consistency, StatusRequest
+from onceflow_consensus.transport.codec import QueryConsistencyLevel, StatusRequest
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -149,11 +149,15 @@ class ProcessCluster:
     async def state(self, member: int) -> bytes:
         """Return a node's entire local state, using a stale read."""
         async with GroupClient(self._reach(member, READY_S)) as client:
-            return await client.query(encode_query(Scan(b"")), Consistency.STALE)
+            return await client.query(
+                encode_query(PrefixScanQuery(b"")), QueryConsistencyLevel.STALE
+            )
 
     def _reach(self, member: int, timeout_s: float) -> ClientOptions:
         endpoint = f"{HOST}:{self.client_ports[member]}"
-        return ConnectionOptions(endpoints=endpoint, timeout_s=timeout_s).to_client_options()
+        return CoordinatorConnectionOptions(
+            endpoints=endpoint, timeout_s=timeout_s
+        ).to_client_options()
 
     async def write_much(self) -> None:
         """Write more than the log retains before a snapshot, all to one key."""

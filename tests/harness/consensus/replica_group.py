@@ -18,7 +18,7 @@ from onceflow_consensus.raft.messages import (
     RaftSnapshot,
 )
 from onceflow_consensus.raft.options import RaftOptions, StorageMode
-from onceflow_consensus.raft.ready import SendReport
+from onceflow_consensus.raft.ready import PeerSendResult
 from onceflow_consensus.raft.state import Role
 from onceflow_consensus.replica import start_replica
 from onceflow_consensus.testing.memory_disk import MemoryLog
@@ -148,7 +148,9 @@ class ReplicaGroup:
             sends_state = message.raft_snapshot is not None and message.to not in LOCAL_THREADS
             if sends_state and message.sender in self.replicas:
                 is_lost = (message.sender, message.to) in self.cuts
-                report = SendReport.SNAPSHOT_FAILED if is_lost else SendReport.SNAPSHOT_DELIVERED
+                report = (
+                    PeerSendResult.SNAPSHOT_FAILED if is_lost else PeerSendResult.SNAPSHOT_DELIVERED
+                )
                 self.replicas[message.sender].report(message.to, report)
 
     def work(self, peer):

@@ -12,9 +12,9 @@ from contextlib import contextmanager
 import faust
 
 from harness.state.task_stores import BUDGET_BYTES, TRUSTED_FOR_MS
-from onceflow.engine.event_time.callbacks import CallbackRunner, SkippedCallbacks
+from onceflow.engine.event_time.callbacks import FailedCallbackTracker, WindowAndTimerCallbackRunner
 from onceflow.engine.event_time.window_closing import close_due_entries
-from onceflow.engine.execution.event import RecordEvent, RecordRef, current_event_ref
+from onceflow.engine.execution.event import CurrentRecordWeakRef, RecordEvent, current_event_ref
 from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.stores.task import Task
@@ -85,7 +85,7 @@ class TableDriver:
         rest = records[position:]
         loader = RestoreLoader(store, table.name, table.layout)
         offsets = range(position, len(records))
-        pieces = loader.load_in_chunks(
+        pieces = loader.write_changelog_in_chunks(
             [key for key, _ in rest], [value for _, value in rest], offsets, now_ms=self.now_ms
         )
         for _ in pieces:
@@ -107,7 +107,7 @@ class TableDriver:
         event = RecordEvent(
             self.topic, InFlightBatch(run, self.runtime.gate.attempt_id, 1), 0, value
         )
-        token = current_event_ref.set(RecordRef(event))
+        token = current_event_ref.set(CurrentRecordWeakRef(event))
         try:
             yield event
         finally:
@@ -118,19 +118,19 @@ class TableDriver:
         """Seal, commit and apply an epoch; returns its changelog records by (table, partition)."""
         produced = {}
         runtime = self.runtime
-        callbacks = CallbackRunner(
+        callbacks = WindowAndTimerCallbackRunner(
             runtime.context,
             runtime.state_registry,
             runtime.sender,
             runtime.tasks.open,
-            SkippedCallbacks(),
+            FailedCallbackTracker(),
         )
         await close_due_entries(callbacks, self.runtime.tasks.watermarks)
         changes = {}
         for table in self.tables:
             for number, rows in table.seal().items():
                 where = (table.name, number)
-                records = list(zip(rows.changelog_keys, rows.produced_values(), strict=True))
+                records = list(zip(rows.changelog_keys, rows.get_changelog_values(), strict=True))
                 produced[where] = records
                 self.changelogs.setdefault(where, []).extend(records)
                 changes.setdefault(number, {})[table.name] = _changes(

@@ -356,7 +356,7 @@ class Broker(Clients):
         """Wait until all partitions of a new topic accept requests."""
 
         def ask():
-            # If ListOffsets came first, the client could cache that the topic does not exist.
+            # If ListOffsetsQuery came first, the client could cache that the topic does not exist.
             found = result(self.admin.describe_topics(TopicCollection([name])))
             for partition in found.partitions:
                 self.end(name, partition.id)
@@ -364,7 +364,7 @@ class Broker(Clients):
         wait_until(lambda: failure(ask) is None)
 
     def offset(self, topic, spec, partition=0, isolation=IsolationLevel.READ_UNCOMMITTED):
-        """Return the response to a ListOffsets request."""
+        """Return the response to a ListOffsetsQuery request."""
         wanted = {TopicPartition(topic, partition): spec}
         asked = self.admin.list_offsets(wanted, isolation_level=isolation, request_timeout=30)
         return result(asked).offset

@@ -10,8 +10,8 @@ from onceflow.observe.health import HeartbeatSource, TaskState, WorkerHealth, Wo
 from onceflow.observe.node_monitoring import (
     NodeIdentity,
     NodeMonitor,
-    NodeReport,
     NodeStatusDetails,
+    NodeStatusReport,
 )
 from onceflow.observe.status_snapshot import (
     ConsumerGroupRow,
@@ -19,17 +19,17 @@ from onceflow.observe.status_snapshot import (
     CoordinatorNodeRow,
     DiagramEdge,
     DiagramNode,
-    EndedEpoch,
-    InDoubtRow,
-    NodeKind,
-    PartitionRow,
+    DiagramNodeKind,
+    FinishedEpochSummary,
+    GroupMemberStatusRow,
+    InDoubtTransactionRow,
     PartitionState,
+    PartitionStatusRow,
     TopologyDiagram,
     TruncatedRows,
-    WorkerFacts,
     WorkerIdentity,
-    WorkerRow,
-    WorkerStatusBoard,
+    WorkerStatusTracker,
+    WorkerStatusValues,
     truncate_rows,
 )
 
@@ -55,18 +55,20 @@ def identity() -> WorkerIdentity:
 
 def topology(name: str = "airports") -> TopologyDiagram:
     nodes = [
-        DiagramNode("topic:flights", NodeKind.TOPIC, "flights", "6 partitions"),
-        DiagramNode("topic:weather", NodeKind.TOPIC, "weather", "6 partitions"),
-        DiagramNode("agent:shop.enrich", NodeKind.AGENT, "shop.enrich"),
-        DiagramNode("agent:shop.count", NodeKind.AGENT, "shop.count", "2 actors"),
-        DiagramNode("table:weather-by-hour", NodeKind.TABLE, "weather-by-hour", "Table"),
-        DiagramNode("table:delays", NodeKind.TABLE, "delays", "windowed aggregate"),
+        DiagramNode("topic:flights", DiagramNodeKind.TOPIC, "flights", "6 partitions"),
+        DiagramNode("topic:weather", DiagramNodeKind.TOPIC, "weather", "6 partitions"),
+        DiagramNode("agent:shop.enrich", DiagramNodeKind.AGENT, "shop.enrich"),
+        DiagramNode("agent:shop.count", DiagramNodeKind.AGENT, "shop.count", "2 actors"),
+        DiagramNode("table:weather-by-hour", DiagramNodeKind.TABLE, "weather-by-hour", "Table"),
+        DiagramNode("table:delays", DiagramNodeKind.TABLE, "delays", "windowed aggregate"),
         DiagramNode(
-            "topic:enriched", NodeKind.TOPIC, "enriched-flights-of-the-day", "6 partitions"
+            "topic:enriched", DiagramNodeKind.TOPIC, "enriched-flights-of-the-day", "6 partitions"
         ),
-        DiagramNode("topic:delays", NodeKind.TOPIC, "delays-per-hour", "6 partitions"),
-        DiagramNode("sink:a", NodeKind.SINK, name, "PostgreSQL, two-phase"),
-        DiagramNode("sink:b", NodeKind.SINK, "sqlite_1f3a", "SQLite shop.db, outbox", "statistics"),
+        DiagramNode("topic:delays", DiagramNodeKind.TOPIC, "delays-per-hour", "6 partitions"),
+        DiagramNode("sink:a", DiagramNodeKind.SINK, name, "PostgreSQL, two-phase"),
+        DiagramNode(
+            "sink:b", DiagramNodeKind.SINK, "sqlite_1f3a", "SQLite shop.db, outbox", "statistics"
+        ),
     ]
     ways = [
         ("topic:flights", "agent:shop.enrich"),
@@ -100,13 +102,15 @@ def members(reachable: int = 3) -> tuple[CoordinatorNodeRow, ...]:
 
 def sample_workers(left: tuple[str, ...] = ()) -> ConsumerGroupRow:
     rows = [
-        WorkerRow(f"worker-{number}", "onceflow-0.1.0", f"10.0.1.{number}", 6 - number, number == 0)
+        GroupMemberStatusRow(
+            f"worker-{number}", "onceflow-0.1.0", f"10.0.1.{number}", 6 - number, number == 0
+        )
         for number in range(3)
     ]
     return ConsumerGroupRow("stable", "", truncate_rows(rows), truncate_rows(left))
 
 
-def add_ended_epochs(board: WorkerStatusBoard, count: int = 24) -> None:
+def add_ended_epochs(board: WorkerStatusTracker, count: int = 24) -> None:
     for number in range(1, count + 1):
         phases = {
             "process": 0.075 + 0.001 * (number * 7 % 23),
@@ -118,7 +122,7 @@ def add_ended_epochs(board: WorkerStatusBoard, count: int = 24) -> None:
         }
         outcome = "aborted" if number == count - 6 else "committed"
         records = 0 if outcome == "aborted" else 1_200 + number * 31 % 97
-        ended = EndedEpoch(
+        ended = FinishedEpochSummary(
             18_200 + number,
             outcome,
             NOW_S + number / 10,
@@ -131,7 +135,7 @@ def add_ended_epochs(board: WorkerStatusBoard, count: int = 24) -> None:
 
 
 def partition(number: int, state: PartitionState = PartitionState.RUNNING, why: str = ""):
-    return PartitionRow(
+    return PartitionStatusRow(
         topic="flights",
         partition=number,
         task=f"6_{number}",
@@ -145,19 +149,21 @@ def partition(number: int, state: PartitionState = PartitionState.RUNNING, why: 
     )
 
 
-def board_with_history(health: WorkerHealth, lag: int) -> WorkerStatusBoard:
+def board_with_history(health: WorkerHealth, lag: int) -> WorkerStatusTracker:
     """Return the status of a worker that has run for ten minutes and now has this lag."""
     shift_s = [-600.0]
-    board = WorkerStatusBoard(health, clock=lambda: time.monotonic() + shift_s[0])
+    board = WorkerStatusTracker(health, clock=lambda: time.monotonic() + shift_s[0])
     for step in range(121):
         shift_s[0] = -600.0 + 5 * step
         busy = 1 + math.sin(step / 9) / 3 + (step * 37 % 11) / 60
-        board.record_epoch(EndedEpoch(step, "committed", NOW_S, 0.1, 0.0, {}, int(58_000 * busy)))
+        board.record_epoch(
+            FinishedEpochSummary(step, "committed", NOW_S, 0.1, 0.0, {}, int(58_000 * busy))
+        )
         board.sample_lag(lag if step > 90 else lag // 20 + step * 13 % 29)
     return board
 
 
-def healthy_worker() -> WorkerStatusBoard:
+def healthy_worker() -> WorkerStatusTracker:
     """A worker that keeps up."""
     health = WorkerHealth()
     for source in HeartbeatSource:
@@ -174,12 +180,12 @@ def healthy_worker() -> WorkerStatusBoard:
     rows = [partition(number) for number in range(6)]
     group = CoordinatorClusterRow("onceflow", True, 0, 0, 14, members())
     board.publish(
-        WorkerFacts(truncate_rows(rows), 0, 2259, 0.8, group=group, crew=sample_workers())
+        WorkerStatusValues(truncate_rows(rows), 0, 2259, 0.8, group=group, crew=sample_workers())
     )
     return board
 
 
-def troubled_worker(name: str = "airports") -> WorkerStatusBoard:
+def troubled_worker(name: str = "airports") -> WorkerStatusTracker:
     """A worker that has every kind of problem at the same time."""
     health = WorkerHealth()
     health.set_assigned_tasks([TaskId(6, number) for number in range(6)])
@@ -204,7 +210,7 @@ def troubled_worker(name: str = "airports") -> WorkerStatusBoard:
         partition(5, PartitionState.RESTORING, "its state is being restored from the changelogs"),
         *(partition(number) for number in (2, 3, 4)),
     ]
-    doubt = InDoubtRow(
+    doubt = InDoubtTransactionRow(
         id="18199@c7Qx0aTr4wYz",
         worker="worker-0",
         is_own=True,
@@ -215,7 +221,7 @@ def troubled_worker(name: str = "airports") -> WorkerStatusBoard:
     )
     group = CoordinatorClusterRow("onceflow", True, 3, 0, 14, members(2))
     board.publish(
-        WorkerFacts(
+        WorkerStatusValues(
             truncate_rows(rows),
             2,
             2259,
@@ -253,5 +259,5 @@ def leading_member() -> NodeMonitor:
             contradicted=0,
             workers=4,
         )
-        view.publish(NodeReport({}, raft_leader, 0, seen=seen), NOW_S + term)
+        view.publish(NodeStatusReport({}, raft_leader, 0, seen=seen), NOW_S + term)
     return view

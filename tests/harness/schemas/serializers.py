@@ -13,7 +13,7 @@ from confluent_kafka.serialization import MessageField, SerializationContext
 
 import onceflow
 from onceflow.engine.clients.context import get_context
-from onceflow.engine.serde.schema_codec import TopicSchemas
+from onceflow.engine.serde.schema_codec import TopicSchemaSerdes
 from onceflow.schemas.registered_schema import encode_schema_prefix
 
 SERIALIZERS = {"AVRO": "avro", "JSON": "json-schema", "PROTOBUF": "protobuf"}
@@ -62,7 +62,7 @@ class OnceflowSerde:
                 known.append(SchemaReference(name, subject, 1))
             number = self.client.register_schema(self.subject, Schema(schema, kind, known))
             self.prefix = encode_schema_prefix(number)
-        self._part = TopicSchemas.from_faust_schema(app, topic.schema, self.topic).values
+        self._part = TopicSchemaSerdes.from_faust_schema(app, topic.schema, self.topic).values
 
     def write(self, value: Any) -> bytes:
         if self._part.write is None:

@@ -19,7 +19,7 @@ from harness.workers.app_workers import LONG_TIMEOUTS, Worker
 from onceflow.decisions.commit.marker import parse_marker
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import CommittedOffsetReader, OffsetStability
+from onceflow.kafka.offsets import CommittedOffsetReader, OffsetReadConsistency
 from onceflow.sinks.gid import Scope
 
 TESTS = Path(__file__).resolve().parents[2]
@@ -231,7 +231,7 @@ class SinkRun:
     def owners(self):
         """Return the incarnation that last claimed each input partition."""
         wanted = frozenset(Partition(f"{self.app_id}-in", number) for number in range(PARTITIONS))
-        found = self._offsets.read_blocking(self.app_id, wanted, OffsetStability.LATEST)
+        found = self._offsets.read_blocking(self.app_id, wanted, OffsetReadConsistency.LATEST)
         markers = {partition.number: parse_marker(at.metadata) for partition, at in found.items()}
         return {number: marker and marker.incarnation for number, marker in markers.items()}
 

@@ -13,13 +13,13 @@ from collections import Counter, defaultdict
 from harness.kafka.topics import read_committed_records
 from harness.sinks.fault_run import PARTITIONS, STEP_MS, SinkRun
 from harness.sinks.sink_contents import Store
-from onceflow.decisions.commit.marker import ReleaseState, parse_marker
+from onceflow.decisions.commit.marker import PartitionReleaseState, parse_marker
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import CommittedOffsetReader, OffsetStability
+from onceflow.kafka.offsets import CommittedOffsetReader, OffsetReadConsistency
 from onceflow.state.database import StoreMemoryBudget
 from onceflow.state.keys import from_changelog_key
 from onceflow.state.task_store import StoreIdentity, TaskStore
@@ -109,7 +109,7 @@ class TopicRun(SinkRun):
         self.wait_rows()
         for table in TABLES:
             traces.read(f"{table}-changelog")
-        self._offsets.read_blocking(self.app_id, sources, OffsetStability.STABLE)
+        self._offsets.read_blocking(self.app_id, sources, OffsetReadConsistency.STABLE)
 
     def problems(self):
         return super().problems() + RunStateChecker(self).problems()
@@ -207,13 +207,13 @@ class RunStateChecker:
         ends = Counter(sent.partition for sent in self.run.sent)
         wanted = {Partition(f"{self.run.app_id}-in", number): n for number, n in ends.items()}
         reader = CommittedOffsetReader(ClientConfig(self.run.bootstrap))
-        found = await reader.fetch_committed(self.run.app_id, wanted, OffsetStability.STABLE)
+        found = await reader.fetch_committed(self.run.app_id, wanted, OffsetReadConsistency.STABLE)
         await asyncio.to_thread(reader.close)
         for partition, offset in wanted.items():
             marker = parse_marker(found[partition].metadata)
             if found[partition].offset != offset:
                 self.found.append(f"{partition} is committed at {found[partition].offset}")
-            if marker is None or marker.released is not ReleaseState.RELEASED:
+            if marker is None or marker.released is not PartitionReleaseState.RELEASED:
                 self.found.append(f"{partition} was not released: {found[partition].metadata}")
 
     def _stores(self):

@@ -16,7 +16,7 @@ from typing import Any
 import onceflow
 from onceflow.decisions.commit import branch_recovery
 from onceflow.decisions.commit.crash_points import CrashPoint
-from onceflow.engine.delivery.branch_resolution import scan_branches
+from onceflow.engine.delivery.branch_resolution import resolve_orphaned_sink_txns
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.environment import env
 from onceflow.errors import ParticipantUnavailable
@@ -370,7 +370,7 @@ def scan_during_commit(simulation: Simulation) -> None:
 
     def scan(owner: SimulatedWorker) -> None:
         [other] = [each for each in workers if each is not owner]
-        other.call(lambda app: scan_branches(get_runtime(app).branches), PATIENCE_S)
+        other.call(lambda app: resolve_orphaned_sink_txns(get_runtime(app).branches), PATIENCE_S)
 
     script.once(CrashPoint.AFTER_PREPARE, scan)
     script.finish()
@@ -388,9 +388,9 @@ def scan_during_claim(simulation: Simulation) -> None:
 
     async def scan(app: Any) -> None:
         runtime = get_runtime(app)
-        steps = branch_recovery.scan_branches(runtime.context.incarnation)
+        steps = branch_recovery.resolve_orphaned_sink_txns(runtime.context.incarnation)
         effect = next(steps)
-        while not isinstance(effect, branch_recovery.OrphanScanFinished):
+        while not isinstance(effect, branch_recovery.OrphanedSinkTxnScanFinished):
             answer = await runtime.branches.perform(effect)
             if isinstance(effect, branch_recovery.FenceIncarnations):
                 fenced.set()

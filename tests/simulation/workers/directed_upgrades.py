@@ -150,7 +150,7 @@ def worker_learns_of_cutover_late(simulation: Simulation) -> None:
     for worker in workers:
         worker.start()
     simulation.sleep(2)
-    disturb_looks = partial(kafka.network.disturb_all, workers[0].process, "ListOffsets")
+    disturb_looks = partial(kafka.network.disturb_all, workers[0].process, "ListOffsetsQuery")
 
     def on_commit(transaction: CommittedTransaction) -> None:
         if any(b'"marker":"rests"' in (each.value or b"") for each in transaction.records):

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from onceflow.engine.failures import dead_letters
 from onceflow.ids import Partition
 from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLine
+from onceflow.observe.logs import StructuredLogMessage
 from onceflow.simulation.kafka import CommittedTransaction, StoredRecord
 from onceflow.simulation.simulation import Simulation
 from simulation.workers.library import SENTINEL
@@ -130,7 +130,10 @@ class Ledger:
         self.offsets |= {partition: at.offset or 0 for partition, at in committed.items()}
 
     def add_log(self, record: logging.LogRecord) -> None:
-        if isinstance(record.msg, EventLine) and record.msg.event is LogEvent.RECORD_SKIPPED:
+        if (
+            isinstance(record.msg, StructuredLogMessage)
+            and record.msg.event is LogEvent.RECORD_SKIPPED
+        ):
             keys: Any = record.msg.keys
             position = Position(keys["topic"], keys["partition"], keys["offset"])
             self.skipped[keys["agent"], position].append(keys["error"])

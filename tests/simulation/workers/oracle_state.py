@@ -11,7 +11,11 @@ from typing import Any
 
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.row_layouts import create_row_decoder
-from onceflow.operate.state.table_reader import StateRow, TableChangelogSource, materialize_rows
+from onceflow.operate.state.table_reader import (
+    StateRow,
+    TableChangelogSource,
+    materialize_entries_from_changelog,
+)
 from onceflow.simulation.kafka import Cluster
 from onceflow.simulation.simulation import GuaranteeViolation
 from onceflow.simulation.sinks import SimulatedDatabase
@@ -113,7 +117,7 @@ def _changelog_rows(plan: Plan, kafka: Cluster, table: Any) -> list[StateRow]:
     for number in numbers:
         records = [each for each in kafka.records(topic) if each.partition == number]
         changes = [each.key for each in records], [each.value for each in records]
-        rows += materialize_rows(source, number, [changes], ROWS_MAX)
+        rows += materialize_entries_from_changelog(source, number, [changes], ROWS_MAX)
     return [row for row in rows if f"{SENTINEL}-" not in str(row)]
 
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from onceflow.decisions.commit.crash_points import CrashPoint
-from onceflow.decisions.commit.marker import CommitMarker, ReleaseState, parse_marker
+from onceflow.decisions.commit.marker import CommitMarker, PartitionReleaseState, parse_marker
 from onceflow.ids import BranchId, Incarnation, Partition
 from onceflow.operate.reset.execute import RESET_WRITER_NAME
 from onceflow.simulation.kafka import CommittedTransaction
@@ -91,7 +91,9 @@ class ProtocolChecker:
             if previous is not None and previous.marker.incarnation != marker.incarnation:
                 self._check_claim(partition, previous)
             self._last[partition] = _Commit(marker, name, producer_epoch)
-        if markers and all(each.released is ReleaseState.HELD for each in markers.values()):
+        if markers and all(
+            each.released is PartitionReleaseState.HELD for each in markers.values()
+        ):
             self._check_owner(list(markers.values()))
 
     def _check_claim(self, partition: Partition, previous: _Commit) -> None:
@@ -99,7 +101,7 @@ class ProtocolChecker:
         owner, detail = previous.marker.incarnation, f"{partition} after {previous}"
         if database is not None and previous.branch in database.prepared:
             report("INV-2PC-5: claimed before the sink was resolved", detail)
-        if previous.marker.released is not ReleaseState.HELD:
+        if previous.marker.released is not PartitionReleaseState.HELD:
             return
         self._superseded.add(owner)
         producer_epoch = self._simulation.kafka.producer_epoch(previous.transactional_id)

@@ -209,7 +209,7 @@ class _Run:
             if runtime := worker.runtime:
                 assigned = sorted(map(tuple, runtime.membership.assigned))
                 states.append(
-                    f"{worker} has {assigned} and waits for {runtime.gate.list_drain_blockers()}"
+                    f"{worker} has {assigned} and waits for {runtime.gate.list_commit_blockers()}"
                 )
             else:
                 states.append(f"{worker} is down")

@@ -11,7 +11,7 @@ from typing import Any
 
 from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.clients.context import dead_letter_topic_name
-from onceflow.engine.runtime.runtime import Runtime, get_runtime
+from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.errors import DataAtRisk, OnceflowError
 from onceflow.kafka.offsets import OffsetsPending
 from onceflow.operate.upgrade.cutover import CutoverOptions, cut_over, roll_back
@@ -43,7 +43,7 @@ REPEAT_S = 1.0
 SESSION_S = 2.0
 """Sessions expire early, because a wait with polling workers costs most of a run's CPU time."""
 
-Command = Callable[[Runtime], Awaitable[Any]]
+Command = Callable[[EngineRuntime], Awaitable[Any]]
 
 _REORDERED_LIST = re.compile(r"The rebuilt table (list|nested|model)_\w+ is computed from several")
 """A refusal that is right: timing decides the order of the tags in these tables."""
@@ -250,7 +250,7 @@ class Upgrader:
 
         options = CutoverOptions(wait_s=WAIT_S)
 
-        async def command(runtime: Runtime) -> None:
+        async def command(runtime: EngineRuntime) -> None:
             try:
                 await switch(runtime, options, self._say)
             except DataAtRisk as error:
@@ -270,7 +270,7 @@ class Upgrader:
         queues = (dead_letter_topic_name(app_id(each.number)) for each in earlier)
         options = UpgradeFinishOptions(accept=any(map(kafka.records, queues)))
 
-        async def command(runtime: Runtime) -> None:
+        async def command(runtime: EngineRuntime) -> None:
             await execute_upgrade_finish(
                 runtime, await plan_upgrade_finish(runtime, options), self._say
             )

@@ -23,7 +23,7 @@ from pydantic import AliasPath, BaseModel, Field, RootModel, SecretStr
 
 import onceflow
 from onceflow.columns.json_parsing import read_json
-from onceflow.columns.model_decoding import DataOrigin, ModelReader, to_stored_form
+from onceflow.columns.model_decoding import ModelDataOrigin, ModelReader, to_table_storage_form
 from onceflow.engine.serde.json_codec import install_json_codec, write_json
 from onceflow.engine.serde.schema_codec import describe_model_fields, to_plain_data
 from onceflow.engine.stores.value_codec import ValueCodec
@@ -32,8 +32,8 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.sinks import sqlite
 from onceflow.sinks.files.formats import JsonFormat
 from onceflow.sinks.mysql import rows
-from onceflow.sinks.postgresql.type_encoding import ColumnKind, format_column_value
-from onceflow.sinks.rows import to_row_items
+from onceflow.sinks.postgresql.type_encoding import ColumnTypeCategory, format_column_value
+from onceflow.sinks.rows import to_rows_or_deletions
 from onceflow.testing import TopologyDriver
 
 with warnings.catch_warnings(action="ignore"):
@@ -239,7 +239,10 @@ def test_a_strict_model_is_made_from_the_values_of_other_formats():
 
 def test_a_stored_value_is_read_without_aliases():
     assert (
-        ModelReader(Checked, DataOrigin.STORED).read(write_json(to_stored_form(CHECKED))) == CHECKED
+        ModelReader(Checked, ModelDataOrigin.STORED).read(
+            write_json(to_table_storage_form(CHECKED))
+        )
+        == CHECKED
     )
 
 
@@ -290,7 +293,7 @@ def test_an_object_has_the_same_json_in_topics_and_in_sinks(value, form):
     texts = [
         app.topic("untyped").codecs.encode_value(row),
         app.topic("typed", value_type=dict[str, list[type(value)]]).codecs.encode_value(row),
-        format_column_value(ColumnKind.JSON, row),
+        format_column_value(ColumnTypeCategory.JSON, row),
         f'{{"inside":[{sqlite._to_sqlite_value(value)}]}}',
         '{{"inside":[{}]}}'.format(rows._format_json(None, value).strip("'")),
         *part.pieces,
@@ -299,12 +302,14 @@ def test_an_object_has_the_same_json_in_topics_and_in_sinks(value, form):
 
 
 def test_columns_have_the_names_of_fields_and_native_values():
-    assert to_row_items(INVOICE) == [
+    assert to_rows_or_deletions(INVOICE) == [
         {"net": Decimal("1.50"), "lines": [{"amountCents": 5}], "coupon": "x", "gross": 3}
     ]
-    assert to_row_items(CHECKED) == [{"cents": 5}]
+    assert to_rows_or_deletions(CHECKED) == [{"cents": 5}]
     shop = pydantic.create_model("Shop", url=(pydantic.AnyUrl, ...), key=(SecretStr, ...))
-    assert to_row_items(shop(url="a://b", key="k")) == [{"url": "a://b", "key": SecretStr("k")}]
+    assert to_rows_or_deletions(shop(url="a://b", key="k")) == [
+        {"url": "a://b", "key": SecretStr("k")}
+    ]
 
 
 def test_a_schema_has_the_members_that_are_written():
@@ -323,7 +328,7 @@ def test_a_schema_has_the_members_that_are_written():
 def test_infinity_never_becomes_null(value):
     assert b"Infinity" in write_json({"inside": value})
     with pytest.raises(SerializationError, match="infinite"):
-        format_column_value(ColumnKind.JSON, {"inside": value})
+        format_column_value(ColumnTypeCategory.JSON, {"inside": value})
 
 
 def test_a_dataclass_is_written_as_by_faust():

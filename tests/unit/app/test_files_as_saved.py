@@ -14,7 +14,11 @@ from onceflow.http.access_control import HttpSecurity
 from onceflow.settings import HttpExposure, Settings
 from onceflow_consensus.errors import InvalidOptions
 from onceflow_consensus.testing import casefile, trace_judge
-from onceflow_consensus.testing.history import HistoryUnreadable, parse_history, run_history_checker
+from onceflow_consensus.testing.history import (
+    UncheckableHistoryError,
+    parse_history,
+    run_history_checker,
+)
 from onceflow_consensus.transport.addresses import TlsFiles, create_server_tls_context
 
 SAVED = {
@@ -131,5 +135,5 @@ def test_an_encrypted_key_is_rejected_instead_of_prompting(tmp_path):
 
 @pytest.mark.parametrize("time", ["Infinity", "NaN", "1e999", "true", "null", '"1"'])
 def test_a_history_with_unusable_times_names_the_line(time):
-    with pytest.raises(HistoryUnreadable, match="line 1: the time is not a number"):
+    with pytest.raises(UncheckableHistoryError, match="line 1: the time is not a number"):
         parse_history(f'{{"process":1,"type":"invoke","op":"read","key":1,"time":{time}}}')

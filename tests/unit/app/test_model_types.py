@@ -13,7 +13,7 @@ import pydantic
 import pytest
 
 import onceflow
-from onceflow.sinks.rows import to_row_items
+from onceflow.sinks.rows import to_rows_or_deletions
 from onceflow.testing import TopologyDriver
 
 
@@ -109,7 +109,7 @@ def test_a_class_round_trips_in_topics_and_tables(make, tmp_path):
 
 @pytest.mark.parametrize("kind", CLASSES)
 def test_an_object_is_a_row_of_a_sink(kind):
-    assert [dict(row) for row in to_row_items(kind(**fields(3)))] == [fields(3)]
+    assert [dict(row) for row in to_rows_or_deletions(kind(**fields(3)))] == [fields(3)]
 
 
 @pytest.mark.parametrize(

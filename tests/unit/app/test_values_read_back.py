@@ -14,7 +14,7 @@ from typing_extensions import TypedDict
 import onceflow
 from onceflow.engine.serde.key_codecs import build_key_header, decode_key_header
 from onceflow.engine.stores.equal_key_lookup import iter_equal_keys
-from onceflow.engine.stores.table_codec import PlainTableCodec
+from onceflow.engine.stores.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.typed_values import convert_keys_to_declared_types
 from onceflow.errors import SerializationError
 
@@ -78,7 +78,7 @@ class Names(TypedDict):
 
 
 def table_codec(kind=None):
-    return PlainTableCodec(onceflow.App("shop").Table("totals", key_type=kind))
+    return UnwindowedTableCodec(onceflow.App("shop").Table("totals", key_type=kind))
 
 
 def own_codecs(**types):

@@ -47,19 +47,19 @@ def test_a_case_is_read_with_its_words_options_input_and_expected_output():
     "text", ["say\nno separator\n", "say\n----\n----\nopen\n", "say a=(b\n----\nok\n"]
 )
 def test_text_outside_the_format_is_rejected(text):
-    with pytest.raises(casefile.CaseUnreadable):
+    with pytest.raises(casefile.CaseFileFormatError):
         casefile.parse_directives(text)
 
 
 def test_a_repeated_option_is_rejected():
     (directive,) = casefile.parse_directives("committed cfg=(1,2) cfg=(3)\n----\n")
-    with pytest.raises(casefile.CaseUnreadable, match="has an argument twice"):
+    with pytest.raises(casefile.CaseFileFormatError, match="has an argument twice"):
         directive.parse_options({"cfg"})
 
 
 def test_an_unknown_option_is_rejected():
     (directive,) = casefile.parse_directives("say x=1\n----\nok\n")
-    with pytest.raises(casefile.CaseUnreadable, match="no argument 'x'"):
+    with pytest.raises(casefile.CaseFileFormatError, match="no argument 'x'"):
         directive.parse_options({"y"})
 
 

@@ -98,7 +98,7 @@ async def test_a_cancelled_command_keeps_its_sequence_number(commands):
         *add(commands, b"a", deadline_s=1.0),
         *add(commands, b"b", deadline_s=9.0),
     ]
-    commands.fail_timed_out(2.0)
+    commands.fail_timed_out_commands(2.0)
     with pytest.raises(GroupUnreachable, match="may still take effect"):
         await late
     assert not other.done()

@@ -13,7 +13,7 @@ from onceflow_consensus.client import ClientOptions, GroupClient
 from onceflow_consensus.errors import GroupUnreachable
 from onceflow_consensus.limits import MAX_FRAME_BYTES
 from onceflow_consensus.transport.addresses import Address
-from onceflow_consensus.transport.codec import HelloAccepted, encode_message
+from onceflow_consensus.transport.codec import HandshakeAccepted, encode_message
 from onceflow_consensus.transport.connection import encode_frame
 
 SILENCE_S = 0.05
@@ -36,7 +36,7 @@ async def test_the_timeout_for_unresponsive_nodes_grows_up_to_a_limit():
 
     def welcome(_reader, writer):
         writers.append(writer)
-        writer.write(encode_frame(encode_message(HelloAccepted(1, MAX_FRAME_BYTES))))
+        writer.write(encode_frame(encode_message(HandshakeAccepted(1, MAX_FRAME_BYTES))))
 
     server = await asyncio.start_server(welcome, "127.0.0.1", 0)
     async with server:

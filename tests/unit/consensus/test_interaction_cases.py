@@ -62,12 +62,12 @@ TWO = "add-nodes 2 voters=(1,2) index=2\n----\nok\n\n"
     ],
 )
 def test_an_unknown_directive_argument_value_or_replica_is_unreadable(header):
-    with pytest.raises(casefile.CaseUnreadable, match="line 5"):
+    with pytest.raises(casefile.CaseFileFormatError, match="line 5"):
         casefile.run_case_directives(interaction.KIND, f"{TWO}{header}\n----\nok\n")
 
 
 def test_an_unknown_change_is_unreadable():
-    with pytest.raises(casefile.CaseUnreadable, match="unknown change"):
+    with pytest.raises(casefile.CaseFileFormatError, match="unknown change"):
         casefile.run_case_directives(
             interaction.KIND, f"{TWO}propose-conf-change 1\nx3\n----\nok\n"
         )

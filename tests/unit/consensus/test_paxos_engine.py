@@ -10,11 +10,11 @@ import onceflow_consensus
 from harness.consensus.paxos_acceptors import ScriptedPaxosReplica, entries, kinds
 from onceflow_consensus.errors import (
     ConfChangeRefused,
-    DropReason,
     InvalidOptions,
     InvariantViolation,
     MessageRefused,
     ProposalDropped,
+    RequestDropReason,
 )
 from onceflow_consensus.paxos.acceptor import install_snapshot
 from onceflow_consensus.paxos.elections import BallotElection
@@ -23,14 +23,14 @@ from onceflow_consensus.paxos.node import PaxosNode
 from onceflow_consensus.paxos.proposer import _start_accept_phase
 from onceflow_consensus.paxos.state import (
     TRANSITIONS,
+    AcceptorPromise,
     PhaseChangeCause,
-    Promise,
     ProposerPhase,
     next_phase,
 )
 from onceflow_consensus.raft.confchange import (
-    ChangeOp,
     ConfChange,
+    MembershipChangeOp,
     SinglePeerChange,
     create_configuration,
     encode_conf_change,
@@ -43,9 +43,9 @@ from onceflow_consensus.raft.messages import (
     RaftSnapshot,
 )
 from onceflow_consensus.raft.options import RaftOptions, ReadMode, StorageMode
-from onceflow_consensus.raft.ready import SendReport
+from onceflow_consensus.raft.ready import PeerSendResult
 from onceflow_consensus.raft.state import render_mermaid_state_diagram
-from onceflow_consensus.raft.tracker import ProgressState
+from onceflow_consensus.raft.tracker import FollowerReplicationMode
 from onceflow_consensus.testing.memory_disk import MemoryLog
 
 K = PaxosKind
@@ -66,7 +66,7 @@ def test_a_probed_acceptor_is_sent_the_decisions_that_it_missed():
     replica.promise(3)
     replica.node.propose(b"a")
     replica.work()
-    replica.node.report(3, SendReport.UNREACHABLE)
+    replica.node.report(3, PeerSendResult.UNREACHABLE)
     for peer in (2, 3):
         replica.answers(peer)
     replica.node.tick(8)
@@ -181,8 +181,8 @@ def test_acceptors_are_sent_missing_entries_and_probed_again_after_a_loss():
 
 def test_a_probe_without_entries_requests_the_log_position():
     replica = ScriptedPaxosReplica().lead()
-    replica.node.report(2, SendReport.UNREACHABLE)
-    assert replica.state.tracker.progress[2].state is ProgressState.PROBE
+    replica.node.report(2, PeerSendResult.UNREACHABLE)
+    assert replica.state.tracker.progress[2].state is FollowerReplicationMode.PROBE
     for peer in (2, 3):
         replica.answers(peer)
     replica.node.tick(8)
@@ -192,8 +192,8 @@ def test_a_probe_without_entries_requests_the_log_position():
     (again,) = replica.accepted(2, index=2, rejected=True, reject_hint=2)
     assert (again.kind, again.index) == (K.ACCEPT, 2)
     assert [m.to for m in sent if m.kind is K.PREPARE] == [3]
-    replica.node.report(9, SendReport.UNREACHABLE)
-    replica.node.report(9, SendReport.SNAPSHOT_FAILED)
+    replica.node.report(9, PeerSendResult.UNREACHABLE)
+    replica.node.report(9, PeerSendResult.SNAPSHOT_FAILED)
 
 
 def test_a_snapshot_is_sent_to_a_responsive_peer_and_its_outcome_is_reported():
@@ -211,17 +211,17 @@ def test_a_snapshot_is_sent_to_a_responsive_peer_and_its_outcome_is_reported():
     replica.node.tick(8)
     (snap,) = [m for m in replica.work() if m.kind is K.SNAP]
     progress = replica.state.tracker.progress[2]
-    assert (snap.to, progress.state) == (2, ProgressState.SNAPSHOT)
+    assert (snap.to, progress.state) == (2, FollowerReplicationMode.SNAPSHOT)
     replica.node.tick(8)
     assert not [m for m in replica.work() if m.to == 2 and m.kind is K.ACCEPT]
-    replica.node.report(2, SendReport.SNAPSHOT_FAILED)
+    replica.node.report(2, PeerSendResult.SNAPSHOT_FAILED)
     assert progress.next_index == 2
     replica.node.tick(8)
     replica.work()
-    replica.node.report(2, SendReport.SNAPSHOT_DELIVERED)
-    assert (progress.state, progress.next_index) == (ProgressState.PROBE, 5)
+    replica.node.report(2, PeerSendResult.SNAPSHOT_DELIVERED)
+    assert (progress.state, progress.next_index) == (FollowerReplicationMode.PROBE, 5)
     replica.accepted(2, index=4)
-    assert progress.state is ProgressState.REPLICATE
+    assert progress.state is FollowerReplicationMode.REPLICATE
 
 
 def test_a_snapshot_that_arrived_needs_no_report():
@@ -236,9 +236,9 @@ def test_a_snapshot_that_arrived_needs_no_report():
     assert snap.kind is K.SNAP
     progress = replica.state.tracker.progress[2]
     replica.accepted(2, index=2)
-    assert progress.state is ProgressState.SNAPSHOT
+    assert progress.state is FollowerReplicationMode.SNAPSHOT
     replica.accepted(2, index=4)
-    assert progress.state is ProgressState.REPLICATE
+    assert progress.state is FollowerReplicationMode.REPLICATE
 
 
 def test_only_an_entry_of_the_own_ballot_is_decided_by_counting():
@@ -268,7 +268,9 @@ def test_a_log_that_was_longer_before_does_not_count_as_having_accepted():
 
 def test_nothing_is_proposed_after_a_membership_change_until_it_is_applied():
     replica = ScriptedPaxosReplica().lead()
-    replica.node.propose_conf_change(ConfChange((SinglePeerChange(ChangeOp.ADD_LEARNER, 4),)))
+    replica.node.propose_conf_change(
+        ConfChange((SinglePeerChange(MembershipChangeOp.ADD_LEARNER, 4),))
+    )
     replica.work()
     for propose in (
         lambda: replica.node.propose(b"x"),
@@ -276,14 +278,14 @@ def test_nothing_is_proposed_after_a_membership_change_until_it_is_applied():
     ):
         with pytest.raises(ProposalDropped) as dropped:
             propose()
-        assert dropped.value.reason is DropReason.RECONFIGURING
+        assert dropped.value.reason is RequestDropReason.RECONFIGURING
     sent = replica.accepted(2)
     assert 4 in {m.to for m in sent if m.kind is K.PREPARE}
     replica.node.propose(b"x")
 
 
 def test_a_seal_that_a_new_proposer_finds_holds_for_it_as_well():
-    data = encode_conf_change(ConfChange((SinglePeerChange(ChangeOp.ADD_LEARNER, 4),)))
+    data = encode_conf_change(ConfChange((SinglePeerChange(MembershipChangeOp.ADD_LEARNER, 4),)))
     replica = ScriptedPaxosReplica()
     replica.prepare()
     change = Entry(1, 2, EntryKind.CONF_CHANGE_V2, data)
@@ -297,7 +299,7 @@ def test_a_seal_that_a_new_proposer_finds_holds_for_it_as_well():
 
 def test_a_change_is_taken_at_the_end_of_a_proposal_only():
     replica = ScriptedPaxosReplica().lead()
-    data = encode_conf_change(ConfChange((SinglePeerChange(ChangeOp.ADD_LEARNER, 4),)))
+    data = encode_conf_change(ConfChange((SinglePeerChange(MembershipChangeOp.ADD_LEARNER, 4),)))
     change = Entry(kind=EntryKind.CONF_CHANGE_V2, data=data)
     replica.receive(K.PROPOSE, 2, 0, entries=(change, Entry(data=b"x")))
     kept = replica.state.log.slice(3, 5, 10**6)
@@ -321,7 +323,7 @@ def test_a_change_that_a_snapshot_overtook_is_not_applied():
 
 def test_a_transfer_ends_when_its_target_is_no_voter_any_more():
     replica = ScriptedPaxosReplica().lead()
-    replica.node.propose_conf_change(ConfChange((SinglePeerChange(ChangeOp.REMOVE, 3),)))
+    replica.node.propose_conf_change(ConfChange((SinglePeerChange(MembershipChangeOp.REMOVE, 3),)))
     replica.work()
     replica.node.transfer_leadership(3)
     assert replica.node.status.transferee == 3
@@ -407,7 +409,7 @@ def test_an_option_that_the_engine_does_not_have_is_rejected():
 
 def open_too_early(replica):
     replica.prepare()
-    replica.state.proposal.promises[2] = Promise(EntryId(1, 9), 1)
+    replica.state.proposal.promises[2] = AcceptorPromise(EntryId(1, 9), 1)
     _start_accept_phase(replica.state)
 
 

@@ -11,8 +11,8 @@ from onceflow_consensus.errors import (
 from onceflow_consensus.paxos.messages import Ballot, PaxosKind, PaxosMessage
 from onceflow_consensus.paxos.state import ProposerPhase
 from onceflow_consensus.raft.confchange import (
-    ChangeOp,
     ConfChange,
+    MembershipChangeOp,
     SinglePeerChange,
     create_configuration,
     encode_conf_change,
@@ -172,7 +172,7 @@ def test_the_promise_of_a_peer_that_later_rejects_is_not_adopted():
 
 
 def test_a_change_known_to_be_decided_by_another_is_applied_before_the_ballot_is_opened():
-    data = encode_conf_change(ConfChange((SinglePeerChange(ChangeOp.ADD_VOTER, 4),)))
+    data = encode_conf_change(ConfChange((SinglePeerChange(MembershipChangeOp.ADD_VOTER, 4),)))
     replica = ScriptedPaxosReplica()
     replica.log.put((Entry(1, 2, EntryKind.CONF_CHANGE_V2, data),))
     replica = ScriptedPaxosReplica.again(replica)
@@ -190,7 +190,7 @@ def test_a_smaller_membership_may_have_decided_more():
     replica.promise(3)
     replica.accepted(2, index=2)
     replica.accepted(3, index=2)
-    replica.node.propose_conf_change(ConfChange((SinglePeerChange(ChangeOp.REMOVE, 4),)))
+    replica.node.propose_conf_change(ConfChange((SinglePeerChange(MembershipChangeOp.REMOVE, 4),)))
     replica.work()
     replica.accepted(2, index=3)
     ready_before = replica.state.log.commit_index
@@ -208,7 +208,7 @@ def test_a_smaller_membership_may_have_decided_more():
 
 def test_a_proposer_counts_again_when_the_quorum_becomes_smaller():
     # Nothing is proposed after a change, but the next proposer's first entry may stand there.
-    data = encode_conf_change(ConfChange((SinglePeerChange(ChangeOp.REMOVE, 4),)))
+    data = encode_conf_change(ConfChange((SinglePeerChange(MembershipChangeOp.REMOVE, 4),)))
     replica = ScriptedPaxosReplica(voters=(1, 2, 3, 4))
     replica.log.put((Entry(1, 2, EntryKind.CONF_CHANGE_V2, data),))
     replica = ScriptedPaxosReplica.again(replica)
@@ -292,7 +292,7 @@ def test_a_decided_change_that_was_adopted_is_applied_before_the_ballot_is_opene
     replica = ScriptedPaxosReplica()
     replica.node.campaign()
     replica.work()
-    data = encode_conf_change(ConfChange((SinglePeerChange(ChangeOp.ADD_VOTER, 4),)))
+    data = encode_conf_change(ConfChange((SinglePeerChange(MembershipChangeOp.ADD_VOTER, 4),)))
     change = Entry(1, 2, EntryKind.CONF_CHANGE_V2, data)
     message = PaxosMessage(
         K.PROMISE, 2, 1, 2, log_term=1, index=2, entries=(change,), commit_index=2
@@ -311,7 +311,7 @@ def test_a_decided_change_that_was_adopted_is_applied_before_the_ballot_is_opene
 def test_a_proposer_removed_by_the_adopted_log_abandons_its_ballot():
     replica = ScriptedPaxosReplica()
     replica.prepare()
-    data = encode_conf_change(ConfChange((SinglePeerChange(ChangeOp.REMOVE, 1),)))
+    data = encode_conf_change(ConfChange((SinglePeerChange(MembershipChangeOp.REMOVE, 1),)))
     change = Entry(1, 2, EntryKind.CONF_CHANGE_V2, data)
     replica.promise(2, (1, 2), entries=(change,), commit_index=2)
     assert replica.state.phase is ProposerPhase.FOLLOW

@@ -6,9 +6,9 @@ Each test names its section. Where the engine follows etcd-raft instead, the REA
 from __future__ import annotations
 
 from onceflow_consensus.raft.confchange import (
-    ChangeOp,
     ConfChange,
     ConfChangeTransition,
+    MembershipChangeOp,
     SinglePeerChange,
     create_configuration,
 )
@@ -69,7 +69,7 @@ def test_thesis_4_1_one_membership_change_is_under_way_at_a_time(new_replica):
     replica.become_leader()
     replica.acknowledge(2)
     for peer_id in (4, 5):
-        add = ConfChange((SinglePeerChange(ChangeOp.ADD_VOTER, peer_id),))
+        add = ConfChange((SinglePeerChange(MembershipChangeOp.ADD_VOTER, peer_id),))
         replica.node.propose_conf_change(add, as_v1=True)
     replica.work()
     replica.acknowledge(2)
@@ -83,7 +83,7 @@ def test_thesis_4_1_one_membership_change_is_under_way_at_a_time(new_replica):
 def test_thesis_4_1_no_change_before_the_entries_of_earlier_terms_are_applied(new_replica):
     replica = new_replica([1])
     replica.become_leader()
-    add = ConfChange((SinglePeerChange(ChangeOp.ADD_VOTER, 4),))
+    add = ConfChange((SinglePeerChange(MembershipChangeOp.ADD_VOTER, 4),))
     replica.node.propose_conf_change(add)
     replica.work()
     replica.acknowledge(2)
@@ -114,10 +114,10 @@ def test_thesis_4_3_in_a_joint_configuration_both_majorities_decide(new_replica)
     swap = tuple(
         SinglePeerChange(op, peer_id)
         for op, peer_id in [
-            (ChangeOp.ADD_VOTER, 4),
-            (ChangeOp.ADD_VOTER, 5),
-            (ChangeOp.REMOVE, 2),
-            (ChangeOp.REMOVE, 3),
+            (MembershipChangeOp.ADD_VOTER, 4),
+            (MembershipChangeOp.ADD_VOTER, 5),
+            (MembershipChangeOp.REMOVE, 2),
+            (MembershipChangeOp.REMOVE, 3),
         ]
     )
     replica.node.propose_conf_change(ConfChange(swap, ConfChangeTransition.EXPLICIT))

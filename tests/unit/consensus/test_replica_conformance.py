@@ -10,20 +10,20 @@ import pytest
 
 from harness.consensus.replica_group import ELECTION_TICKS, ReplicaGroup
 from onceflow_consensus.errors import (
-    DropReason,
     InvalidOptions,
     MessageRefused,
     ProposalDropped,
     ReadDropped,
+    RequestDropReason,
 )
 from onceflow_consensus.raft.confchange import (
-    ChangeOp,
     ConfChange,
     ConfChangeTransition,
+    MembershipChangeOp,
     SinglePeerChange,
 )
 from onceflow_consensus.raft.options import RaftOptions, StorageMode
-from onceflow_consensus.raft.ready import SendReport
+from onceflow_consensus.raft.ready import PeerSendResult
 from onceflow_consensus.raft.state import Role
 from onceflow_consensus.replica import Engine, PeerMessage, Replica, ReplicaReady, start_replica
 from onceflow_consensus.testing.memory_disk import MemoryLog
@@ -43,7 +43,7 @@ def new_group(request):
 
 def change_of(*singles, transition=ConfChangeTransition.AUTO):
     return ConfChange(
-        tuple(SinglePeerChange(ChangeOp(op), peer) for op, peer in singles), transition
+        tuple(SinglePeerChange(MembershipChangeOp(op), peer) for op, peer in singles), transition
     )
 
 
@@ -99,11 +99,11 @@ def test_proposals_are_rejected_with_a_reason(new_group):
     group = new_group(forward_proposals=False)
     with pytest.raises(ProposalDropped) as dropped:
         group.replicas[1].propose(b"x")
-    assert dropped.value.reason is DropReason.NO_LEADER
+    assert dropped.value.reason is RequestDropReason.NO_LEADER
     follower = others_of(group, group.elect())[0]
     with pytest.raises(ProposalDropped) as dropped:
         group.replicas[follower].propose(b"x")
-    assert dropped.value.reason is DropReason.FORWARDING_DISABLED
+    assert dropped.value.reason is RequestDropReason.FORWARDING_DISABLED
 
 
 def test_unapplied_proposals_are_bounded(new_group):
@@ -115,7 +115,7 @@ def test_unapplied_proposals_are_bounded(new_group):
     replica.propose(b"a" * 20)
     with pytest.raises(ProposalDropped) as dropped:
         replica.propose(b"b")
-    assert dropped.value.reason is DropReason.UNCOMMITTED_BOUND
+    assert dropped.value.reason is RequestDropReason.UNCOMMITTED_BOUND
     assert replica.status.uncommitted_bytes == 20
     group.heal()
     group.agree_on(b"a" * 20)
@@ -224,7 +224,7 @@ def test_an_isolated_leader_never_confirms_reads(new_group):
     assert group.reads[first] == []
     with pytest.raises(ReadDropped) as dropped:
         group.replicas[first].read_index(b"r")
-    assert dropped.value.reason is DropReason.NO_LEADER
+    assert dropped.value.reason is RequestDropReason.NO_LEADER
 
 
 def test_reads_that_wait_are_bounded(new_group):
@@ -235,7 +235,7 @@ def test_reads_that_wait_are_bounded(new_group):
     replica.read_index(b"2")
     with pytest.raises(ReadDropped) as dropped:
         replica.read_index(b"3")
-    assert dropped.value.reason is DropReason.READ_BOUND
+    assert dropped.value.reason is RequestDropReason.READ_BOUND
 
 
 def test_a_newcomer_becomes_a_voter_and_counts(new_group):
@@ -350,8 +350,8 @@ def test_a_snapshot_that_is_lost_is_sent_again(new_group):
     group.heal()
     group.cuts = {(first, lagging)}
     group.tick(2)
-    group.replicas[first].report(lagging, SendReport.SNAPSHOT_FAILED)
-    group.replicas[first].report(lagging, SendReport.UNREACHABLE)
+    group.replicas[first].report(lagging, PeerSendResult.SNAPSHOT_FAILED)
+    group.replicas[first].report(lagging, PeerSendResult.UNREACHABLE)
     group.heal()
     group.agree_on(b"a")
 
@@ -385,7 +385,7 @@ def test_a_failing_transfer_rejects_proposals_until_it_is_aborted(new_group):
     assert group.replicas[first].status.transferee == chosen
     with pytest.raises(ProposalDropped) as dropped:
         group.replicas[first].propose(b"x")
-    assert dropped.value.reason is DropReason.TRANSFERRING
+    assert dropped.value.reason is RequestDropReason.TRANSFERRING
     group.heal()
     group.tick(3 * ELECTION_TICKS)
     group.propose(b"y")

@@ -30,10 +30,10 @@ from onceflow_consensus.transport.codec import (
     PAXOS_CODEC,
     RAFT_CODEC,
     ConnectionPurpose,
-    Consistency,
-    Hello,
+    HandshakeRequest,
+    QueryConsistencyLevel,
     ReadRequest,
-    Refusal,
+    RefusalReason,
     RefusalResponse,
     decode_hello,
     decode_node_response,
@@ -148,16 +148,18 @@ def test_only_appends_without_entries_may_wait():
 
 
 def test_requests_and_responses_round_trip_through_bytes():
-    hello = Hello(1, ConnectionPurpose.CLIENT, "group", token="secret")
+    hello = HandshakeRequest(1, ConnectionPurpose.CLIENT, "group", token="secret")
     assert decode_hello(encode_message(hello)) == hello
-    read = ReadRequest(4, Consistency.STALE, [b"q"], max_age_ms=50)
+    read = ReadRequest(4, QueryConsistencyLevel.STALE, [b"q"], max_age_ms=50)
     assert decode_request(encode_message(read)) == read
-    refused = RefusalResponse(4, Refusal.NOT_LEADER, "h:1", "detail")
+    refused = RefusalResponse(4, RefusalReason.NOT_LEADER, "h:1", "detail")
     assert decode_node_response(encode_message(refused)) == refused
 
 
 def test_a_token_is_not_printed():
-    assert "secret" not in repr(Hello(1, ConnectionPurpose.CLIENT, "group", token="secret"))
+    assert "secret" not in repr(
+        HandshakeRequest(1, ConnectionPurpose.CLIENT, "group", token="secret")
+    )
 
 
 @pytest.mark.parametrize("text", ["", "host", ":7", "host:", "host:x", "host:70000", "host:-1"])

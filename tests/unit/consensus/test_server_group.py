@@ -27,8 +27,8 @@ from onceflow_consensus.server import administration, writes
 from onceflow_consensus.server.options import ClusterTimingOptions
 from onceflow_consensus.storage.disk import OsDisk
 from onceflow_consensus.transport.codec import (
-    ChangeMember,
-    Consistency,
+    ChangeMemberRequest,
+    QueryConsistencyLevel,
     StatusRequest,
     TransferLeadershipRequest,
 )
@@ -45,8 +45,8 @@ async def test_every_consistency_reads_what_was_written(tmp_path, engine):
         async with members.client() as client:
             await client.submit(put(b"k", b"v"))
             assert await read(client, b"k") == b"v"
-            assert await read(client, b"k", Consistency.SESSION) == b"v"
-            assert await read(client, b"k", Consistency.STALE, 1) == b"v"
+            assert await read(client, b"k", QueryConsistencyLevel.SESSION) == b"v"
+            assert await read(client, b"k", QueryConsistencyLevel.STALE, 1) == b"v"
 
 
 async def test_a_follower_reads_as_the_leader_does(tmp_path, engine):
@@ -63,7 +63,7 @@ async def test_a_follower_reads_as_the_leader_does(tmp_path, engine):
             for number in range(20):
                 await client.submit(put(b"k", b"%d" % number))
                 assert await read(other, b"k") == b"%d" % number
-            assert await read(other, b"k", Consistency.STALE, 1000) == b"19"
+            assert await read(other, b"k", QueryConsistencyLevel.STALE, 1000) == b"19"
             assert following.counters.queries_total == 21
 
 
@@ -74,10 +74,10 @@ async def test_a_bounded_read_is_rejected_without_a_leader(tmp_path):
             await client.submit(put(b"k", b"v"))
         await members.stop(1, 2)
         async with members.client(3) as client:
-            assert await read(client, b"k", Consistency.STALE) in (b"v", b"")
+            assert await read(client, b"k", QueryConsistencyLevel.STALE) in (b"v", b"")
         async with members.client(3, timeout_s=0.5) as client:
             with pytest.raises(GroupUnreachable):
-                await read(client, b"k", Consistency.STALE, 100)
+                await read(client, b"k", QueryConsistencyLevel.STALE, 100)
 
 
 async def test_many_commands_become_few_entries(tmp_path):
@@ -161,11 +161,11 @@ async def test_a_member_joins_as_a_learner_and_is_promoted(tmp_path, engine):
             await client.submit(put(b"k", b"v"))
             await members.join(4)
             texts = str(members.joined.peer), str(members.joined.client)
-            await client.ask(lambda number: ChangeMember(number, "l", 4, *texts))
+            await client.ask(lambda number: ChangeMemberRequest(number, "l", 4, *texts))
             joined = members.running[4]
             leading = await members.leader()
             await until(lambda: joined.data.applied_index == leading.data.applied_index)
-            await client.ask(lambda number: ChangeMember(number, "v", 4))
+            await client.ask(lambda number: ChangeMemberRequest(number, "v", 4))
             found = await status(client, StatusRequest)
             assert [(each["id"], each["role"]) for each in found["members"]] == [
                 (1, "voter"), (2, "voter"), (3, "voter"), (4, "voter"),
@@ -181,14 +181,16 @@ async def test_a_removed_id_is_not_given_out_again(tmp_path):
             await client.submit(put(b"k", b"v"))
             leading = await members.leader()
             gone = next(each for each in (1, 2, 3) if each != leading.options.peer_id)
-            await client.ask(lambda number: ChangeMember(number, "r", gone))
+            await client.ask(lambda number: ChangeMemberRequest(number, "r", gone))
             await members.stop(gone)
             with pytest.raises(RequestRefused, match="give the new node another id"):
-                await client.ask(lambda number: ChangeMember(number, "v", gone, "h:1", "h:2"))
+                await client.ask(
+                    lambda number: ChangeMemberRequest(number, "v", gone, "h:1", "h:2")
+                )
             with pytest.raises(RequestRefused, match="is not a valid address"):
-                await client.ask(lambda number: ChangeMember(number, "v", 9, "h:1"))
+                await client.ask(lambda number: ChangeMemberRequest(number, "v", 9, "h:1"))
             with pytest.raises(RequestRefused, match="unknown operation"):
-                await client.ask(lambda number: ChangeMember(number, "x", 9, "h:1", "h:2"))
+                await client.ask(lambda number: ChangeMemberRequest(number, "x", 9, "h:1", "h:2"))
             await client.submit(put(b"k", b"after"))
 
 
@@ -202,11 +204,13 @@ async def test_a_change_that_comes_too_early_is_repeated_and_one_that_never_fits
             # As after an election: the log may hold a change that is not applied yet.
             replica = leading.replica
             replica.state.pending_conf_index = replica.status.last_index + 1
-            await client.ask(lambda number: ChangeMember(number, "l", 2, "127.0.0.1:1", "h:2"))
+            await client.ask(
+                lambda number: ChangeMemberRequest(number, "l", 2, "127.0.0.1:1", "h:2")
+            )
             assert leading.counters.refused_overloaded_total == 1
             assert replica.status.configuration.peer_ids == {1, 2}
             with pytest.raises(RequestRefused, match="not valid for the current membership"):
-                await client.ask(lambda number: ChangeMember(number, "r", 1))
+                await client.ask(lambda number: ChangeMemberRequest(number, "r", 1))
 
 
 async def test_leadership_is_handed_over(tmp_path, engine):

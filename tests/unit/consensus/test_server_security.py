@@ -27,9 +27,9 @@ from onceflow_consensus.transport.addresses import (
 )
 from onceflow_consensus.transport.codec import (
     ConnectionPurpose,
-    Hello,
-    HelloAccepted,
-    Refusal,
+    HandshakeAccepted,
+    HandshakeRequest,
+    RefusalReason,
     decode_node_response,
     encode_message,
 )
@@ -94,19 +94,19 @@ async def test_a_failed_handshake_is_not_counted_as_a_connection(tmp_path, clien
 
 async def test_clients_beyond_the_limit_are_rejected_until_one_leaves(tmp_path, monkeypatch):
     monkeypatch.setattr(listener.limits, "MAX_CLIENTS", 1)
-    hello = encode_message(Hello(1, ConnectionPurpose.CLIENT, CLUSTER))
+    hello = encode_message(HandshakeRequest(1, ConnectionPurpose.CLIENT, CLUSTER))
     async with open_in_process_cluster(tmp_path, 1) as members:
         await members.start()
         gate = members.running[1].client_listener
         first, writer = await connected(gate.port, hello)
-        assert isinstance(await answer_of(first), HelloAccepted)
+        assert isinstance(await answer_of(first), HandshakeAccepted)
         second, refused = await connected(gate.port, hello)
-        assert (await answer_of(second)).refusal is Refusal.OVERLOADED
+        assert (await answer_of(second)).refusal is RefusalReason.OVERLOADED
         refused.close()
         writer.close()
         await until(lambda: gate.client_count == 0)
         third, writer = await connected(gate.port, hello)
-        assert isinstance(await answer_of(third), HelloAccepted)
+        assert isinstance(await answer_of(third), HandshakeAccepted)
         writer.close()
 
 
@@ -114,7 +114,7 @@ async def test_at_the_limit_the_oldest_idle_connection_is_closed_or_else_the_new
     tmp_path, monkeypatch
 ):
     monkeypatch.setattr(listener.limits, "MAX_CONNECTIONS", 2)
-    hello = encode_message(Hello(1, ConnectionPurpose.CLIENT, CLUSTER))
+    hello = encode_message(HandshakeRequest(1, ConnectionPurpose.CLIENT, CLUSTER))
     async with open_in_process_cluster(tmp_path, 1) as members:
         await members.start()
         member = members.running[1]
@@ -123,7 +123,7 @@ async def test_at_the_limit_the_oldest_idle_connection_is_closed_or_else_the_new
         await until(lambda: len(gate.links) == 2)
         clients = [await connected(gate.port, hello) for _ in range(2)]
         for reader, _ in clients:
-            assert isinstance(await answer_of(reader), HelloAccepted)
+            assert isinstance(await answer_of(reader), HandshakeAccepted)
         late = await connected(gate.port, hello)
         for reader, writer in (*silent, late):
             with suppress(ConnectionError):
@@ -142,7 +142,9 @@ async def test_the_size_of_a_greeting_is_limited(tmp_path):
     async with open_in_process_cluster(tmp_path, 1) as members:
         await members.start()
         for token in ("x" * MAX_GREETING_BYTES, "wrong"):
-            hello = encode_message(Hello(1, ConnectionPurpose.CLIENT, CLUSTER, token=token))
+            hello = encode_message(
+                HandshakeRequest(1, ConnectionPurpose.CLIENT, CLUSTER, token=token)
+            )
             reader, writer = await connected(members.running[1].client_listener.port, hello)
             answer = await answer_of(reader)
             assert (answer is None) == (len(hello) > MAX_GREETING_BYTES)
@@ -187,7 +189,7 @@ async def test_garbage_closes_the_connection_and_nothing_else(tmp_path, purpose)
         member = members.running[1]
         to_clients = purpose is ConnectionPurpose.CLIENT
         port = (member.client_listener if to_clients else member.peer_listener).port
-        hello = Hello(1, purpose, member.options.cluster_id, "raft", 2, 1)
+        hello = HandshakeRequest(1, purpose, member.options.cluster_id, "raft", 2, 1)
         junk = [
             b"GET / HTTP/1.1\r\n\r\n",
             encode_frame(chance.randbytes(200)),

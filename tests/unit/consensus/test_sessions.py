@@ -13,8 +13,8 @@ from onceflow_consensus.errors import InvariantViolation, SnapshotUnreadable
 from onceflow_consensus.sessions import (
     RESTORED_SESSION_STRIDE,
     CommandStatus,
-    LogClock,
-    ReplicatedState,
+    LogTimestampClock,
+    StateMachineWithSessions,
     decode_session_id,
     encode_registration,
     split_status_and_response,
@@ -61,7 +61,7 @@ class Log:
 
     def __init__(self, machine=None):
         self.machine = machine or Journal()
-        self.state = ReplicatedState(self.machine)
+        self.state = StateMachineWithSessions(self.machine)
         self.index = 0
         self.now_ms = 1_000
 
@@ -406,22 +406,22 @@ def test_a_state_from_a_backup_knows_no_session_and_gives_out_no_id_again():
 
 
 def test_the_clock_of_a_leader_continues_from_the_log_time():
-    clock = LogClock(log_time_ms=70_000, monotonic_ms=123)
+    clock = LogTimestampClock(log_time_ms=70_000, monotonic_ms=123)
     assert clock.to_log_time(123) == 70_000
     assert clock.to_log_time(1_123) == 71_000
 
 
 REPLAY = """
 import sys, zlib
-from onceflow_consensus.kv import Delete, KeyValueMachine, Put, encode_command
-from onceflow_consensus.sessions import ReplicatedState, encode_registration
+from onceflow_consensus.kv import DeleteKeyCommand, KeyValueMachine, Put, encode_command
+from onceflow_consensus.sessions import StateMachineWithSessions, encode_registration
 from onceflow_consensus.state_machine import CommandKind, encode_batch
 
-state = ReplicatedState(KeyValueMachine())
+state = StateMachineWithSessions(KeyValueMachine())
 state.apply(1, encode_batch(5, [(CommandKind.REGISTER, 0, 0, 0, encode_registration(9000))] * 3))
 for number in range(2, 300):
     key = b"%d" % (number * 7919 % 101)
-    command = Delete(key) if number % 5 == 0 else Put(key, b"v" * (number % 9))
+    command = DeleteKeyCommand(key) if number % 5 == 0 else Put(key, b"v" * (number % 9))
     state.apply(number, encode_batch(number, [
         (CommandKind.COMMAND, number % 3 + 1, (number - 2) // 3 + 1, 1, encode_command(command))
     ]))

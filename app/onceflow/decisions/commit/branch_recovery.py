@@ -1,33 +1,43 @@
-"""Recovery of the prepared transactions (branches) that previous owners left in two-phase sinks
-(participants). Takeovers and periodic scans both perform this recovery.
+"""Resolves the prepared transactions that workers left in two-phase-commit sinks.
 
-``resolve_branches`` and ``scan_branches`` yield effects, one at a time. Each effect gets exactly
-one event as its response. If participants or brokers do not respond, the engine raises an alert and
-retries indefinitely.
+In XA terms, such a transaction is a *branch*, and the sink is a *participant*. An *incarnation* is
+one instance of a worker. A *commit marker* is the metadata of a committed Kafka offset. A *marker
+row* is a row in the sink that stores an incarnation's last committed epoch.
 
-**Takeover.** A commit marker names the last committed epoch that wrote to participants. If that is
-the epoch of a branch, the epoch is committed: *presence is proof*. The absence of such a marker
-proves an abort only if the incarnation is fenced after the branch was listed, and the markers of
-all the app's partitions are read after that: by then every transaction in flight is committed or
-aborted. Hence the order list, fence, read, act, on the listed branches only. An owner that released
-its partition is still running: only its proven branches are committed, and it handles the others
-itself. An owner that did not release it is fenced in every participant's marker row, so that a
-PREPARE in flight fails; then the branches are listed again.
+``resolve_previous_sink_txns`` runs in each takeover of partitions. ``resolve_orphaned_sink_txns``
+runs periodically. Both yield one effect at a time, and receive exactly one event as its response.
+If sinks or brokers do not respond, the engine raises an alert and retries indefinitely.
 
-Finally the marker rows are compared with Kafka. A row that is behind a committed epoch, or ahead of
-all of them, means that one side was restored from a backup or lost commits.
+**Takeover.** A commit marker names the last committed epoch that wrote to the sinks. If a marker
+names the epoch of a branch, that epoch is committed. If no marker names it, the epoch may still be
+committing. To prove an abort, the steps must run in this order:
 
-**The scan** finds three kinds of branch that no takeover checks: our own branches of aborted
-attempts, whose PREPARE arrived late; our own branch of the last committed epoch, which reappears
-after a participant was restored from a backup; and branches of incarnations that no marker names as
-an owner, because they released everything and died, or were taken over before their last PREPARE
-arrived.
+1. List the branches.
+2. Fence the incarnation. Every transaction in flight is then committed or aborted.
+3. Read the markers of all the app's partitions.
+4. Commit or roll back the branches that step 1 listed, and no others.
 
-Such an incarnation may still be running and claim a partition at any time. So it is fenced first,
-then its branches are listed, and only then are the markers read again. A listed branch was prepared
-before this read. So either the fence ended its transaction, or the incarnation claimed again in
-between, is named as an owner, and is left alone. Any other order would lose rows of a running
-worker. Only takeovers commit branches of other incarnations or fence marker rows.
+An owner that released its partition is still running. The takeover commits that owner's branches
+only if a marker names them, and leaves the rest to the owner. An owner that did not release its
+partition is also fenced in the marker row of every sink, so that a PREPARE in flight fails. The
+branches are then listed again.
+
+Finally, the marker rows are compared with Kafka. A row may be behind a committed epoch, or ahead of
+all committed epochs. Either means that one side was restored from a backup or lost commits.
+
+**The periodic scan** finds three kinds of branch that no takeover checks:
+
+- Our own branches of aborted attempts, whose PREPARE arrived late.
+- Our own branch of the last committed epoch. It reappears if a sink is restored from a backup.
+- Branches of incarnations that no marker names as an owner. Such an incarnation released all
+  partitions and died, or was taken over before its last PREPARE arrived.
+
+Such an incarnation may still be running, and may claim a partition at any time. So the scan first
+fences it, then lists its branches, and only then reads the markers again. Each listed branch was
+prepared before this read. So either the fence ended its transaction, or the incarnation claimed a
+partition in between. In the second case a marker names it as an owner, and it is left alone. Any
+other order would lose rows of a running worker. Only takeovers commit the branches of other
+incarnations or fence marker rows.
 """
 
 from __future__ import annotations
@@ -43,7 +53,7 @@ from onceflow.decisions.commit.marker import (
     NO_COMMIT_EPOCH,
     CommitMarker,
     CommittedOffset,
-    ReleaseState,
+    PartitionReleaseState,
 )
 from onceflow.decisions.commit.retry_backoff import RetryBackoff
 from onceflow.errors import invariant
@@ -52,7 +62,7 @@ from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
 ResponseT = TypeVar("ResponseT", bound=Struct)
 
 
-def expect_response(event: object, kind: type[ResponseT]) -> ResponseT:
+def check_response_type(event: object, kind: type[ResponseT]) -> ResponseT:
     """Check that the response to an effect has the expected type, and return it."""
     invariant(
         isinstance(event, kind),
@@ -87,61 +97,63 @@ class FenceIncarnations(Struct, frozen=True):
     incarnations: frozenset[Incarnation]
 
 
-class ListBranches(Struct, frozen=True):
-    """Effect: list the prepared transactions of these incarnations in every two-phase sink, after a
-    delay of ``after_s``.
+class ListPreparedSinkTxns(Struct, frozen=True):
+    """Effect: wait ``after_s``, then list prepared transactions in all two-phase sinks.
 
-    ``incarnations``: None for all incarnations. Answered by ``BranchesListed``.
+    ``incarnations`` selects the worker instances whose transactions are listed. None selects all
+    instances. The response is ``PreparedSinkTxnsListed``.
     """
 
     incarnations: frozenset[Incarnation] | None
     after_s: float = 0.0
 
 
-class ReadAllMarkers(Struct, frozen=True):
-    """Read the stable offsets and commit markers of *all* partitions that the app consumes.
+class ReadAllCommitMarkers(Struct, frozen=True):
+    """Effect: read the committed offsets and their metadata for *all* input partitions.
 
-    Starts only after all earlier effects have completed, because the result must be newer than the
-    fence and the branch listing. Answered by ``AllMarkersRead``.
+    The read is stable, so it waits for open transactions. It must start only after all earlier
+    effects have completed. Its result is then newer than the fencing and the list of prepared
+    transactions. The response is ``AllCommitMarkersRead``.
     """
 
 
-class FinishBranches(Struct, frozen=True):
+class CommitOrRollBackSinkTxns(Struct, frozen=True):
     """Effect: commit some prepared sink transactions, and roll others back.
 
-    The response is ``BranchesFinished``.
+    The response is ``SinkTxnsCommittedOrRolledBack``.
     """
 
     commits: frozenset[ParticipantBranch]
     roll_backs: frozenset[ParticipantBranch]
 
 
-class FenceMarkerRows(Struct, frozen=True):
-    """Effect: stop these incarnations from preparing transactions in any two-phase sink.
+class FenceIncarnationsInSinks(Struct, frozen=True):
+    """Effect: stop these worker instances from preparing transactions in any sink.
 
-    The fence is written to each incarnation's marker row in the sink. It is tried only once,
-    because a prepared transaction may lock that row and has to be listed first. The response is
-    ``MarkerRowsFenced`` or ``MarkerFenceRejected``.
+    Each two-phase sink has a bookkeeping row (marker row) per worker instance, and the fence is
+    written to that row. The write is tried only once, because a prepared transaction may lock the
+    row and has to be listed first. The response is ``IncarnationsFencedInSinks`` or
+    ``SinkFenceRejected``.
     """
 
     incarnations: frozenset[Incarnation]
 
 
-class ReadMarkerRows(Struct, frozen=True):
+class ReadLastSinkCommits(Struct, frozen=True):
     """Effect: read the last epoch that each of these incarnations committed in each sink.
 
-    The response is ``MarkerRowsRead``.
+    The response is ``LastSinkCommitsRead``.
     """
 
     incarnations: frozenset[Incarnation]
 
 
-class BranchesResolved(Struct, frozen=True):
-    """No prepared sink transaction that affects the acquired partitions is left.
+class PreviousSinkTxnsResolved(Struct, frozen=True):
+    """Result: the previous owners' prepared sink transactions are all resolved.
 
-    ``settled`` has an entry for each previous owner that did not release its partitions and is now
-    fenced in the sinks. The value is the owner's last committed epoch that wrote to two-phase
-    sinks, or 0 if there is none.
+    This covers every transaction that affects the newly assigned partitions. ``settled`` lists the
+    previous owners that did not release their partitions, and are now fenced in the sinks. It maps
+    each owner to its last committed epoch that wrote to two-phase sinks, or to 0.
     """
 
     settled: Mapping[Incarnation, CommitEpoch] = field(
@@ -149,16 +161,16 @@ class BranchesResolved(Struct, frozen=True):
     )
 
 
-class SinkMismatch(Enum):
-    """The way in which a participant's marker row contradicts Kafka's commits."""
+class SinkKafkaMismatchKind(Enum):
+    """Whether a sink's last committed epoch is behind or ahead of Kafka's."""
 
     BEHIND = auto()
-    """Rows of committed epochs are missing in the participant."""
+    """The sink lacks the rows of an epoch that Kafka has committed."""
     AHEAD = auto()
-    """The participant has rows of an epoch that is not committed in Kafka."""
+    """The sink has the rows of an epoch that Kafka has not committed."""
 
 
-class HeuristicOutcomeFound(Struct, frozen=True):
+class SinkKafkaMismatchFound(Struct, frozen=True):
     """A two-phase sink and Kafka disagree about which epochs are committed.
 
     The worker records the mismatch permanently and exits with code 4.
@@ -167,11 +179,11 @@ class HeuristicOutcomeFound(Struct, frozen=True):
     message: str
     participant: str
     branch: BranchId
-    """The last epoch that only one of the two sides has committed."""
-    contradiction: SinkMismatch
+    """The last epoch that is committed in only one of the two: the sink or Kafka."""
+    contradiction: SinkKafkaMismatchKind
 
 
-class SinksMissing(Struct, frozen=True):
+class RemovedSinksStillNeeded(Struct, frozen=True):
     """A previous owner wrote to sinks that are no longer configured.
 
     That owner did not stop cleanly, so the worker exits with code 2.
@@ -180,7 +192,7 @@ class SinksMissing(Struct, frozen=True):
     message: str
 
 
-class OrphanScanFinished(Struct, frozen=True):
+class OrphanedSinkTxnScanFinished(Struct, frozen=True):
     """The scan for orphaned sink transactions has finished.
 
     ``rolled_back`` is the number of prepared transactions that the scan rolled back.
@@ -191,24 +203,24 @@ class OrphanScanFinished(Struct, frozen=True):
 
 BranchEffect = (
     FenceIncarnations
-    | ListBranches
-    | ReadAllMarkers
-    | FinishBranches
-    | FenceMarkerRows
-    | ReadMarkerRows
+    | ListPreparedSinkTxns
+    | ReadAllCommitMarkers
+    | CommitOrRollBackSinkTxns
+    | FenceIncarnationsInSinks
+    | ReadLastSinkCommits
 )
-"""The effects that both `resolve_branches` and `scan_branches` yield."""
+"""The effects that both `resolve_previous_sink_txns` and `resolve_orphaned_sink_txns` yield."""
 
 
 # Events
 
 
 class IncarnationsFenced(Struct, frozen=True):
-    """Result of ``FenceIncarnations``: their open transactions are ended."""
+    """Response to ``FenceIncarnations``: the workers' open Kafka transactions have ended."""
 
 
-class BranchesListed(Struct, frozen=True):
-    """The prepared sink transactions that ``ListBranches`` found.
+class PreparedSinkTxnsListed(Struct, frozen=True):
+    """The prepared sink transactions that ``ListPreparedSinkTxns`` found.
 
     Only the periodic scan uses ``dropped`` and ``committed``. Both are copied from
     ``CommitStateMachine.branch`` at the same moment, after the sinks were listed.
@@ -224,14 +236,14 @@ class BranchesListed(Struct, frozen=True):
     committed: CommitEpoch = NO_COMMIT_EPOCH
 
 
-class AllMarkersRead(Struct, frozen=True):
-    """Result of ``ReadAllMarkers``."""
+class AllCommitMarkersRead(Struct, frozen=True):
+    """The committed offsets and their metadata that ``ReadAllCommitMarkers`` requested."""
 
     markers: Mapping[Partition, CommittedOffset]
 
 
-class BranchesFinished(Struct, frozen=True):
-    """The sinks have performed the commits and rollbacks of ``FinishBranches``.
+class SinkTxnsCommittedOrRolledBack(Struct, frozen=True):
+    """The sinks have performed the commits and rollbacks of ``CommitOrRollBackSinkTxns``.
 
     ``missing`` holds the sink transactions that could not be committed. They were neither prepared
     nor already committed.
@@ -240,22 +252,23 @@ class BranchesFinished(Struct, frozen=True):
     missing: frozenset[ParticipantBranch] = frozenset()
 
 
-class MarkerRowsFenced(Struct, frozen=True):
-    """``FenceMarkerRows`` succeeded: these incarnations can no longer prepare in any sink."""
+class IncarnationsFencedInSinks(Struct, frozen=True):
+    """The incarnations are fenced, so they can no longer prepare in any sink."""
 
 
-class MarkerFenceRejected(Struct, frozen=True):
-    """``FenceMarkerRows`` failed in a sink.
+class SinkFenceRejected(Struct, frozen=True):
+    """``FenceIncarnationsInSinks`` failed in a sink.
 
     The sink's prepared transactions have to be listed before the next try.
     """
 
 
-class MarkerRowsRead(Struct, frozen=True):
-    """Result of ``ReadMarkerRows``: the last committed epoch by participant and incarnation.
+class LastSinkCommitsRead(Struct, frozen=True):
+    """Response to ``ReadLastSinkCommits``: each worker's last commit in each sink.
 
-    It has an entry for every configured participant and every requested incarnation. The value is 0
-    if that incarnation never committed there.
+    ``rows`` maps a sink and a worker instance to the last committed epoch. It has an entry for
+    every configured sink and every requested instance. The epoch is 0 if the instance never
+    committed in that sink.
     """
 
     rows: Mapping[tuple[str, Incarnation], CommitEpoch]
@@ -263,12 +276,12 @@ class MarkerRowsRead(Struct, frozen=True):
 
 BranchEvent = (
     IncarnationsFenced
-    | BranchesListed
-    | AllMarkersRead
-    | BranchesFinished
-    | MarkerRowsFenced
-    | MarkerFenceRejected
-    | MarkerRowsRead
+    | PreparedSinkTxnsListed
+    | AllCommitMarkersRead
+    | SinkTxnsCommittedOrRolledBack
+    | IncarnationsFencedInSinks
+    | SinkFenceRejected
+    | LastSinkCommitsRead
 )
 """The events that respond to a `BranchEffect`."""
 
@@ -276,9 +289,10 @@ BranchEvent = (
 def collect_committed_epochs(
     markers: Mapping[Partition, CommittedOffset],
 ) -> dict[Incarnation, frozenset[CommitEpoch]]:
-    """Return the committed epochs that the commit markers name, per incarnation.
+    """Return each worker's epochs that Kafka's offset metadata shows as committed.
 
-    Each marker names its incarnation's last committed epoch that wrote to two-phase sinks.
+    The metadata of an offset (its commit marker) names one epoch: the worker's last committed epoch
+    that wrote to two-phase sinks.
     """
     named: dict[Incarnation, frozenset[CommitEpoch]] = {}
     for committed in markers.values():
@@ -289,7 +303,7 @@ def collect_committed_epochs(
     return named
 
 
-def is_proven(
+def is_committed_in_kafka(
     branch: ParticipantBranch, proven: Mapping[Incarnation, frozenset[CommitEpoch]]
 ) -> bool:
     """Return whether Kafka committed the epoch of a prepared sink transaction.
@@ -299,30 +313,34 @@ def is_proven(
     return branch[1].commit_epoch in proven.get(branch[1].incarnation, ())
 
 
-def resolve_branches(
+def resolve_previous_sink_txns(
     own: Incarnation, acquired: Mapping[Partition, CommittedOffset]
 ) -> Generator[
-    BranchEffect, object, BranchesResolved | HeuristicOutcomeFound | SinksMissing | None
+    BranchEffect,
+    object,
+    PreviousSinkTxnsResolved | SinkKafkaMismatchFound | RemovedSinksStillNeeded | None,
 ]:
-    """Commit or roll back the prepared sink transactions of previous owners.
+    """Commit or roll back the prepared sink transactions of previous partition owners.
 
-    This covers every incarnation that the commit markers of the acquired partitions name, including
-    our own. This worker has no open transaction meanwhile.
+    The offset metadata (commit markers) in ``acquired`` names the previous owners. This worker may
+    be one of them. This worker has no open transaction while the function runs.
 
     Returns:
-        None if those markers have changed meanwhile. The takeover then has to begin again.
+        None if the commit markers changed in the meantime. The takeover must then begin again.
     """
     named, held = (
-        frozenset(each.incarnation for each in extract_markers(acquired)),
-        find_unreleased_owners(acquired),
+        frozenset(each.incarnation for each in extract_commit_markers(acquired)),
+        find_owners_that_may_still_write(acquired),
     )
     if not named:
-        return BranchesResolved()
+        return PreviousSinkTxnsResolved()
     held -= {own}
     proven, missing = collect_committed_epochs(acquired), frozenset[ParticipantBranch]()
     backoff, after_s, is_fenced = RetryBackoff(), 0.0, not held
     while True:
-        found = expect_response((yield ListBranches(named, after_s)), BranchesListed).branches
+        found = check_response_type(
+            (yield ListPreparedSinkTxns(named, after_s)), PreparedSinkTxnsListed
+        ).branches
         after_s = 0.0
         # Absence proves no abort of an owner that released: it is alive, and decides itself.
         decidable = held | {own}
@@ -330,10 +348,10 @@ def resolve_branches(
             at
             for at in found
             if at[1].incarnation in named
-            and (is_proven(at, proven) or at[1].incarnation in decidable)
+            and (is_committed_in_kafka(at, proven) or at[1].incarnation in decidable)
         )
         if listed:
-            gone = yield from _finish_listed_branches(own, acquired, listed, proven)
+            gone = yield from _commit_or_roll_back_sink_txns(own, acquired, listed, proven)
             if gone is None:
                 return None
             missing |= gone
@@ -342,27 +360,27 @@ def resolve_branches(
         if is_fenced:
             continue
         # A branch that was prepared between the listing and the fence is still there: list again.
-        event = yield FenceMarkerRows(held)
-        if isinstance(event, MarkerFenceRejected):
-            backoff.on_participant_failed()
+        event = yield FenceIncarnationsInSinks(held)
+        if isinstance(event, SinkFenceRejected):
+            backoff.on_two_phase_sink_failed()
             backoff.count_abort()
             after_s = backoff.take_delay()
         else:
-            is_fenced = bool(expect_response(event, MarkerRowsFenced))
+            is_fenced = bool(check_response_type(event, IncarnationsFencedInSinks))
     invariant(
         is_fenced and not listed,
         "INV-2PC-4: no branch of a superseded incarnation may remain after recovery",
         listed=listed,
         unreleased=held,
     )
-    rows = expect_response((yield ReadMarkerRows(named)), MarkerRowsRead).rows
+    rows = check_response_type((yield ReadLastSinkCommits(named)), LastSinkCommitsRead).rows
     last = {each: max(proven.get(each, ()), default=NO_COMMIT_EPOCH) for each in sorted(held)}
-    return _find_sink_mismatch(extract_markers(acquired), missing, last, rows) or BranchesResolved(
-        last
-    )
+    return _find_sink_mismatch(
+        extract_commit_markers(acquired), missing, last, rows
+    ) or PreviousSinkTxnsResolved(last)
 
 
-def _finish_listed_branches(
+def _commit_or_roll_back_sink_txns(
     own: Incarnation,
     acquired: Mapping[Partition, CommittedOffset],
     listed: frozenset[ParticipantBranch],
@@ -377,17 +395,19 @@ def _finish_listed_branches(
         the transactions that had to be committed but no longer existed. None if the markers of the
         acquired partitions have changed.
     """
-    unproven = frozenset(at[1].incarnation for at in listed if not is_proven(at, proven))
+    unproven = frozenset(
+        at[1].incarnation for at in listed if not is_committed_in_kafka(at, proven)
+    )
     fenced = unproven - {own}
     if fenced:
-        expect_response((yield FenceIncarnations(fenced)), IncarnationsFenced)
+        check_response_type((yield FenceIncarnations(fenced)), IncarnationsFenced)
     if unproven:
-        markers = expect_response((yield ReadAllMarkers()), AllMarkersRead).markers
+        markers = check_response_type((yield ReadAllCommitMarkers()), AllCommitMarkersRead).markers
         if any(markers[partition] != at for partition, at in acquired.items()):
             return None
         for incarnation, epochs in collect_committed_epochs(markers).items():
             proven[incarnation] = proven.get(incarnation, frozenset[CommitEpoch]()) | epochs
-    commits = frozenset(at for at in listed if is_proven(at, proven))
+    commits = frozenset(at for at in listed if is_committed_in_kafka(at, proven))
     roll_backs = listed - commits
     invariant(
         all(at[1].incarnation in fenced | {own} for at in roll_backs),
@@ -395,7 +415,9 @@ def _finish_listed_branches(
         roll_backs=roll_backs,
         fenced=fenced,
     )
-    return expect_response((yield FinishBranches(commits, roll_backs)), BranchesFinished).missing
+    return check_response_type(
+        (yield CommitOrRollBackSinkTxns(commits, roll_backs)), SinkTxnsCommittedOrRolledBack
+    ).missing
 
 
 def _find_sink_mismatch(
@@ -403,18 +425,19 @@ def _find_sink_mismatch(
     missing: frozenset[ParticipantBranch],
     last: Mapping[Incarnation, CommitEpoch],
     rows: Mapping[tuple[str, Incarnation], CommitEpoch],
-) -> HeuristicOutcomeFound | SinksMissing | None:
+) -> SinkKafkaMismatchFound | RemovedSinksStillNeeded | None:
     """Check that each sink's last committed epoch agrees with Kafka's commit markers.
 
     Args:
         markers: the commit markers of the acquired partitions.
-        missing: branches of committed epochs that were listed, but gone at their commit.
-        last: the last proven epoch of owners that did not release.
-        rows: the last committed epoch per participant and incarnation.
+        missing: the prepared sink transactions that had disappeared when they were to be committed.
+        last: the last epoch that Kafka committed, for each owner that did not release its
+            partitions.
+        rows: the last epoch that each sink committed, for each worker instance.
     """
     configured = frozenset(participant for participant, _ in rows)
     if (message := explain_missing_sinks(markers, configured)) is not None:
-        return SinksMissing(message)
+        return RemovedSinksStillNeeded(message)
     for participant, branch in sorted(missing):
         sink_epoch = rows.get((participant, branch.incarnation), NO_COMMIT_EPOCH)
         if sink_epoch < branch.commit_epoch:
@@ -438,7 +461,7 @@ def _find_sink_mismatch(
     return None
 
 
-def extract_markers(offsets: Mapping[Partition, CommittedOffset]) -> list[CommitMarker]:
+def extract_commit_markers(offsets: Mapping[Partition, CommittedOffset]) -> list[CommitMarker]:
     return [found.marker for found in offsets.values() if found.marker is not None]
 
 
@@ -453,7 +476,7 @@ def explain_missing_sinks(
     """
     for marker in sorted(markers, key=lambda each: each.incarnation):
         gone = sorted(frozenset(marker.participants) - configured)
-        if gone and marker.released is not ReleaseState.RELEASED:
+        if gone and marker.released is not PartitionReleaseState.RELEASED:
             return (
                 f"worker {marker.incarnation} wrote to sinks that are no longer configured in this "
                 f"application: {', '.join(gone)}. Its last transaction may still be in doubt in "
@@ -466,7 +489,7 @@ def explain_missing_sinks(
 
 def _build_sink_behind_outcome(
     participant: str, expected: BranchId, sink_epoch: CommitEpoch
-) -> HeuristicOutcomeFound:
+) -> SinkKafkaMismatchFound:
     message = (
         f"the sink {participant} is at epoch {sink_epoch} of worker {expected.incarnation}, but "
         f"Kafka committed epoch {expected.commit_epoch} and the sink has no prepared transaction "
@@ -475,12 +498,12 @@ def _build_sink_behind_outcome(
         "rolled back manually. Continuing would hide the loss. Stop all workers, compare the sink "
         "with the topics, and repair it manually. See app/docs/in-doubt.md."
     )
-    return HeuristicOutcomeFound(message, participant, expected, SinkMismatch.BEHIND)
+    return SinkKafkaMismatchFound(message, participant, expected, SinkKafkaMismatchKind.BEHIND)
 
 
 def _build_sink_ahead_outcome(
     participant: str, sink_branch: BranchId, last: CommitEpoch
-) -> HeuristicOutcomeFound:
+) -> SinkKafkaMismatchFound:
     message = (
         f"the sink {participant} is at epoch {sink_branch.commit_epoch} of worker "
         f"{sink_branch.incarnation}, but according to Kafka that worker's last epoch with sink "
@@ -489,46 +512,59 @@ def _build_sink_ahead_outcome(
         "offsets, compare the sink with the topics, and repair it manually. See "
         "app/docs/in-doubt.md."
     )
-    return HeuristicOutcomeFound(message, participant, sink_branch, SinkMismatch.AHEAD)
+    return SinkKafkaMismatchFound(message, participant, sink_branch, SinkKafkaMismatchKind.AHEAD)
 
 
-def scan_branches(own: Incarnation) -> Generator[BranchEffect | OrphanScanFinished, object]:
-    """Commit or roll back the prepared sink transactions that no takeover checks.
+def resolve_orphaned_sink_txns(
+    own: Incarnation,
+) -> Generator[BranchEffect | OrphanedSinkTxnScanFinished, object]:
+    """Commit or roll back orphaned sink transactions. Workers run this scan periodically.
 
-    The last effect reports the number of rollbacks.
+    A prepared transaction is orphaned if no takeover of a partition would find it. The last effect
+    reports the number of rollbacks.
     """
-    found = expect_response((yield ListBranches(None)), BranchesListed)
+    found = check_response_type((yield ListPreparedSinkTxns(None)), PreparedSinkTxnsListed)
     ours = [at for at in found.branches if at[1].incarnation == own]
     aborted = frozenset(at for at in ours if at[1].commit_epoch in found.dropped)
     # Our marker proves the epoch. A participant that was restored may show its branch again.
     proven = frozenset(at for at in ours if at[1].commit_epoch == found.committed)
     if aborted or proven:
-        expect_response((yield FinishBranches(proven, aborted)), BranchesFinished)
+        check_response_type(
+            (yield CommitOrRollBackSinkTxns(proven, aborted)), SinkTxnsCommittedOrRolledBack
+        )
     orphans = frozenset[ParticipantBranch]()
     others = frozenset(at[1].incarnation for at in found.branches) - {own}
     if others:
-        others -= find_unreleased_owners(
-            expect_response((yield ReadAllMarkers()), AllMarkersRead).markers
+        others -= find_owners_that_may_still_write(
+            check_response_type((yield ReadAllCommitMarkers()), AllCommitMarkersRead).markers
         )
     if others:
-        expect_response((yield FenceIncarnations(others)), IncarnationsFenced)
-        branches = expect_response((yield ListBranches(others)), BranchesListed).branches
+        check_response_type((yield FenceIncarnations(others)), IncarnationsFenced)
+        branches = check_response_type(
+            (yield ListPreparedSinkTxns(others)), PreparedSinkTxnsListed
+        ).branches
         orphans = frozenset(at for at in branches if at[1].incarnation in others)
     if orphans:
-        markers = expect_response((yield ReadAllMarkers()), AllMarkersRead).markers
-        owners, named = find_unreleased_owners(markers), collect_committed_epochs(markers)
+        markers = check_response_type((yield ReadAllCommitMarkers()), AllCommitMarkersRead).markers
+        owners, named = find_owners_that_may_still_write(markers), collect_committed_epochs(markers)
         orphans = frozenset(
-            at for at in orphans if at[1].incarnation not in owners and not is_proven(at, named)
+            at
+            for at in orphans
+            if at[1].incarnation not in owners and not is_committed_in_kafka(at, named)
         )
     if orphans:
-        expect_response((yield FinishBranches(frozenset(), orphans)), BranchesFinished)
-    yield OrphanScanFinished(len(aborted) + len(orphans))
+        check_response_type(
+            (yield CommitOrRollBackSinkTxns(frozenset(), orphans)), SinkTxnsCommittedOrRolledBack
+        )
+    yield OrphanedSinkTxnScanFinished(len(aborted) + len(orphans))
 
 
-def find_unreleased_owners(markers: Mapping[Partition, CommittedOffset]) -> frozenset[Incarnation]:
+def find_owners_that_may_still_write(
+    markers: Mapping[Partition, CommittedOffset],
+) -> frozenset[Incarnation]:
     """Return the incarnations that did not release their partitions and may still write."""
     return frozenset(
         found.marker.incarnation
         for found in markers.values()
-        if found.marker is not None and found.marker.released is ReleaseState.HELD
+        if found.marker is not None and found.marker.released is PartitionReleaseState.HELD
     )

@@ -1,13 +1,15 @@
-"""The state of the current epoch's transaction (branch) in the two-phase sinks (participants).
+"""Tracks this worker's transaction in the two-phase-commit sinks.
 
-Decides when the branch may be prepared, committed and rolled back, and which epoch the commit
-markers name as the last one with participants. At most one branch is under way, because the next
-epoch is prepared only when no earlier branch is left (INV-2PC-5); so this is one value with a
-phase, not a list. An epoch without rows does not use it.
+In XA terms, the transaction is a *branch*, and the sinks are *participants*. This module decides
+when the transaction may be prepared, committed and rolled back. It also decides which epoch the
+commit markers name as the last one that wrote to the sinks.
 
-The next owner of a partition that was not released fences our incarnation in the participants. So
-an incarnation with participants ends when it loses a partition that way, and the worker continues
-as a new one.
+A worker has at most one sink transaction at a time, because an epoch is prepared only when no
+earlier sink transaction is left (INV-2PC-5). The state is therefore one value with a phase, not a
+list. An epoch without sink rows has no sink transaction.
+
+If this worker loses a partition without releasing it, the next owner fences this worker's instance
+id (incarnation) in the sinks. A worker with such sinks must then continue under a new instance id.
 """
 
 from __future__ import annotations
@@ -17,13 +19,13 @@ from typing import Final
 
 from onceflow.decisions.commit import effects as fx
 from onceflow.decisions.commit.effects import EpochEffect
-from onceflow.decisions.commit.marker import NO_COMMIT_EPOCH, ReleaseState
+from onceflow.decisions.commit.marker import NO_COMMIT_EPOCH, PartitionReleaseState
 from onceflow.errors import invariant
 from onceflow.ids import CommitEpoch
 
 
-class BranchPhase(Enum):
-    """The phase of this worker's branch in the two-phase commit."""
+class SinkTxnPhase(Enum):
+    """The two-phase commit phase of this worker's current sink transaction."""
 
     NONE = auto()
     """This worker has no transaction in any two-phase sink."""
@@ -37,7 +39,7 @@ class BranchPhase(Enum):
     """The epoch is certainly not committed. The sinks are rolling back."""
 
 
-class OwnBranchState:
+class SinkTxnTracker:
     """Tracks this worker's current transaction (branch) in the two-phase sinks.
 
     It also stores the last committed epoch that had such a transaction.
@@ -45,11 +47,15 @@ class OwnBranchState:
 
     def __init__(self, participants: tuple[str, ...] = ()) -> None:
         self._participants: Final = participants
-        self.phase = BranchPhase.NONE
-        """NONE, PREPARE_SENT, then FINISHING or DROPPED and ROLLING_BACK, then NONE again.
-        Invariant: DROPPED only while the epoch's transaction is being ended."""
+        self.phase = SinkTxnPhase.NONE
+        """The phase of the current sink transaction.
+
+        A commit goes through NONE, PREPARE_SENT, FINISHING and NONE. An abort goes through NONE,
+        PREPARE_SENT, DROPPED, ROLLING_BACK and NONE. Invariant: the phase is DROPPED only while the
+        epoch's Kafka transaction is being ended.
+        """
         self.number = NO_COMMIT_EPOCH
-        """The epoch of the current or most recent branch. Invariant: only grows."""
+        """The epoch of the current or most recent sink transaction. Invariant: it only grows."""
         self.last_committed = NO_COMMIT_EPOCH
         """The last committed epoch that wrote to two-phase sinks.
 
@@ -76,10 +82,10 @@ class OwnBranchState:
     @property
     def is_pending(self) -> bool:
         """Whether a sink may still hold a prepared transaction, which blocks the next PREPARE."""
-        return self.phase is not BranchPhase.NONE
+        return self.phase is not SinkTxnPhase.NONE
 
     @property
-    def marker_fields(self) -> tuple[CommitEpoch, tuple[str, ...], ReleaseState]:
+    def commit_marker_fields(self) -> tuple[CommitEpoch, tuple[str, ...], PartitionReleaseState]:
         """The values about two-phase sinks that the next commit markers store.
 
         Returns:
@@ -87,20 +93,21 @@ class OwnBranchState:
             the names of those sinks, empty if there is no such epoch. The third is the release
             state for partitions that are handed over.
         """
-        last = self.number if self.phase is BranchPhase.PREPARE_SENT else self.last_committed
-        unfinished = self.phase in (BranchPhase.PREPARE_SENT, BranchPhase.FINISHING)
+        last = self.number if self.phase is SinkTxnPhase.PREPARE_SENT else self.last_committed
+        unfinished = self.phase in (SinkTxnPhase.PREPARE_SENT, SinkTxnPhase.FINISHING)
         return (
             last,
             self._participants if last > NO_COMMIT_EPOCH else (),
-            ReleaseState.UNFINISHED if unfinished else ReleaseState.RELEASED,
+            PartitionReleaseState.UNFINISHED if unfinished else PartitionReleaseState.RELEASED,
         )
 
     @property
     def dropped(self) -> frozenset[CommitEpoch]:
-        """The aborted epochs, whose prepared sink transactions are rolled back when found.
+        """The epochs that this worker has aborted.
 
-        No other sink transaction of this worker is rolled back. A sink that was restored from a
-        backup may list a committed transaction as prepared again.
+        If a sink lists a prepared transaction of such an epoch, the transaction is rolled back. The
+        worker's other transactions are never rolled back, because a sink that was restored from a
+        backup may list a committed transaction as prepared.
         """
         return frozenset(self._dropped)
 
@@ -112,12 +119,12 @@ class OwnBranchState:
             left=self.number,
             next=commit_epoch,
         )
-        self.phase, self.number = BranchPhase.PREPARE_SENT, commit_epoch
-        return [fx.PrepareBranch(commit_epoch)]
+        self.phase, self.number = SinkTxnPhase.PREPARE_SENT, commit_epoch
+        return [fx.PrepareSinkTxn(commit_epoch)]
 
     def on_committed(self, commit_epoch: CommitEpoch) -> list[EpochEffect]:
-        """Start committing the epoch's branch, if any, now that Kafka has committed the epoch."""
-        if self.phase is not BranchPhase.PREPARE_SENT:
+        """Start to commit the epoch's sink transaction, if any, after Kafka has committed."""
+        if self.phase is not SinkTxnPhase.PREPARE_SENT:
             return []
         invariant(
             self.number == commit_epoch,
@@ -125,12 +132,12 @@ class OwnBranchState:
             branch=self.number,
             committed=commit_epoch,
         )
-        self.phase, self.last_committed = BranchPhase.FINISHING, commit_epoch
-        return [fx.FinishBranch(commit_epoch)]
+        self.phase, self.last_committed = SinkTxnPhase.FINISHING, commit_epoch
+        return [fx.CommitSinkTxn(commit_epoch)]
 
-    def on_handed_over(self, released: ReleaseState) -> None:
+    def on_partition_handed_over(self, released: PartitionReleaseState) -> None:
         """Record whether a partition left this worker without being released."""
-        if released is ReleaseState.HELD:
+        if released is PartitionReleaseState.HELD:
             self.left_unreleased = True
 
     def drop(self) -> None:
@@ -138,26 +145,27 @@ class OwnBranchState:
 
         The rollback comes later, after the epoch's Kafka transaction has ended.
         """
-        if self.phase is BranchPhase.PREPARE_SENT:
-            self.phase = BranchPhase.DROPPED
+        if self.phase is SinkTxnPhase.PREPARE_SENT:
+            self.phase = SinkTxnPhase.DROPPED
             self._dropped.add(self.number)
 
     def abandon(self) -> None:
-        """Let the partitions' next owners resolve a commit whose outcome is unknown.
+        """Stop tracking a Kafka commit whose outcome is unknown.
 
-        They also resolve its prepared sink transaction. The commit may have been a successful claim
-        of partitions. Its markers then name this worker as an owner that never released them.
+        The next owners of the partitions determine the outcome, and resolve the prepared sink
+        transaction. The commit may have succeeded as this worker's first commit on new partitions.
+        In that case, Kafka shows this worker as an owner that never released them.
         """
         self.left_unreleased = True
-        if self.phase is BranchPhase.PREPARE_SENT:
-            self.phase = BranchPhase.NONE
+        if self.phase is SinkTxnPhase.PREPARE_SENT:
+            self.phase = SinkTxnPhase.NONE
 
     def roll_back_if_aborted(self) -> list[EpochEffect]:
         """Start the rollback of the sink transaction, if it was marked as aborted.
 
         The caller must have no Kafka transaction that is open or has an unknown outcome.
         """
-        if self.phase is not BranchPhase.DROPPED:
+        if self.phase is not SinkTxnPhase.DROPPED:
             return []
         invariant(
             self.number > self.last_committed,
@@ -165,11 +173,11 @@ class OwnBranchState:
             branch=self.number,
             last_committed=self.last_committed,
         )
-        self.phase = BranchPhase.ROLLING_BACK
-        return [fx.RollBackBranch(self.number)]
+        self.phase = SinkTxnPhase.ROLLING_BACK
+        return [fx.RollBackSinkTxn(self.number)]
 
-    def on_branch_ended(self, commit_epoch: CommitEpoch, expected_phase: BranchPhase) -> None:
-        """Record that the participants have committed or rolled back the branch."""
+    def on_sink_txn_ended(self, commit_epoch: CommitEpoch, expected_phase: SinkTxnPhase) -> None:
+        """Record that the sinks have committed or rolled back the prepared transaction."""
         invariant(
             self.phase is expected_phase and self.number == commit_epoch,
             "INV-EPOCH-6: the end of a branch must be reported once, and only on request",
@@ -177,6 +185,6 @@ class OwnBranchState:
             branch=self.number,
             reported=commit_epoch,
         )
-        self.phase = BranchPhase.NONE
-        if expected_phase is BranchPhase.FINISHING:
+        self.phase = SinkTxnPhase.NONE
+        if expected_phase is SinkTxnPhase.FINISHING:
             self._dropped.clear()

@@ -23,10 +23,10 @@ from onceflow.errors import TopologyError
 from onceflow.ids import Partition, TaskId
 
 
-def find_complete_tasks(
+def find_fully_assigned_tasks(
     assignment: AbstractSet[Partition], partition_counts: Mapping[str, int]
 ) -> dict[TaskId, set[Partition]]:
-    """Return the tasks whose partitions are all in ``assignment``, with those partitions."""
+    """Return the tasks that are fully assigned to this worker, each with its partitions."""
     found = _group_by_task(assignment, partition_counts)
     absent = find_missing_partitions(assignment, partition_counts)
     return {task: partitions for task, partitions in sorted(found.items()) if task not in absent}
@@ -37,8 +37,8 @@ def find_missing_partitions(
 ) -> dict[TaskId, set[Partition]]:
     """Return the missing partitions of each task that is only partly assigned to this worker.
 
-    With ``group.protocol=consumer`` an assignment arrives in pieces, so partitions may be missing
-    for a while; with the classic protocol none may.
+    With ``group.protocol=consumer``, an assignment arrives in several steps, so partitions may be
+    missing for a while. With the classic protocol, no partition may be missing.
     """
     absent: dict[TaskId, set[Partition]] = {}
     for task, here in _group_by_task(assignment, partition_counts).items():
@@ -74,12 +74,13 @@ def check_tasks_not_split(
 
 
 def infer_table_partitions(sources: Mapping[str, int | None], default: int) -> int:
-    """Return the partition count for a new table that does not specify one.
+    """Return the partition count for a new table that does not specify a count.
 
     Args:
-        sources: the topics of the agents that use it, with their partition counts; None if
-            neither Kafka nor the app has one.
-        default: the partition count of such topics, and of a table whose topics do not agree.
+        sources: the partition count of each topic that is read by an agent that uses the table. The
+            count is None if neither Kafka nor the app specifies it.
+        default: replaces a count of None. It is also the result if the topics have different
+            counts.
     """
     counts = {count or default for count in sources.values()}
     return counts.pop() if len(counts) == 1 else default
@@ -94,9 +95,9 @@ def infer_topic_partitions(
 
     Args:
         table_partition_counts: partition count of each table.
-        sources: per table the topics of the agents that use it, with their partition counts; None
-            if neither Kafka nor the app has one.
-        default: the partition count of such a topic if no table needs another.
+        sources: for each table, the partition counts of the topics that its agents read. A count is
+            None if neither Kafka nor the app specifies it.
+        default: replaces a count of None, unless a table needs a different count.
     """
     used = {
         table: {topic: count or default for topic, count in sources.get(table, {}).items()}

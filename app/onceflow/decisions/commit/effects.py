@@ -26,11 +26,13 @@ class EpochScopedEffect(Struct, frozen=True):
     commit_epoch: CommitEpoch
 
 
-class BeginTakeover(Struct, frozen=True):
-    """Start a takeover of these partitions after a delay. Reports ``TakeoverCompleted``.
+class BeginPartitionTakeover(Struct, frozen=True):
+    """Start to take over these partitions from their previous owners, after a delay.
 
-    At most one runs, each with its own ``assignment``; its ``TakeoverFailed`` ends the worker. The
-    delay follows a rejected claim or a fence, when a rebalance is expected.
+    The engine reports ``TakeoverCompleted`` when it is done. If the takeover ends with
+    ``TakeoverFailed``, the worker exits. At most one takeover runs at a time, and each has its own
+    ``assignment`` number. The delay is used when a rebalance is expected: after the group rejected
+    the worker's first commit, or after the worker was fenced.
     """
 
     assignment: int
@@ -46,66 +48,71 @@ class BeginTransaction(EpochScopedEffect, frozen=True):
     """Begin a Kafka transaction. This is a local call on the producer."""
 
 
-class OpenGate(Struct, frozen=True):
-    """Resume the delivery of records to agents after ``after_s``.
+class ResumeRecordDelivery(Struct, frozen=True):
+    """Resume the delivery of records to agents, after a delay of ``after_s``.
 
-    ``CloseGate`` cancels an opening that is still pending. From now on, the actors and unread
-    batches of this worker's partitions belong to ``attempt_id``. Nothing of an older attempt is
-    left, because its records were finished or discarded.
+    ``PauseAndDrainRecords`` cancels the delayed resumption. From now on, the worker's agent
+    instances and unread batches belong to the processing attempt ``attempt_id``. All records of
+    earlier attempts have been finished or discarded.
     """
 
     attempt_id: AttemptId
     after_s: float = 0.0
 
 
-class CloseGate(Struct, frozen=True):
-    """Pause the delivery of records, and bring all readers of a partition to the same offset.
-    Reports ``GateDrained``.
+class PauseAndDrainRecords(Struct, frozen=True):
+    """Pause the delivery of records, and let the agents finish the records in flight.
 
-    If the epoch is aborted instead, ``DropAttempt`` follows, and nothing is reported.
+    The engine reports ``RecordsDrained`` when all readers of each partition are at the same offset.
+    If the epoch is aborted first, ``DiscardUncommittedWork`` follows, and nothing is reported.
     """
 
 
-class SealEpoch(EpochScopedEffect, frozen=True):
-    """Produce the epoch's changelog records and per-commit outputs. Reports ``EpochSealed``."""
-
-
-class PrepareBranch(EpochScopedEffect, frozen=True):
-    """Prepare the epoch's transaction in *every* two-phase sink, even in those without rows. The
-    sinks prepare concurrently.
-
-    Emitted only when no branch of an earlier epoch or attempt of ours is left. Reports
-    ``BranchPrepared`` once all are durable, else ``PrepareFailed``. An epoch that is aborted
-    meanwhile needs no report; its ``RollBackBranch`` comes when its transaction is certainly over.
+class ProduceEpochOutputs(EpochScopedEffect, frozen=True):
+    """Produce the epoch's changelog records and per-commit outputs. Reports
+    ``EpochOutputsProduced``.
     """
 
 
-class AwaitBranches(EpochScopedEffect, frozen=True):
+class PrepareSinkTxn(EpochScopedEffect, frozen=True):
+    """Prepare the epoch's transaction in *every* two-phase sink, concurrently.
+
+    Sinks that have no rows in this epoch prepare too. This effect is emitted only when all earlier
+    sink transactions of this worker have ended. The engine reports ``SinkTxnPrepared`` once all
+    sinks have prepared durably, and ``SinkPrepareFailed`` otherwise.
+
+    If the epoch is aborted in the meantime, no report is needed. ``RollBackSinkTxn`` follows once
+    the Kafka transaction has certainly ended.
+    """
+
+
+class AwaitEarlierSinkTxns(EpochScopedEffect, frozen=True):
     """Start a timeout for this worker's earlier sink transactions to end.
 
     The epoch cannot prepare until they have ended. After ``AWAIT_BRANCHES_S_MAX`` the engine raises
-    an alert and reports ``BranchesTimedOut``. That event is harmless if the epoch has continued.
+    an alert and reports ``EarlierSinkTxnsTimedOut``. That event is harmless if the epoch has
+    continued.
     """
 
     branches: frozenset[CommitEpoch]
 
 
-class FinishBranch(EpochScopedEffect, frozen=True):
-    """Commit the epoch's prepared transaction in every sink, after Kafka has committed. Failures
-    are retried forever.
+class CommitSinkTxn(EpochScopedEffect, frozen=True):
+    """Commit the epoch's prepared transaction in every sink, after Kafka has committed.
 
-    Runs beside later epochs. Reports ``BranchFinished``, or ``BranchMissing`` when a participant
-    neither lists the branch nor shows in its marker row that it was committed.
+    Failures are retried forever, while later epochs run. The engine reports ``SinkTxnCommitted`` on
+    success. It reports ``PreparedSinkTxnMissing`` if a sink shows the transaction as neither
+    prepared nor committed.
     """
 
 
-class RollBackBranch(EpochScopedEffect, frozen=True):
+class RollBackSinkTxn(EpochScopedEffect, frozen=True):
     """Roll back an aborted epoch's transaction in every two-phase sink, retrying forever.
 
     The PREPARE may have failed or have an unknown outcome, so the transaction may be missing or
     appear later. The engine therefore lists this worker's prepared transactions afterwards, and
     rolls back all up to this epoch. That is safe, because this worker prepares and commits nothing
-    meanwhile. Reports ``BranchRolledBack`` when the list is empty.
+    meanwhile. Reports ``SinkTxnRolledBack`` when the list is empty.
     """
 
 
@@ -119,16 +126,18 @@ class PositionToCommit(Struct, frozen=True):
 
 
 class CommitTransaction(EpochScopedEffect, frozen=True):
-    """Commit the Kafka transaction, which decides the epoch's outcome. The steps are: send the
-    offsets and commit markers of *all* claimed partitions, flush, and commit.
+    """Commit the Kafka transaction. This commit decides the epoch's outcome.
 
-    Offsets go first because their two requests then run while the records are on their way; nothing
-    of either is visible before the commit. If one of the three steps fails, the remaining steps are
-    skipped.
+    The engine first sends the offsets and commit markers of *all* partitions that the worker owns.
+    It then flushes the producer, and commits. If a step fails, the remaining steps are skipped. The
+    offsets go first so that their two requests overlap with the sending of the records. Neither
+    offsets nor records are visible before the commit.
 
-    ``membership`` names the group metadata taken in that ``PartitionsAssigned`` callback. Never use
-    newer metadata: with them the broker would accept offsets of partitions that another worker owns
-    by now. Reports ``TransactionEnded``, ``OffsetsRejected`` or ``SendFailed``.
+    ``membership`` selects the consumer group metadata to send with the offsets. That metadata was
+    captured in a ``PartitionsAssigned`` callback. Never use newer metadata: the broker would then
+    accept offsets of partitions that another worker owns by now.
+
+    The engine reports ``TransactionEnded``, ``OffsetsRejected`` or ``SendFailed``.
     """
 
     membership: int
@@ -139,18 +148,22 @@ class AbortTransaction(EpochScopedEffect, frozen=True):
     """Abort the open transaction. Reports ``AbortCompleted``."""
 
 
-class ApplyToStores(EpochScopedEffect, frozen=True):
-    """Write the rows of a committed epoch into the stores of ``partitions`` only.
+class WriteEpochToStores(EpochScopedEffect, frozen=True):
+    """Write the table changes of a committed epoch to the local stores of ``partitions``.
 
-    After that the futures of its sends resolve. Partitions that were lost meanwhile are not
-    included: their rows are dropped, and their next owner restores them. Reports ``EpochApplied``.
+    The futures of the epoch's sends are resolved afterwards, and the engine reports
+    ``EpochWrittenToStores``. ``partitions`` excludes the partitions that were lost in the meantime.
+    Their changes are dropped, and their next owner restores them from the changelog.
     """
 
     partitions: frozenset[Partition]
 
 
 class AbortedSendAction(StrEnum):
-    """What happens after an abort to sends that no input record caused."""
+    """How an abort affects sends that were not caused by an input record.
+
+    Examples are sends from timers and web views.
+    """
 
     REPEAT = "repeat"
     """The sends were not committed, so the next attempt repeats them."""
@@ -158,10 +171,11 @@ class AbortedSendAction(StrEnum):
     """The sends' futures fail. The outcome stays unknown, because all partitions were lost."""
 
 
-class DropAttempt(Struct, frozen=True):
-    """Discard the attempt's writes, caches and buffers, and restart the actors as ``attempt_id``.
+class DiscardUncommittedWork(Struct, frozen=True):
+    """Discard all uncommitted writes, caches and buffers, and restart the agents.
 
-    Work of any other attempt is rejected from now on.
+    The restarted agents belong to the new processing attempt ``attempt_id``. Work from any other
+    attempt is rejected from now on.
     """
 
     attempt_id: AttemptId
@@ -174,11 +188,11 @@ class RewindConsumer(Struct, frozen=True):
     offsets: Mapping[Partition, Offset]
 
 
-class ForgetPartitions(Struct, frozen=True):
-    """Close the stores of partitions that this worker lost, and drop their buffers and writes.
+class DropLostPartitions(Struct, frozen=True):
+    """Close the stores of partitions that this worker lost, and drop their buffered data.
 
-    The gate is closed and drained or dropped. The remaining partitions belong to ``attempt_id``
-    from now on.
+    Record delivery is paused at this point, and all records in flight are finished or discarded.
+    The remaining partitions continue in the processing attempt ``attempt_id``.
     """
 
     partitions: frozenset[Partition]
@@ -196,22 +210,27 @@ class ReplaceProducer(Struct, frozen=True):
     """
 
 
-class ReadMarkers(Struct, frozen=True):
-    """Read stable offsets and commit markers. Reports ``MarkersRead`` or ``MarkersPending``."""
+class ReadCommitMarkers(Struct, frozen=True):
+    """Read the committed offsets and their metadata (commit markers) with a stable read.
+
+    The engine reports ``CommitMarkersRead``, or ``CommitMarkerReadBlocked`` if an open transaction
+    blocks the read.
+    """
 
     partitions: frozenset[Partition]
 
 
-class LogFenced(Struct, frozen=True):
+class LogWorkerFenced(Struct, frozen=True):
     """Log that another worker has committed on partitions that this worker owned."""
 
     message: str
 
 
 class ReplaceIncarnation(Struct, frozen=True):
-    """Continue as a new incarnation, with new producers. Reports ``IncarnationReplaced``.
+    """Give this worker a new instance id (incarnation) and new producers.
 
-    The old one has no partition, no open transaction and no call to a participant left.
+    At this point the worker has no partition, no open transaction and no running call to a sink.
+    The engine reports ``IncarnationReplaced``.
     """
 
 
@@ -227,33 +246,33 @@ class FailWorker(Struct, frozen=True):
 
 
 CommitStep = (
-    CloseGate
-    | SealEpoch
-    | PrepareBranch
+    PauseAndDrainRecords
+    | ProduceEpochOutputs
+    | PrepareSinkTxn
     | CommitTransaction
-    | ApplyToStores
-    | FinishBranch
+    | WriteEpochToStores
+    | CommitSinkTxn
     | BeginTransaction
-    | OpenGate
+    | ResumeRecordDelivery
 )
 """The effects of a commit, in the order in which they occur."""
 
 AbortStep = (
-    DropAttempt
+    DiscardUncommittedWork
     | AbortTransaction
-    | AwaitBranches
-    | RollBackBranch
+    | AwaitEarlierSinkTxns
+    | RollBackSinkTxn
     | ReplaceProducer
-    | ReadMarkers
-    | LogFenced
+    | ReadCommitMarkers
+    | LogWorkerFenced
     | RewindConsumer
 )
 """The effects that abort a transaction or determine its outcome."""
 
 HandoverStep = (
-    BeginTakeover
+    BeginPartitionTakeover
     | CancelTakeover
-    | ForgetPartitions
+    | DropLostPartitions
     | FinishRevoke
     | ReplaceIncarnation
     | StopWorker

@@ -17,13 +17,13 @@ class EpochState(Enum):
     UNASSIGNED = auto()
     """This worker has no partition."""
     TAKING_OVER = auto()
-    """A takeover is running; processing of the already claimed partitions is paused."""
+    """The worker is taking over new partitions. Its other partitions are paused meanwhile."""
     CLAIMING = auto()
     """The worker is committing its first transaction on newly assigned partitions."""
     OPEN = auto()
     """Records are being delivered to agents, or will be after a delay."""
     DRAINING = auto()
-    """The gate is closed; agents are finishing their in-flight records."""
+    """Record delivery is paused, and agents are finishing their in-flight records."""
     SEALING = auto()
     """All records are finished. The changelog and per-commit outputs are being produced."""
     AWAITING_BRANCH = auto()
@@ -33,15 +33,15 @@ class EpochState(Enum):
     DECIDING = auto()
     """The offsets are being sent, and the transaction flushed and committed."""
     APPLYING = auto()
-    """Kafka has decided; the local stores are being written."""
+    """Kafka has committed, and the local stores are being written."""
     ABORTING = auto()
-    """The attempt is dropped; its transaction is being aborted."""
+    """The uncommitted work was discarded, and the Kafka transaction is being aborted."""
     RESOLVING = auto()
     """The producer is being replaced, or the commit markers are being read afterwards."""
     FINISHING = auto()
-    """The process or the incarnation will end once its prepared sink transaction has ended."""
+    """The worker waits for its prepared sink transaction to end, then stops or restarts."""
     RESTARTING = auto()
-    """The incarnation has ended; the producers of the next one are being created."""
+    """The worker is creating producers for its new instance id (incarnation)."""
     STOPPED = auto()
     FAILED = auto()
 
@@ -66,14 +66,14 @@ _IGNORED_ROWS: Final = (
     ((EpochState.UNASSIGNED, EpochState.TAKING_OVER, EpochState.OPEN), ev.RevokeTimedOut),
     ((*BETWEEN_EPOCHS, EpochState.OPEN, *BUSY), ev.HandoverDrainTimedOut),
     ((*BETWEEN_EPOCHS, *UNDECIDED, *BUSY), ev.CommitDue),
-    ((*BETWEEN_EPOCHS, *UNDECIDED, *BUSY), ev.IsolatedAttemptDue),
+    ((*BETWEEN_EPOCHS, *UNDECIDED, *BUSY), ev.SingleRecordAttemptDue),
     ((*BETWEEN_EPOCHS, EpochState.OPEN, EpochState.SEALING, *SEALED, *BUSY), ev.DrainTimedOut),
-    ((*BETWEEN_EPOCHS, EpochState.PREPARING, *BUSY), ev.BranchesTimedOut),
+    ((*BETWEEN_EPOCHS, EpochState.PREPARING, *BUSY), ev.EarlierSinkTxnsTimedOut),
     # Reports of an attempt that was aborted before they came.
-    (_AFTER_ABORT, ev.GateDrained),
-    (_AFTER_ABORT, ev.EpochSealed),
-    (_AFTER_ABORT, ev.BranchPrepared),
-    (_AFTER_ABORT, ev.PrepareFailed),
+    (_AFTER_ABORT, ev.RecordsDrained),
+    (_AFTER_ABORT, ev.EpochOutputsProduced),
+    (_AFTER_ABORT, ev.SinkTxnPrepared),
+    (_AFTER_ABORT, ev.SinkPrepareFailed),
     (_RECOVERING, ev.SendFailed),
     # Everything is drained there: the end of the transaction shows the same.
     ((*BETWEEN_EPOCHS, *BUSY), ev.RecordFailed),
@@ -87,9 +87,9 @@ IGNORED: Final[frozenset[tuple[EpochState, type[EpochEvent]]]] = frozenset(
 
 
 def is_stale_event(event: EpochEvent, attempt_id: AttemptId, begun: CommitEpoch) -> bool:
-    """Whether an event reports about an older epoch, attempt or assignment.
+    """Return whether an event refers to an earlier epoch, attempt or assignment.
 
-    Reports about branches are never stale, because branches outlive their epoch.
+    An event about a sink transaction is never stale, because the transaction can outlive its epoch.
     """
     match event:
         case ev.RecordFailed():

@@ -26,11 +26,14 @@ class CommitReason(StrEnum):
     RECORDS = "records"
     BYTES = "bytes"
     ISOLATION = "isolation"
-    """A suspect record is next, or was just processed in isolation."""
+    """A record that may cause failures needs an epoch of its own.
+
+    An epoch ends both before and after such a record.
+    """
 
 
-class SendFailure(StrEnum):
-    """The consequence of a failed produce, flush or offset send for the transaction."""
+class SendFailureKind(StrEnum):
+    """How a failed produce, flush or offset send affects the Kafka transaction."""
 
     ABORTABLE = "abortable"
     """The transaction must be aborted; the producer remains usable."""
@@ -41,23 +44,23 @@ class SendFailure(StrEnum):
 
 
 class SinkRowPresence(StrEnum):
-    """Whether an epoch has rows for two-phase participants."""
+    """Whether an epoch has written rows to two-phase-commit sinks."""
 
     NONE = "none"
     SOME = "some"
 
 
-class PrepareFailure(StrEnum):
+class SinkPrepareFailureKind(StrEnum):
     """The reason why PREPARE failed. In each case, a sink may still hold a prepared transaction."""
 
     UNAVAILABLE = "unavailable"
-    """A participant is unavailable or full, or its response was lost. The epoch is retried."""
+    """A sink is unavailable or full, or its response was lost. The epoch is retried."""
     ROWS = "rows"
     """The sink rejected rows; ``FailurePolicy`` knows which record produced them."""
     SUPERSEDED = "superseded"
-    """Another worker took over and fenced this incarnation in the sink.
+    """Another worker took over the partitions, and fenced this worker in the sink.
 
-    This incarnation can never prepare again.
+    This worker instance (incarnation) can never prepare a transaction again.
     """
 
 
@@ -104,9 +107,10 @@ class RevokeRequested(Struct, frozen=True):
 
 
 class HandoverDrainTimedOut(Struct, frozen=True):
-    """The drain timeout of a revocation or shutdown expired: abort the undecided epoch.
+    """Finishing the in-flight records took too long during a revocation or shutdown.
 
-    There is still time to release the partitions. Ignored if no revocation or shutdown is pending.
+    The epoch is aborted if its commit has not been sent yet. That leaves time to release the
+    partitions. The event is ignored if no revocation or shutdown is pending.
     """
 
 
@@ -130,14 +134,15 @@ class PartitionsLost(Struct, frozen=True):
 class StopRequested(Struct, frozen=True):
     """The worker should drain, commit, release all partitions and stop.
 
-    The same two timeouts apply as for a revocation.
+    As in a revocation, ``HandoverDrainTimedOut`` and ``RevokeTimedOut`` limit the time that this
+    takes.
     """
 
 
 # Taking over.
 
 
-class StartPosition(Struct, frozen=True):
+class PartitionStartPosition(Struct, frozen=True):
     """The offset and state at which this worker starts a newly assigned partition.
 
     The worker's first transaction on the partition commits this position.
@@ -148,9 +153,15 @@ class StartPosition(Struct, frozen=True):
     watermark: MarkerWatermark | None = None
     """The partition's watermark at its last commit."""
     is_new: bool = False
-    """Whether the partition has no commit marker, and so starts at its task's watermark."""
+    """Whether onceflow has never committed an offset for the partition.
+
+    Such a partition starts at the watermark of its task.
+    """
     last_owner: Incarnation | None = None
-    """The incarnation that wrote the commit marker. Partitions of one task share it."""
+    """The worker instance that last committed an offset for the partition.
+
+    All partitions of one task have the same last owner.
+    """
     is_first: bool = False
     """Whether the group has never committed an offset for the partition."""
 
@@ -158,12 +169,12 @@ class StartPosition(Struct, frozen=True):
 class TakeoverCompleted(Struct, frozen=True):
     """The takeover has fenced previous owners, chosen start offsets and restored the stores.
 
-    ``assignment`` comes from ``BeginTakeover``. The event is ignored if that assignment is
+    ``assignment`` comes from ``BeginPartitionTakeover``. The event is ignored if that assignment is
     outdated.
     """
 
     assignment: int
-    starts: Mapping[Partition, StartPosition]
+    starts: Mapping[Partition, PartitionStartPosition]
 
 
 # The open epoch.
@@ -175,23 +186,28 @@ class CommitDue(Struct, frozen=True):
     reason: CommitReason
 
 
-class IsolatedAttemptDue(Struct, frozen=True):
-    """The first uncommitted record of ``partition`` is about to be processed alone.
+class SingleRecordAttemptDue(Struct, frozen=True):
+    """A possible poison pill is about to be processed alone.
 
-    The event ends the epoch, like ``CommitDue``. That epoch's commit marker counts the coming
-    attempt. The record may be delivered only after this commit.
+    The record is the first uncommitted record of ``partition``. The event ends the current epoch,
+    as ``CommitDue`` does. That commit stores the coming attempt in the offset metadata, so that the
+    attempt is counted even if the process crashes. The record may be delivered only after the
+    commit.
     """
 
     partition: Partition
 
 
-class GateDrained(EpochScopedEvent, frozen=True):
-    """Every yielded record is done, and all readers of a partition are at the same offset.
+class RecordsDrained(EpochScopedEvent, frozen=True):
+    """The agents have finished all records that were delivered to them.
+
+    All readers of a partition are now at the same offset.
 
     Args:
-        offsets: the next record to read, for every claimed partition.
-        has_effects: sends, table writes or outbox entries exist even if no offset moved.
-        is_backup_due: it is time to refresh the offset backup; see ``marker``.
+        offsets: the next offset to read, for every partition that the worker owns.
+        has_effects: whether the epoch has sends, table writes or outbox entries. It may have some
+            even if no offset advanced.
+        is_backup_due: whether it is time to refresh the offset backup (see the module ``marker``).
     """
 
     offsets: Mapping[Partition, Offset]
@@ -200,7 +216,10 @@ class GateDrained(EpochScopedEvent, frozen=True):
 
 
 class DrainTimedOut(EpochScopedEvent, frozen=True):
-    """The drain timed out and no single record caused it: abort the epoch and reprocess."""
+    """Finishing the in-flight records took too long, and no single record is at fault.
+
+    The epoch is aborted, and its records are processed again.
+    """
 
 
 class RecordFailed(Struct, frozen=True):
@@ -209,10 +228,11 @@ class RecordFailed(Struct, frozen=True):
     The attempt is aborted in any case: effects of the failed record must not be committed.
 
     Args:
-        attempt_id: the attempt in which it was processed; if that is an older one, the event is
-            dropped.
+        attempt_id: the attempt that processed the record. The event is ignored if that attempt is
+            over.
         reopen_after_s: how long to wait before reprocessing.
-        stop_message: None to reprocess; otherwise the worker exits with it (``on_error="stop"``).
+        stop_message: the message with which the worker exits (``on_error="stop"``), or None to
+            reprocess.
     """
 
     attempt_id: AttemptId
@@ -223,7 +243,7 @@ class RecordFailed(Struct, frozen=True):
 # The end of an epoch.
 
 
-class EpochSealed(EpochScopedEvent, frozen=True):
+class EpochOutputsProduced(EpochScopedEvent, frozen=True):
     """The epoch's changelog records and per-commit outputs were handed to the producer.
 
     ``watermarks`` holds the current watermark of each partition that has one.
@@ -235,34 +255,34 @@ class EpochSealed(EpochScopedEvent, frozen=True):
     )
 
 
-class BranchPrepared(EpochScopedEvent, frozen=True):
+class SinkTxnPrepared(EpochScopedEvent, frozen=True):
     """Every two-phase sink has durably prepared the epoch's transaction."""
 
 
-class PrepareFailed(EpochScopedEvent, frozen=True):
-    """A participant did not prepare; others may have."""
+class SinkPrepareFailed(EpochScopedEvent, frozen=True):
+    """A two-phase sink failed to prepare its transaction. Other sinks may have prepared."""
 
-    kind: PrepareFailure
+    kind: SinkPrepareFailureKind
     message: str = ""
 
 
-class BranchesTimedOut(EpochScopedEvent, frozen=True):
-    """Earlier sink transactions did not end within the timeout of ``AwaitBranches``."""
+class EarlierSinkTxnsTimedOut(EpochScopedEvent, frozen=True):
+    """Earlier sink transactions did not end within the timeout of ``AwaitEarlierSinkTxns``."""
 
 
-class BranchFinished(Struct, frozen=True):
+class SinkTxnCommitted(Struct, frozen=True):
     """Every two-phase sink has committed the epoch's prepared transaction."""
 
     commit_epoch: CommitEpoch
 
 
-class BranchRolledBack(Struct, frozen=True):
-    """No sink holds a prepared transaction of this worker up to this epoch any more."""
+class SinkTxnRolledBack(Struct, frozen=True):
+    """The sinks have rolled back this worker's prepared transactions up to this epoch."""
 
     commit_epoch: CommitEpoch
 
 
-class BranchMissing(Struct, frozen=True):
+class PreparedSinkTxnMissing(Struct, frozen=True):
     """A sink no longer has the prepared transaction of an epoch that Kafka committed.
 
     The sink lost the transaction, or somebody rolled it back.
@@ -278,7 +298,7 @@ class SendFailed(EpochScopedEvent, frozen=True):
     ``stop_message``: if set, exit with it after the abort, because a record was rejected.
     """
 
-    kind: SendFailure
+    kind: SendFailureKind
     stop_message: str | None = None
 
 
@@ -287,18 +307,18 @@ class OffsetsRejected(EpochScopedEvent, frozen=True):
 
 
 class TransactionEnded(EpochScopedEvent, frozen=True):
-    """``CommitTransaction`` returned.
+    """The call that commits the Kafka transaction has returned.
 
-    ``is_producer_unusable``: the call took over a second, or the client retried or saw transport
-    errors; the producer must be replaced even though the call returned. Ignored for an unknown
-    outcome.
+    ``is_producer_unusable`` means that the producer must be replaced. It is set if the call took
+    over a second, or if the client retried or saw transport errors. It is ignored if the outcome is
+    unknown, because the producer is then always replaced.
     """
 
     outcome: CommitOutcome
     is_producer_unusable: bool = False
 
 
-class EpochApplied(EpochScopedEvent, frozen=True):
+class EpochWrittenToStores(EpochScopedEvent, frozen=True):
     """The epoch is written to the local stores."""
 
 
@@ -314,14 +334,14 @@ class ProducerReady(Struct, frozen=True):
     """The producer was replaced under the same transactional id, which fenced the old one."""
 
 
-class MarkersRead(Struct, frozen=True):
-    """Stable offsets and markers of the partitions that ``ReadMarkers`` named."""
+class CommitMarkersRead(Struct, frozen=True):
+    """The committed offsets and their metadata that ``ReadCommitMarkers`` requested."""
 
     markers: Mapping[Partition, CommittedOffset]
 
 
-class MarkersPending(Struct, frozen=True):
-    """An open transaction blocks the stable read that ``ReadMarkers`` requested."""
+class CommitMarkerReadBlocked(Struct, frozen=True):
+    """An open transaction blocks the stable read that ``ReadCommitMarkers`` requested."""
 
 
 class IncarnationReplaced(Struct, frozen=True):
@@ -339,25 +359,25 @@ EpochEvent = (
     | StopRequested
     | TakeoverCompleted
     | CommitDue
-    | IsolatedAttemptDue
-    | GateDrained
+    | SingleRecordAttemptDue
+    | RecordsDrained
     | DrainTimedOut
     | RecordFailed
-    | EpochSealed
-    | BranchPrepared
-    | PrepareFailed
-    | BranchesTimedOut
-    | BranchFinished
-    | BranchRolledBack
-    | BranchMissing
+    | EpochOutputsProduced
+    | SinkTxnPrepared
+    | SinkPrepareFailed
+    | EarlierSinkTxnsTimedOut
+    | SinkTxnCommitted
+    | SinkTxnRolledBack
+    | PreparedSinkTxnMissing
     | SendFailed
     | OffsetsRejected
     | TransactionEnded
-    | EpochApplied
+    | EpochWrittenToStores
     | AbortCompleted
     | ProducerReady
-    | MarkersRead
-    | MarkersPending
+    | CommitMarkersRead
+    | CommitMarkerReadBlocked
     | IncarnationReplaced
 )
 """Events that ``CommitStateMachine.handle`` takes."""

@@ -33,11 +33,12 @@ _VERSION: Final = "of1"
 """The marker format's version. An older onceflow fails to start on a newer format."""
 
 PROBATION_ATTEMPTS: Final = 2
-"""How many owners must crash in a row at one offset before its record is tried alone.
+"""The number of crashes at one offset after which the record there is processed alone.
 
-One crash is ordinary, such as a killed process. Two crashes without progress in between suggest a
-poison pill. From then on, the commit marker counts each single-record attempt before it begins.
-Counts above this number are therefore exact and identify one record.
+One crash is ordinary, for example when a process is killed. Two crashes without progress in between
+suggest a poison pill. From then on, each attempt to process the record alone is counted in the
+commit marker before it begins. A count above this number is therefore exact, and refers to one
+record.
 """
 
 
@@ -50,16 +51,16 @@ WATERMARK_MS_MAX: Final = 8 * 10**12
 _WATERMARK_BASE: Final = 10**12
 _EPOCH_MODULUS: Final = 500_000
 _PACKED_EPOCH_MIN: Final = _WATERMARK_BASE * 2 * _EPOCH_MODULUS
-"""The smallest value of a marker's epoch field that also encodes a watermark (19 digits)."""
+"""An epoch field of at least this value (19 digits) also contains a watermark."""
 
 
-class ReleaseState(StrEnum):
-    """Whether the owner named by a marker may still write."""
+class PartitionReleaseState(StrEnum):
+    """Whether a partition's last owner has released it, or may still write to it."""
 
     HELD = "h"
-    """The owner did not release the partition: fence it before the partition is used."""
+    """The owner did not release the partition. The next owner must fence it first."""
     RELEASED = "r"
-    """The owner handed the partition over with this very transaction: no fence needed."""
+    """The owner released the partition in this transaction, so it need not be fenced."""
     UNFINISHED = "u"
     """The owner released the partition before the sinks had committed its last transaction.
 
@@ -73,7 +74,8 @@ class MarkerWatermark(NamedTuple):
 
     Fields:
         clock_ms: milliseconds since 1970.
-        has_due_left: whether windows or timers that are due by then were still to be handled.
+        has_due_left: whether some windows or timers were due at this watermark, but had not fired
+            yet.
     """
 
     clock_ms: int
@@ -82,36 +84,42 @@ class MarkerWatermark(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class CommitMarker:
-    """Offset metadata of one claimed partition in one committed transaction."""
+    """The metadata that onceflow commits with each Kafka offset.
+
+    It records which worker instance committed the offset, and in which epoch.
+    """
 
     incarnation: Incarnation
-    """The incarnation that committed it."""
+    """The worker instance that committed the offset."""
     commit_epoch: CommitEpoch
-    """The epoch that wrote the marker. It is the same on all partitions of the incarnation."""
+    """The number of the epoch (transaction) that committed the offset.
+
+    A worker writes the same number for all of its partitions.
+    """
     with_participants: CommitEpoch = NO_COMMIT_EPOCH
     """The incarnation's last committed epoch that wrote to two-phase sinks, or 0 if none."""
-    released: ReleaseState = ReleaseState.HELD
+    released: PartitionReleaseState = PartitionReleaseState.HELD
     attempts: int = 0
-    """The number of times that processing began at this offset without making progress.
+    """How often processing began at this offset without making progress.
 
-    Up to ``PROBATION_ATTEMPTS``, it counts consecutive owners lost at this offset. Above that, it
-    counts single-record attempts, each recorded before it began. Invariant: 0 after progress.
+    Up to ``PROBATION_ATTEMPTS``, the number counts the workers that died in a row at this offset.
+    Beyond that, it counts the attempts to process the record alone. Each of these attempts is
+    counted before it begins. Invariant: the number is 0 after any progress.
     """
     participants: tuple[str, ...] = ()
     """The names of the two-phase sinks that must have committed epoch ``with_participants``.
 
-    This distinguishes a newly added sink from one restored from a backup, and detects a removed
-    sink.
+    The list shows whether a sink that lacks the epoch was newly added or was restored from a
+    backup. It also shows whether a sink was removed.
     """
     clock: MarkerWatermark | None = None
     """The partition's watermark; None if it is not known or not needed."""
 
     def is_written_by(self, incarnation: Incarnation, commit_epoch: CommitEpoch) -> bool:
-        """Return whether this incarnation wrote the marker in this epoch.
+        """Return whether the given worker instance wrote this marker in the given epoch.
 
-        A marker with a watermark distinguishes only the last 500,000 commit epochs of an
-        incarnation. Callers only test for the current transaction and the last committed one before
-        it.
+        A marker with a watermark stores the epoch modulo 500,000. That is precise enough, because
+        callers ask only about the current transaction and the last committed transaction.
         """
         own = self.commit_epoch
         if self.clock is not None:
@@ -208,14 +216,16 @@ def parse_marker(metadata: str | None) -> CommitMarker | None:
         incarnation=Incarnation(found["incarnation"]),
         commit_epoch=CommitEpoch(number),
         with_participants=CommitEpoch(int(found["with_participants"])),
-        released=ReleaseState(found["released"]),
+        released=PartitionReleaseState(found["released"]),
         attempts=int(found["attempts"]),
         participants=tuple(names.split(",")) if names else (),
         clock=watermark,
     )
 
 
-def count_attempts_at_claim(previous: CommitMarker | None, own: Collection[Incarnation]) -> int:
+def compute_attempt_count_on_takeover(
+    previous: CommitMarker | None, own: Collection[Incarnation]
+) -> int:
     """Return the attempt count for this worker's first commit marker on a partition.
 
     The count grows by one if the previous owner died without progress, up to
@@ -227,15 +237,15 @@ def count_attempts_at_claim(previous: CommitMarker | None, own: Collection[Incar
     """
     if previous is None:
         return 0
-    if previous.released is not ReleaseState.HELD:
+    if previous.released is not PartitionReleaseState.HELD:
         return previous.attempts
     if previous.incarnation in own:
         return previous.attempts - (previous.attempts > PROBATION_ATTEMPTS)
     return max(previous.attempts, min(previous.attempts + 1, PROBATION_ATTEMPTS))
 
 
-def count_attempts_at_commit(present: int, *, moved: bool, is_isolating: bool) -> int:
-    """Return the ``attempts`` of a partition for an epoch's marker.
+def compute_attempt_count_on_commit(present: int, *, moved: bool, is_isolating: bool) -> int:
+    """Return the value of ``CommitMarker.attempts`` to commit for a partition.
 
     Args:
         present: the count in the last committed marker.
@@ -246,8 +256,11 @@ def count_attempts_at_commit(present: int, *, moved: bool, is_isolating: bool) -
     return max(count, PROBATION_ATTEMPTS) + 1 if is_isolating else count
 
 
-def count_isolated_attempts(attempts: int) -> int:
-    """Return the number of unfinished single-record attempts that ``attempts`` includes."""
+def count_single_record_attempts(attempts: int) -> int:
+    """Return how many of a commit marker's ``attempts`` processed one record alone.
+
+    None of these attempts finished.
+    """
     return max(0, attempts - PROBATION_ATTEMPTS)
 
 
@@ -273,8 +286,9 @@ def compute_next_backup_state(
     Args:
         last: the current state.
         offset: the offset being committed; it never decreases.
-        is_backup_due: whether the periodic backup is due. It marks the offsets of idle partitions
-            as final and refreshes the others, so that little is unknown after a kill.
+        is_backup_due: whether the periodic backup is due. That backup marks the offset of an idle
+            partition as final, and updates the offset of a busy partition. The backup is then
+            nearly current if the worker is killed.
     """
     if offset == last.offset and (last.is_last or is_backup_due):
         return last if last.is_last else OffsetBackupState(offset, is_last=True)
@@ -309,9 +323,10 @@ class OffsetBackupRecord:
 def restore_offsets_from_backup(
     backups: Mapping[Partition, OffsetBackupRecord], topic_ids: Mapping[str, str]
 ) -> dict[Partition, CommittedOffset]:
-    """Return committed offsets that Kafka has deleted, with their markers.
+    """Recover the committed offsets that Kafka has deleted, from the offset backup.
 
-    If a partition advanced past its backup, it has a marker and no offset.
+    A partition may have advanced after its last backup. Its result then has a commit marker, but
+    the offset is None.
 
     Args:
         backups: the backup records of the partitions without a committed offset.
@@ -327,7 +342,10 @@ def restore_offsets_from_backup(
 
 
 def explain_lost_offsets(committed: Mapping[Partition, CommittedOffset]) -> str | None:
-    """Return an error message if any of these partitions has a marker but no offset."""
+    """Return an error message if the committed offset of any partition is lost.
+
+    An offset is lost if the partition has a commit marker but no offset.
+    """
     lost = [p for p, at in sorted(committed.items()) if at.offset is None and at.marker is not None]
     if not lost:
         return None

@@ -1,7 +1,7 @@
-"""Computes a transaction's offsets and commit markers, and derives its outcome from markers.
+"""Computes the offsets and offset metadata (commit markers) for a transaction.
 
-The rules by which positions go into a transaction (INV-EPOCH-2, INV-EPOCH-5), and by which an
-unknown outcome is decided from markers alone.
+The module enforces INV-EPOCH-2 and INV-EPOCH-5 for these offsets. If the outcome of a commit is
+unknown, it also determines the outcome from the commit markers alone.
 """
 
 from __future__ import annotations
@@ -20,31 +20,34 @@ from onceflow.decisions.commit.marker import (
     CommittedOffset,
     MarkerWatermark,
     OffsetBackupState,
-    ReleaseState,
+    PartitionReleaseState,
+    compute_attempt_count_on_commit,
     compute_next_backup_state,
-    count_attempts_at_commit,
 )
 from onceflow.errors import invariant
 from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition
 
 if TYPE_CHECKING:
-    from onceflow.decisions.commit.events import GateDrained, StartPosition
+    from onceflow.decisions.commit.events import PartitionStartPosition, RecordsDrained
 
 
 @dataclass(frozen=True, slots=True)
-class ClaimedPosition:
-    """A partition's committed position, as our last committed transaction wrote it."""
+class OwnedPartitionPosition:
+    """The offset and metadata that this worker last committed for one of its partitions."""
 
     offset: Offset
     attempts: int = 0
-    released: ReleaseState = ReleaseState.HELD
+    released: PartitionReleaseState = PartitionReleaseState.HELD
     is_attempt_recorded: bool = False
-    """Whether this worker added the latest attempt to ``attempts``, with no progress since."""
-    survived_attempts: int = 0
-    """The number of this worker's counted attempts that did not crash the process.
+    """Whether this worker counted the latest attempt in ``attempts``.
 
-    Commit markers omit these attempts. The next owner would count them as crashes, and withhold the
-    record from agents that never failed on it.
+    The flag is cleared when the offset advances.
+    """
+    survived_attempts: int = 0
+    """How many of this worker's counted attempts ended without crashing the process.
+
+    These attempts are left out of the commit marker. Otherwise the next owner would count them as
+    crashes, and would withhold the record from agents that never failed on it.
     """
     backup: OffsetBackupState = NO_BACKUP
     """The last offset backup record that this worker wrote for the partition."""
@@ -54,7 +57,7 @@ class ClaimedPosition:
     """
 
 
-class EpochKind(Enum):
+class TransactionPurpose(Enum):
     """The purpose of a transaction."""
 
     RECORDS = auto()
@@ -66,21 +69,21 @@ class EpochKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class PendingTransaction:
-    """A transaction whose epoch has drained and whose outcome is not yet known."""
+    """A Kafka transaction whose records are processed, but whose outcome is not known yet."""
 
-    kind: EpochKind
+    kind: TransactionPurpose
     commit_epoch: CommitEpoch
-    positions: Mapping[Partition, ClaimedPosition]
-    """The positions of all partitions that are claimed or being claimed. Invariant: never empty."""
+    positions: Mapping[Partition, OwnedPartitionPosition]
+    """The position to commit for every partition of this worker. Invariant: never empty."""
     with_participants: CommitEpoch = NO_COMMIT_EPOCH
     """The last epoch that wrote to two-phase sinks, assuming that this transaction commits."""
     participants: tuple[str, ...] = ()
-    """The names of the participants in the epoch ``with_participants``."""
-    released: ReleaseState = ReleaseState.RELEASED
+    """The names of the two-phase sinks that the epoch ``with_participants`` wrote to."""
+    released: PartitionReleaseState = PartitionReleaseState.RELEASED
     """The release state to write for partitions that are handed over."""
 
     def check_includes_partitions(self, claimed: AbstractSet[Partition]) -> None:
-        """Check that no claimed partition is left out."""
+        """Check that the transaction commits an offset for every partition of this worker."""
         invariant(
             self.positions.keys() >= claimed,
             "INV-EPOCH-5: every transaction must include every claimed partition",
@@ -106,12 +109,12 @@ class PendingTransaction:
         return replace(self, positions=positions)
 
 
-def build_claim_positions(
-    starts: Mapping[Partition, StartPosition],
-) -> dict[Partition, ClaimedPosition]:
+def build_first_commit_positions(
+    starts: Mapping[Partition, PartitionStartPosition],
+) -> dict[Partition, OwnedPartitionPosition]:
     """Return the positions to commit in the first transaction on newly assigned partitions."""
     return {
-        each: ClaimedPosition(
+        each: OwnedPartitionPosition(
             start.offset,
             start.attempts,
             backup=OffsetBackupState(start.offset, is_last=True),
@@ -122,13 +125,13 @@ def build_claim_positions(
 
 
 def advance_positions(
-    committed: Mapping[Partition, ClaimedPosition],
-    drained: GateDrained,
+    committed: Mapping[Partition, OwnedPartitionPosition],
+    drained: RecordsDrained,
     isolating: AbstractSet[Partition],
     *,
     was_aborted: bool = False,
-) -> dict[Partition, ClaimedPosition]:
-    """Return the positions after a drained epoch.
+) -> dict[Partition, OwnedPartitionPosition]:
+    """Return the partition positions to commit after an epoch's records are processed.
 
     Args:
         committed: the positions before the epoch.
@@ -143,7 +146,7 @@ def advance_positions(
         claimed=set(committed),
         drained=set(drained.offsets),
     )
-    positions: dict[Partition, ClaimedPosition] = {}
+    positions: dict[Partition, OwnedPartitionPosition] = {}
     for partition, last in committed.items():
         offset = drained.offsets[partition]
         has_survived = was_aborted and last.is_attempt_recorded
@@ -159,10 +162,12 @@ def advance_positions(
             drained=offset,
         )
         moved, is_recorded = offset > last.offset, partition in isolating
-        attempts = count_attempts_at_commit(last.attempts, moved=moved, is_isolating=is_recorded)
+        attempts = compute_attempt_count_on_commit(
+            last.attempts, moved=moved, is_isolating=is_recorded
+        )
         is_recorded = is_recorded or (last.is_attempt_recorded and not moved and not has_survived)
         backup = compute_next_backup_state(last.backup, offset, is_backup_due=drained.is_backup_due)
-        positions[partition] = ClaimedPosition(
+        positions[partition] = OwnedPartitionPosition(
             offset,
             attempts,
             is_attempt_recorded=is_recorded,
@@ -174,17 +179,18 @@ def advance_positions(
 
 
 def mark_positions_released(
-    positions: Mapping[Partition, ClaimedPosition], leaving: AbstractSet[Partition]
-) -> dict[Partition, ClaimedPosition]:
-    """Return the same positions, with ``leaving`` marked as handed over.
+    positions: Mapping[Partition, OwnedPartitionPosition], leaving: AbstractSet[Partition]
+) -> dict[Partition, OwnedPartitionPosition]:
+    """Return a copy of the positions, with the ``leaving`` partitions marked as released.
 
-    A recorded attempt has not crashed this worker and may not have begun. It is subtracted, because
-    the next owner would count it as a crash.
+    This worker may have counted an attempt in advance for such a partition. That attempt has not
+    crashed the worker, and may not even have begun. It is subtracted, because the next owner would
+    count it as a crash.
     """
     return {
         partition: replace(
             position,
-            released=ReleaseState.RELEASED,
+            released=PartitionReleaseState.RELEASED,
             attempts=position.attempts - position.is_attempt_recorded,
             is_attempt_recorded=False,
             backup=OffsetBackupState(position.offset, is_last=True),
@@ -195,9 +201,9 @@ def mark_positions_released(
     }
 
 
-def reset_attempts(
-    positions: Mapping[Partition, ClaimedPosition],
-) -> dict[Partition, ClaimedPosition]:
+def reset_attempt_counts(
+    positions: Mapping[Partition, OwnedPartitionPosition],
+) -> dict[Partition, OwnedPartitionPosition]:
     """Return the positions with their attempt counts reset to zero."""
     return {
         partition: replace(position, attempts=0, is_attempt_recorded=False, survived_attempts=0)
@@ -206,7 +212,9 @@ def reset_attempts(
 
 
 def build_commit_offsets(
-    pending: PendingTransaction, own: Incarnation, committed: Mapping[Partition, ClaimedPosition]
+    pending: PendingTransaction,
+    own: Incarnation,
+    committed: Mapping[Partition, OwnedPartitionPosition],
 ) -> dict[Partition, PositionToCommit]:
     """Return the offset, commit marker and backup record to commit for each partition."""
     invariant(
@@ -230,7 +238,7 @@ def build_commit_offsets(
                 own,
                 pending.commit_epoch,
                 pending.with_participants,
-                at.released if at.released is ReleaseState.HELD else pending.released,
+                at.released if at.released is PartitionReleaseState.HELD else pending.released,
                 at.attempts - at.survived_attempts,
                 pending.participants,
                 at.watermark,
@@ -247,14 +255,14 @@ class TransactionVerdict(StrEnum):
     COMMITTED = "committed"
     NOT_COMMITTED = "not_committed"
     FENCED = "fenced"
-    """Another incarnation committed on a partition that we hold."""
+    """Another worker instance has committed an offset for one of this worker's partitions."""
     FOREIGN_CHANGE = "foreign_change"
     """The group's offsets are neither what we committed nor what we tried to commit."""
 
 
 @dataclass(frozen=True, slots=True)
 class TransactionOutcomeEvidence:
-    """A `TransactionVerdict`, with the partition and committed offset that are its evidence."""
+    """The outcome of an in-doubt commit, and the committed offset that shows this outcome."""
 
     verdict: TransactionVerdict
     partition: Partition | None = None
@@ -282,7 +290,7 @@ class TransactionOutcomeEvidence:
 def determine_commit_outcome(
     markers: Mapping[Partition, CommittedOffset],
     pending: PendingTransaction | None,
-    committed: Mapping[Partition, ClaimedPosition],
+    committed: Mapping[Partition, OwnedPartitionPosition],
     identity: tuple[Incarnation, CommitEpoch],
 ) -> TransactionOutcomeEvidence:
     """Determine from the commit markers whether a Kafka transaction was committed.
@@ -320,7 +328,11 @@ def determine_commit_outcome(
 def _classify_changed_offsets(
     changed: Mapping[Partition, CommittedOffset], own: Incarnation
 ) -> TransactionOutcomeEvidence:
-    """Return FENCED if other incarnations wrote all of the changed offsets, else FOREIGN_CHANGE."""
+    """Determine why the committed offsets differ from those that this worker expected.
+
+    The verdict is FENCED if other worker instances wrote all of the changed offsets. Otherwise it
+    is FOREIGN_CHANGE.
+    """
     for partition, found in changed.items():
         if found.marker is None or found.marker.incarnation == own:
             return TransactionOutcomeEvidence(TransactionVerdict.FOREIGN_CHANGE, partition, found)
@@ -328,7 +340,10 @@ def _classify_changed_offsets(
 
 
 def _matches_own_commit(
-    found: CommittedOffset, own: Incarnation, commit_epoch: CommitEpoch, expected: ClaimedPosition
+    found: CommittedOffset,
+    own: Incarnation,
+    commit_epoch: CommitEpoch,
+    expected: OwnedPartitionPosition,
 ) -> bool:
     marker = found.marker
     return (

@@ -44,13 +44,22 @@ It limits the work that another abort would discard.
 """
 
 ROWS_MAX: Final = 15_000
-"""An epoch stops growing at this many modified entries, which take about 0.1 s to write."""
+"""The number of modified table entries at which an epoch stops growing.
+
+Writing this many entries takes about 0.1 s.
+"""
 
 _OPEN_PER_CLOSED_MIN: Final = 2
-"""The minimum ratio of processing time to commit time, however many entries change."""
+"""The minimum ratio of processing time to commit time.
+
+The ratio applies even if the epoch modifies more than `ROWS_MAX` table entries.
+"""
 
 _HISTORY_SIZE: Final = 7
-"""The number of recent commits whose median duration is used, to ignore one slow commit."""
+"""The number of recent commits whose durations are remembered.
+
+The pacer uses their median, so that one slow commit has no effect.
+"""
 
 _EARLY_MAX: Final = 10
 """The longest burst of early commits: enough for a record to pass through several agents."""
@@ -70,7 +79,10 @@ _NO_WRITES: Final = TableWriteStats()
 
 
 class CommitPacer:
-    """Decides when the next commit is due; all times in seconds on one clock."""
+    """Decides when the next commit is due.
+
+    All times are in seconds, and must come from the same clock.
+    """
 
     def __init__(self, interval_s: float, interval_s_max: float, early_s: float) -> None:
         self._interval_s: Final = interval_s
@@ -94,7 +106,11 @@ class CommitPacer:
     def record_commit(
         self, at_s: float, open_s: float, closed_s: float, written: TableWriteStats = _NO_WRITES
     ) -> None:
-        """Record when a commit ended, and how long processing ran and was paused for it."""
+        """Record the timing of a finished commit.
+
+        ``at_s`` is when the commit ended. ``open_s`` is how long records were processed before the
+        commit. ``closed_s`` is how long processing was paused for the commit.
+        """
         self._committed_s.append(at_s)
         self._open_s.append(open_s)
         self._closed_s.append(closed_s)
@@ -109,8 +125,8 @@ class CommitPacer:
         """Return when to commit.
 
         Args:
-            closed_at_s: when the gate last closed.
-            opened_at_s: when it opened after that.
+            closed_at_s: when processing was last paused for a commit.
+            opened_at_s: when processing resumed after that commit.
             is_behind: whether an agent has had work ever since. A commit then costs throughput.
         """
         open_s = self._interval_s * OPEN_SHARE_MIN
@@ -124,18 +140,18 @@ class CommitPacer:
         return max(closed_at_s + self._interval_s, opened_at_s + open_s)
 
     @property
-    def commits_early(self) -> bool:
+    def allows_early_commits(self) -> bool:
         """Whether the settings allow a commit before the interval has passed."""
         return self._early_s < self._interval_s
 
     @property
-    def early_at_s(self) -> float:
+    def earliest_idle_commit_time_s(self) -> float:
         """The earliest time for a commit when no record is left to process.
 
         Early commits average at most one per interval, so a steady load causes no more commits than
         it would without them.
         """
-        if not self.commits_early:
+        if not self.allows_early_commits:
             return inf
         spared_s = self._committed_s[0] + _EARLY_MAX * self._interval_s
         return max(self._committed_s[-1] + self._early_s, spared_s)

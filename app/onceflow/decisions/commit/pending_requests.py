@@ -10,14 +10,14 @@ from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from enum import Enum, auto
 
-from onceflow.decisions.commit.marker import ReleaseState
-from onceflow.decisions.commit.offset_tracking import ClaimedPosition
+from onceflow.decisions.commit.marker import PartitionReleaseState
+from onceflow.decisions.commit.offset_tracking import OwnedPartitionPosition
 from onceflow.errors import invariant
 from onceflow.ids import Partition
 
 
-class PartitionReleaseStatus(Enum):
-    """Whether leaving partitions can still be marked as released."""
+class CleanHandoverPossibility(Enum):
+    """Whether the worker can still commit that it releases its departing partitions."""
 
     POSSIBLE = auto()
     ABANDONED = auto()
@@ -28,18 +28,26 @@ class PendingAssignmentChanges:
 
     def __init__(self) -> None:
         self.joining: set[Partition] = set()
-        """The partitions that are assigned but not yet claimed, lost or revoked."""
+        """The newly assigned partitions that this worker has yet to take over.
+
+        A partition is removed after the worker's first commit on it, or when it is lost or revoked.
+        """
         self.membership: int | None = None
-        """The number of the latest group metadata, or None once the state machine uses it."""
+        """The sequence number of the newest consumer group metadata.
+
+        It is reset to None when the state machine starts to use that metadata.
+        """
         self.leaving: frozenset[Partition] | None = None
         """The partitions that the group is revoking, or None if no revocation is pending."""
         self.lost: set[Partition] = set()
-        """The claimed (or being claimed) partitions that were lost and are not yet forgotten.
-        Invariant: no transaction is committed while this set is not empty.
+        """The partitions that this worker has lost, but whose local state is not dropped yet.
+
+        They include partitions whose first commit is in progress. Invariant: no transaction is
+        committed while this set is not empty.
         """
         self.stopping = False
         """Whether ``StopRequested`` has arrived. Never reset."""
-        self.release_chance = PartitionReleaseStatus.POSSIBLE
+        self.release_chance = CleanHandoverPossibility.POSSIBLE
         """Whether departing partitions can still be marked as released.
 
         A timeout or a failed release sets ABANDONED. The end of the revocation resets the value.
@@ -74,15 +82,22 @@ class PendingAssignmentChanges:
         self.leaving = partitions
 
     def on_lost(self, partitions: frozenset[Partition], held: AbstractSet[Partition]) -> None:
-        """Record lost partitions. ``held`` are the partitions that are claimed or being claimed."""
+        """Record that partitions were lost.
+
+        ``held`` has the partitions that the worker owns, including those whose first commit is in
+        progress.
+        """
         self.lost |= partitions & held
         self.joining -= partitions
         if self.leaving is not None:
             # A partition that is lost while a revoke waits may join again before the revoke ends.
             self.leaving -= partitions
 
-    def schedule_reclaim(self, claimed: AbstractSet[Partition]) -> None:
-        """Mark the claimed partitions as lost but still assigned, to take them over again."""
+    def schedule_repeated_takeover(self, claimed: AbstractSet[Partition]) -> None:
+        """Arrange for the worker to take over its own partitions again.
+
+        The partitions are marked both as lost and as newly assigned.
+        """
         self.joining |= claimed - self.lost
         self.lost |= claimed
 
@@ -92,14 +107,14 @@ class PendingAssignmentChanges:
         return self.leaving is not None or self.stopping
 
     def select_departing_partitions(self, claimed: AbstractSet[Partition]) -> set[Partition]:
-        """Return the claimed partitions that a commit should mark as released."""
+        """Return the partitions that the worker is giving up, by revocation or shutdown."""
         wanted = claimed if self.stopping else (self.leaving or frozenset[Partition]())
         return set(wanted & claimed)
 
-    def select_unreleased(
-        self, departing: set[Partition], claimed: Mapping[Partition, ClaimedPosition]
+    def select_partitions_to_release(
+        self, departing: set[Partition], claimed: Mapping[Partition, OwnedPartitionPosition]
     ) -> set[Partition]:
         """Return the departing partitions that still need a release transaction."""
-        if self.release_chance is PartitionReleaseStatus.ABANDONED:
+        if self.release_chance is CleanHandoverPossibility.ABANDONED:
             return set()
-        return {each for each in departing if claimed[each].released is ReleaseState.HELD}
+        return {each for each in departing if claimed[each].released is PartitionReleaseState.HELD}

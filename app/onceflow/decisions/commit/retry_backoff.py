@@ -14,7 +14,7 @@ _DOUBLINGS_MAX: Final = 10
 
 
 class RetryBackoff:
-    """The delay before the gate next opens or the next takeover starts."""
+    """Computes the delay after an abort, before processing or a takeover starts again."""
 
     def __init__(self) -> None:
         self._wait_s = 0.0
@@ -31,21 +31,24 @@ class RetryBackoff:
         self._wait_s = REFUSED_BACKOFF_S
 
     def on_unexpected_abort(self) -> None:
-        """Back off from the second abort in a row, because the cause may recur immediately."""
+        """Set a delay if the previous attempt was aborted too.
+
+        The cause of a repeated abort may recur immediately.
+        """
         if self._aborts_in_a_row:
             self._wait_s = REFUSED_BACKOFF_S
 
-    def on_participant_failed(self) -> None:
-        """Back off exponentially, up to a limit, while participants reject the epoch."""
+    def on_two_phase_sink_failed(self) -> None:
+        """Set an exponentially growing delay, up to a limit, after a two-phase sink failed."""
         doubled_s = PARTICIPANT_RETRY_S * 2.0 ** min(self._aborts_in_a_row, _DOUBLINGS_MAX)
         self._wait_s = min(doubled_s, PARTICIPANT_RETRY_S_MAX)
 
     def count_abort(self) -> None:
-        """Count a dropped attempt."""
+        """Count one more consecutive abort."""
         self._aborts_in_a_row += 1
 
     def on_commit(self) -> None:
-        """Reset the count after a commit."""
+        """Reset the number of consecutive aborts to zero."""
         self._aborts_in_a_row = 0
 
     def take_delay(self) -> float:

@@ -40,7 +40,7 @@ from typing import ClassVar, Final
 
 from onceflow.decisions.commit import effects as fx
 from onceflow.decisions.commit import events as ev
-from onceflow.decisions.commit.branch_state import BranchPhase, OwnBranchState
+from onceflow.decisions.commit.branch_state import SinkTxnPhase, SinkTxnTracker
 from onceflow.decisions.commit.effects import EpochEffect
 from onceflow.decisions.commit.epoch_states import (
     BETWEEN_EPOCHS,
@@ -55,23 +55,23 @@ from onceflow.decisions.commit.epoch_states import (
 )
 from onceflow.decisions.commit.events import EpochEvent
 from onceflow.decisions.commit.offset_tracking import (
-    ClaimedPosition,
-    EpochKind,
+    OwnedPartitionPosition,
     PendingTransaction,
+    TransactionPurpose,
     TransactionVerdict,
     advance_positions,
-    build_claim_positions,
     build_commit_offsets,
+    build_first_commit_positions,
     determine_commit_outcome,
     mark_positions_released,
-    reset_attempts,
+    reset_attempt_counts,
 )
 from onceflow.decisions.commit.pending_requests import (
-    PartitionReleaseStatus,
+    CleanHandoverPossibility,
     PendingAssignmentChanges,
 )
 from onceflow.decisions.commit.retry_backoff import RetryBackoff
-from onceflow.decisions.commit.unknown_outcome import CommitOutcomeCheck, MarkerReadReason
+from onceflow.decisions.commit.unknown_outcome import CommitOutcomeCheck, CommitOutcomeCheckReason
 from onceflow.errors import invariant
 from onceflow.ids import AttemptId, CommitEpoch, Incarnation, Offset, Partition
 
@@ -80,13 +80,14 @@ class CommitStateMachine:
     """Decides when a worker begins, commits and aborts epochs, and claims and releases partitions.
 
     The engine gives every event to ``handle`` on one thread and performs the returned effects in
-    order. The first transactional producer is ready before the first event. Markers name ``own``
-    and ``participants``, the names of the app's two-phase sinks.
+    order. The first transactional producer is ready before the first event. ``own`` is this
+    worker's instance id. ``participants`` names the app's two-phase sinks. Both are written to the
+    commit markers.
     """
 
     def __init__(self, own: Incarnation, participants: tuple[str, ...] = ()) -> None:
         self._own = own
-        """The present incarnation. Epochs and attempt ids keep growing when it is replaced."""
+        """This worker's instance id. A new id does not reset the epoch and attempt numbers."""
         self._participants: Final = participants
         self.state = EpochState.UNASSIGNED
         """The current state. Only the handlers in ``TRANSITIONS`` and their helpers change it."""
@@ -100,14 +101,14 @@ class CommitStateMachine:
         """The number of the most recently begun transaction. Invariant: two transactions never
         share a number. The next epoch reuses a transaction that stayed empty.
         """
-        self._claimed: dict[Partition, ClaimedPosition] = {}
+        self._claimed: dict[Partition, OwnedPartitionPosition] = {}
         """The committed position of each partition that this worker has claimed.
 
         Commits advance the positions, and ``_forget_partitions`` removes them. Invariant
         (INV-EPOCH-2): offsets only grow.
         """
         self._committed_epoch = CommitEpoch(0)
-        """The epoch in the last committed markers. Updated together with ``_claimed``."""
+        """The number of the last committed epoch. It is updated together with ``_claimed``."""
         self._membership = 0
         """The number of the current group metadata. Changes only between epochs (INV-EPOCH-4)."""
         self._is_txn_open = False
@@ -122,39 +123,39 @@ class CommitStateMachine:
         release, and cleared when the outcome is known.
         """
         self._isolating: set[Partition] = set()
-        """The partitions whose next commit marker records a single-record attempt."""
+        """The partitions whose first record is processed alone after the next commit."""
         self._was_aborted = False
         """Whether an attempt was dropped since the last commit."""
         self._requests: Final = PendingAssignmentChanges()
         """The requests that ``_apply_pending_requests`` fulfils when the epoch is over."""
         self.is_rewind_due = False
-        """Whether the consumer must seek back before the gate opens, after a dropped attempt."""
+        """Whether the consumer must seek back after an abort, before records are delivered."""
         self._backoff: Final = RetryBackoff()
-        """The delay before the gate next opens or the next takeover starts."""
+        """The delay before record delivery resumes or the next takeover starts."""
         self._stop_message: str | None = None
         """The message with which the worker exits after the abort (``on_error="stop"``)."""
         self._outcome_check: Final = CommitOutcomeCheck()
         """The pending read of commit markers. Invariant: none while a transaction is open."""
-        self.branch = OwnBranchState(participants)
-        """Our branch in participants. Invariant: PREPARE_SENT only with a transaction under way."""
+        self.branch = SinkTxnTracker(participants)
+        """The sink transaction. Invariant: PREPARE_SENT only during a Kafka transaction."""
 
     @property
     def committed_offsets(self) -> dict[Partition, Offset]:
-        """Committed offset of every claimed partition."""
+        """The committed offset of every partition that this worker owns."""
         return {partition: at.offset for partition, at in self._claimed.items()}
 
-    def has_claimed(self, partitions: Iterable[Partition]) -> bool:
-        """Return whether this worker has committed a claim for all of these partitions."""
+    def owns_partitions(self, partitions: Iterable[Partition]) -> bool:
+        """Return whether this worker has made its first commit on all of these partitions."""
         return all(partition in self._claimed for partition in partitions)
 
     @property
     def committed_attempts(self) -> dict[Partition, int]:
-        """The ``CommitMarker.attempts`` of every claimed partition, for the failure policy."""
+        """The committed attempt count of each owned partition, for detecting poison pills."""
         return {partition: at.attempts for partition, at in self._claimed.items()}
 
     @property
     def membership(self) -> int:
-        """The number of the group metadata that transactions use. Older metadata is obsolete."""
+        """The number of the consumer group metadata in use. Older metadata is obsolete."""
         return self._membership
 
     @property
@@ -191,7 +192,7 @@ class CommitStateMachine:
         return self._handle_rebalance_or_stop()
 
     def _handle_rebalance_or_stop(self) -> list[EpochEffect]:
-        """Carry out a new rebalance or stop request, or end the epoch so that it can be.
+        """Carry out a rebalance or stop request. If an epoch is open, end the epoch first.
 
         If the epoch is already ending, the request waits.
         """
@@ -206,19 +207,19 @@ class CommitStateMachine:
         self, _: ev.HandoverDrainTimedOut | ev.RevokeTimedOut
     ) -> list[EpochEffect]:
         """Abort if draining or preparing took too long, so that time is left for the release."""
-        return self._abort() if self._requests.is_handing_over else []
+        return self._abort_epoch() if self._requests.is_handing_over else []
 
-    def _on_revoke_timeout_undecided(self, event: ev.RevokeTimedOut) -> list[EpochEffect]:
+    def _on_revoke_timeout_before_commit(self, event: ev.RevokeTimedOut) -> list[EpochEffect]:
         """Abort when the release timeout expires, and hand the partitions over unreleased."""
         if self._requests.is_handing_over:
-            self._requests.release_chance = PartitionReleaseStatus.ABANDONED
+            self._requests.release_chance = CleanHandoverPossibility.ABANDONED
         return self._on_handover_drain_timeout(event)
 
-    def _on_revoke_timeout_busy(self, _: ev.RevokeTimedOut) -> list[EpochEffect]:
+    def _on_revoke_timeout_while_ending_txn(self, _: ev.RevokeTimedOut) -> list[EpochEffect]:
         """Complete the revocation or shutdown without waiting for the transaction's outcome."""
         effects: list[EpochEffect] = []
         if self._requests.leaving is not None:
-            self._mark_lost(self._requests.leaving)
+            self._mark_partitions_lost(self._requests.leaving)
             self._requests.leaving = None
             effects.append(fx.FinishRevoke())
         if self._requests.stopping:
@@ -226,27 +227,27 @@ class CommitStateMachine:
             effects.append(fx.StopWorker())
         return effects
 
-    def _on_lost_between_epochs(self, event: ev.PartitionsLost) -> list[EpochEffect]:
+    def _on_partitions_lost_between_epochs(self, event: ev.PartitionsLost) -> list[EpochEffect]:
         known = event.partitions & (self._requests.joining | self._claimed.keys())
-        self._mark_lost(event.partitions)
+        self._mark_partitions_lost(event.partitions)
         if not known:
             return []
         # A transaction that was begun and not used yet ends here: if no partition is left, sends
         # without a record need a transaction of their own.
         return [
             *self._cancel_takeover(),
-            *(self._abort() if self._is_txn_open else self._apply_pending_requests()),
+            *(self._abort_epoch() if self._is_txn_open else self._apply_pending_requests()),
         ]
 
-    def _on_lost_undecided(self, event: ev.PartitionsLost) -> list[EpochEffect]:
-        self._mark_lost(event.partitions)
-        return self._abort() if self._requests.lost else []
+    def _on_partitions_lost_before_commit(self, event: ev.PartitionsLost) -> list[EpochEffect]:
+        self._mark_partitions_lost(event.partitions)
+        return self._abort_epoch() if self._requests.lost else []
 
-    def _on_lost_while_busy(self, event: ev.PartitionsLost) -> list[EpochEffect]:
-        self._mark_lost(event.partitions)
+    def _on_partitions_lost_while_ending_txn(self, event: ev.PartitionsLost) -> list[EpochEffect]:
+        self._mark_partitions_lost(event.partitions)
         return []
 
-    def _mark_lost(self, partitions: frozenset[Partition]) -> None:
+    def _mark_partitions_lost(self, partitions: frozenset[Partition]) -> None:
         self._requests.on_lost(partitions, self._claimed.keys() | self._get_pending_partitions())
 
     def _cancel_takeover(self) -> list[EpochEffect]:
@@ -263,23 +264,26 @@ class CommitStateMachine:
     # Between two epochs.
 
     def _apply_pending_requests(self) -> list[EpochEffect]:
-        """Fulfil the requests that came during the last epoch, in the one order that is safe."""
+        """Carry out the rebalance and stop requests that arrived during the last epoch.
+
+        The order of the steps is the only safe order.
+        """
         invariant(
             self._pending is None, "INV-EPOCH-4: the assignment may change only between epochs"
         )
         if self._stop_message is not None:
-            return self._stop_for_record(self._stop_message)
+            return self._stop_worker_after_record_failure(self._stop_message)
         requests = self._requests
         effects = [*self.branch.roll_back_if_aborted(), *self._forget_partitions(requests.lost)]
         requests.lost.clear()
-        if requests.select_unreleased(
+        if requests.select_partitions_to_release(
             departing := self._select_departing_partitions(), self._claimed
         ):
             positions = mark_positions_released(self._claimed, departing)
             return [
                 *effects,
                 *self._begin_transaction(),
-                *self._commit_transaction(EpochKind.RELEASE, positions),
+                *self._commit_transaction(TransactionPurpose.RELEASE, positions),
             ]
         if requests.leaving is not None:
             requests.joining -= requests.leaving
@@ -287,7 +291,7 @@ class CommitStateMachine:
             requests.leaving = None
         if requests.stopping:
             return [*effects, *self._stop_worker()]
-        requests.release_chance = PartitionReleaseStatus.POSSIBLE
+        requests.release_chance = CleanHandoverPossibility.POSSIBLE
         return [
             *effects,
             *(
@@ -298,7 +302,7 @@ class CommitStateMachine:
         ]
 
     def _replace_incarnation(self) -> list[EpochEffect]:
-        """End this incarnation, and leave its partitions to the next one.
+        """Drop all partitions, and take them over again under a new worker instance id.
 
         A sink transaction with a known outcome is ended first. The takeover needs the sinks anyway.
         """
@@ -311,29 +315,34 @@ class CommitStateMachine:
         return [*effects, fx.ReplaceIncarnation()]
 
     def _on_incarnation_replaced(self, event: ev.IncarnationReplaced) -> list[EpochEffect]:
-        self._own, self.branch = event.incarnation, OwnBranchState(self._participants)
+        self._own, self.branch = event.incarnation, SinkTxnTracker(self._participants)
         return self._apply_pending_requests()
 
     def _on_fenced(self) -> None:
         """Take all partitions over again after a delay, unless a rebalance removes them."""
-        self._requests.schedule_reclaim(self._claimed.keys())
+        self._requests.schedule_repeated_takeover(self._claimed.keys())
         self._backoff.on_stale_membership()
 
-    def _stop_for_record(self, message: str) -> list[EpochEffect]:
+    def _stop_worker_after_record_failure(self, message: str) -> list[EpochEffect]:
         """Release all partitions if that is possible, then exit (``on_error="stop"``).
 
-        Without the release the next owner would count this exit as a crash that the record caused,
-        and after a few of them keep the record from the corrected agent.
+        Without the release, the next owner would count this exit as a crash caused by the record.
+        After a few such exits, the record would be withheld even from a fixed agent.
         """
         requests = self._requests
         if (
             requests.lost
             or self.branch.is_pending
-            or not requests.select_unreleased({*self._claimed}, self._claimed)
+            or not requests.select_partitions_to_release({*self._claimed}, self._claimed)
         ):
             return self._fail_worker(message, exit_code=1)
-        positions = mark_positions_released(reset_attempts(self._claimed), self._claimed.keys())
-        return [*self._begin_transaction(), *self._commit_transaction(EpochKind.RELEASE, positions)]
+        positions = mark_positions_released(
+            reset_attempt_counts(self._claimed), self._claimed.keys()
+        )
+        return [
+            *self._begin_transaction(),
+            *self._commit_transaction(TransactionPurpose.RELEASE, positions),
+        ]
 
     def _select_departing_partitions(self) -> set[Partition]:
         """Return the partitions to release. A shutdown waits for the sink transaction first."""
@@ -346,7 +355,7 @@ class CommitStateMachine:
         """Stop the worker once its sink transaction has ended or the shutdown has timed out."""
         if (
             self.branch.is_pending
-            and self._requests.release_chance is PartitionReleaseStatus.POSSIBLE
+            and self._requests.release_chance is CleanHandoverPossibility.POSSIBLE
         ):
             self.state = EpochState.FINISHING
             return []
@@ -360,9 +369,9 @@ class CommitStateMachine:
         if not gone:
             return []
         for partition in gone:
-            self.branch.on_handed_over(self._claimed.pop(partition).released)
+            self.branch.on_partition_handed_over(self._claimed.pop(partition).released)
         self.attempt_id = AttemptId(self.attempt_id.assignment + 1, 0)
-        return [fx.ForgetPartitions(gone, self.attempt_id)]
+        return [fx.DropLostPartitions(gone, self.attempt_id)]
 
     def _start_epoch_or_takeover(self) -> list[EpochEffect]:
         after_s = self._backoff.take_delay()
@@ -377,9 +386,12 @@ class CommitStateMachine:
             self.state = EpochState.TAKING_OVER
             self.attempt_id = AttemptId(self.attempt_id.assignment + 1, 0)
             joining = frozenset(self._requests.joining)
-            effects.append(fx.BeginTakeover(self.attempt_id.assignment, joining, after_s))
+            effects.append(fx.BeginPartitionTakeover(self.attempt_id.assignment, joining, after_s))
         elif self._claimed:
-            effects += [*self._begin_transaction(), fx.OpenGate(self.attempt_id, after_s)]
+            effects += [
+                *self._begin_transaction(),
+                fx.ResumeRecordDelivery(self.attempt_id, after_s),
+            ]
             self.state = EpochState.OPEN
         else:
             self.state = EpochState.UNASSIGNED
@@ -388,7 +400,7 @@ class CommitStateMachine:
     def _begin_transaction(self) -> list[EpochEffect]:
         """Begin a transaction, or reuse the open one if it is still empty."""
         invariant(
-            self._outcome_check.reason is MarkerReadReason.NONE,
+            self._outcome_check.reason is CommitOutcomeCheckReason.NONE,
             "INV-EPOCH-7: after a producer is replaced, commit markers must be read before the "
             "next epoch",
             question=self._outcome_check.reason,
@@ -407,12 +419,15 @@ class CommitStateMachine:
             joining=self._requests.joining,
             starts=event.starts,
         )
-        claimed = {**self._claimed, **build_claim_positions(event.starts)}
-        return [*self._begin_transaction(), *self._commit_transaction(EpochKind.CLAIM, claimed)]
+        claimed = {**self._claimed, **build_first_commit_positions(event.starts)}
+        return [
+            *self._begin_transaction(),
+            *self._commit_transaction(TransactionPurpose.CLAIM, claimed),
+        ]
 
     # The end of an epoch.
 
-    def _on_isolated_attempt_due(self, event: ev.IsolatedAttemptDue) -> list[EpochEffect]:
+    def _on_single_record_attempt_due(self, event: ev.SingleRecordAttemptDue) -> list[EpochEffect]:
         invariant(
             event.partition in self._claimed,
             "INV-EPOCH-5: attempts may be recorded only for claimed partitions",
@@ -423,9 +438,9 @@ class CommitStateMachine:
 
     def _start_drain(self, _: ev.CommitDue | None = None) -> list[EpochEffect]:
         self.state = EpochState.DRAINING
-        return [fx.CloseGate()]
+        return [fx.PauseAndDrainRecords()]
 
-    def _on_drained(self, event: ev.GateDrained) -> list[EpochEffect]:
+    def _on_records_drained(self, event: ev.RecordsDrained) -> list[EpochEffect]:
         positions = advance_positions(
             self._claimed, event, self._isolating, was_aborted=self._was_aborted
         )
@@ -433,21 +448,21 @@ class CommitStateMachine:
             # A commit of an empty transaction would be wasted; the next epoch uses the begun one.
             return self._apply_pending_requests()
         self._isolating.clear()
-        self._pending = PendingTransaction(EpochKind.RECORDS, self.commit_epoch, positions)
+        self._pending = PendingTransaction(TransactionPurpose.RECORDS, self.commit_epoch, positions)
         self.state = EpochState.SEALING
-        return [fx.SealEpoch(self.commit_epoch)]
+        return [fx.ProduceEpochOutputs(self.commit_epoch)]
 
-    def _on_sealed(self, event: ev.EpochSealed) -> list[EpochEffect]:
+    def _on_epoch_outputs_produced(self, event: ev.EpochOutputsProduced) -> list[EpochEffect]:
         self._pending = self._pending and self._pending.with_watermarks(event.watermarks)
         if event.rows is ev.SinkRowPresence.NONE:
             return self._commit_records()
         if self.branch.is_pending:
             self.state = EpochState.AWAITING_BRANCH
-            return [fx.AwaitBranches(self.commit_epoch, frozenset([self.branch.number]))]
+            return [fx.AwaitEarlierSinkTxns(self.commit_epoch, frozenset([self.branch.number]))]
         self.state = EpochState.PREPARING
         return self.branch.prepare(self.commit_epoch)
 
-    def _commit_records(self, _: ev.BranchPrepared | None = None) -> list[EpochEffect]:
+    def _commit_records(self, _: ev.SinkTxnPrepared | None = None) -> list[EpochEffect]:
         invariant(
             self._pending is not None,
             "INV-EPOCH-1: an epoch must be drained before it is committed or aborted",
@@ -457,10 +472,10 @@ class CommitStateMachine:
         positions = mark_positions_released(
             self._pending.positions, self._select_departing_partitions()
         )
-        return self._commit_transaction(EpochKind.RECORDS, positions)
+        return self._commit_transaction(TransactionPurpose.RECORDS, positions)
 
     def _commit_transaction(
-        self, kind: EpochKind, positions: Mapping[Partition, ClaimedPosition]
+        self, kind: TransactionPurpose, positions: Mapping[Partition, OwnedPartitionPosition]
     ) -> list[EpochEffect]:
         invariant(
             self._is_txn_open
@@ -471,10 +486,12 @@ class CommitStateMachine:
             present=self.attempt_id.assignment,
             lost=self._requests.lost,
         )
-        k = self.branch.marker_fields
+        k = self.branch.commit_marker_fields
         self._pending = PendingTransaction(kind, self.commit_epoch, positions, *k)
         self._pending.check_includes_partitions(self._claimed.keys())
-        self.state = EpochState.CLAIMING if kind is EpochKind.CLAIM else EpochState.DECIDING
+        self.state = (
+            EpochState.CLAIMING if kind is TransactionPurpose.CLAIM else EpochState.DECIDING
+        )
         offsets = build_commit_offsets(self._pending, self._own, self._claimed)
         return [fx.CommitTransaction(self.commit_epoch, self._membership, offsets)]
 
@@ -482,12 +499,12 @@ class CommitStateMachine:
         match event.outcome:
             case ev.CommitOutcome.COMMITTED:
                 if event.is_producer_unusable:
-                    self._outcome_check.reason = MarkerReadReason.COMMITTED
+                    self._outcome_check.reason = CommitOutcomeCheckReason.COMMITTED
                 return self._on_committed()
             case ev.CommitOutcome.NOT_COMMITTED:
-                return self._abort_unexpectedly()
+                return self._abort_after_unexpected_failure()
             case ev.CommitOutcome.UNKNOWN:
-                self._outcome_check.reason = MarkerReadReason.OUTCOME
+                self._outcome_check.reason = CommitOutcomeCheckReason.OUTCOME
                 return self._replace_producer()
 
     def _on_committed(self) -> list[EpochEffect]:
@@ -501,60 +518,60 @@ class CommitStateMachine:
         self._committed_epoch = pending.commit_epoch
         self._is_txn_open = False
         self._backoff.on_commit()
-        if pending.kind is EpochKind.RECORDS:
+        if pending.kind is TransactionPurpose.RECORDS:
             self._was_aborted = False
             self.state = EpochState.APPLYING
             held = frozenset(self._claimed.keys() - self._requests.lost)
             finish = self.branch.on_committed(pending.commit_epoch)
-            return [fx.ApplyToStores(pending.commit_epoch, held), *finish]
+            return [fx.WriteEpochToStores(pending.commit_epoch, held), *finish]
         effects: list[EpochEffect] = []
-        if pending.kind is EpochKind.CLAIM:
+        if pending.kind is TransactionPurpose.CLAIM:
             # A partition that was lost during the claim is forgotten at once. It joins again if the
             # group gave it back in between.
             held = joined - self._requests.lost
             self._requests.joining -= held
             starts = {partition: self._claimed[partition].offset for partition in held}
             effects += [fx.RewindConsumer(starts)] if starts else []
-        return [*effects, *self._continue_after_outcome()]
+        return [*effects, *self._continue_after_commit_or_abort()]
 
-    def _on_applied(self, _: ev.EpochApplied) -> list[EpochEffect]:
-        return self._continue_after_outcome()
+    def _on_epoch_written_to_stores(self, _: ev.EpochWrittenToStores) -> list[EpochEffect]:
+        return self._continue_after_commit_or_abort()
 
-    def _continue_after_outcome(self) -> list[EpochEffect]:
+    def _continue_after_commit_or_abort(self) -> list[EpochEffect]:
         return (
             self._apply_pending_requests()
-            if self._outcome_check.reason is MarkerReadReason.NONE
+            if self._outcome_check.reason is CommitOutcomeCheckReason.NONE
             else self._replace_producer()
         )
 
     # Branches in participants.
 
-    def _on_prepare_failed(self, event: ev.PrepareFailed) -> list[EpochEffect]:
+    def _on_prepare_failed(self, event: ev.SinkPrepareFailed) -> list[EpochEffect]:
         match event.kind:
-            case ev.PrepareFailure.SUPERSEDED:
+            case ev.SinkPrepareFailureKind.SUPERSEDED:
                 self._on_fenced()
-                return self._abort()
-            case ev.PrepareFailure.UNAVAILABLE:
+                return self._abort_epoch()
+            case ev.SinkPrepareFailureKind.UNAVAILABLE:
                 return self._abort_with_backoff(event)
-            case ev.PrepareFailure.ROWS:
-                return self._abort_unexpectedly()
+            case ev.SinkPrepareFailureKind.ROWS:
+                return self._abort_after_unexpected_failure()
 
-    def _on_branch_finished(self, event: ev.BranchFinished) -> list[EpochEffect]:
-        self.branch.on_branch_ended(event.commit_epoch, BranchPhase.FINISHING)
-        return self._continue_after_branch()
+    def _on_sink_txn_committed(self, event: ev.SinkTxnCommitted) -> list[EpochEffect]:
+        self.branch.on_sink_txn_ended(event.commit_epoch, SinkTxnPhase.FINISHING)
+        return self._continue_after_sink_txn_ended()
 
-    def _on_branch_rolled_back(self, event: ev.BranchRolledBack) -> list[EpochEffect]:
-        self.branch.on_branch_ended(event.commit_epoch, BranchPhase.ROLLING_BACK)
-        return self._continue_after_branch()
+    def _on_sink_txn_rolled_back(self, event: ev.SinkTxnRolledBack) -> list[EpochEffect]:
+        self.branch.on_sink_txn_ended(event.commit_epoch, SinkTxnPhase.ROLLING_BACK)
+        return self._continue_after_sink_txn_ended()
 
-    def _continue_after_branch(self) -> list[EpochEffect]:
+    def _continue_after_sink_txn_ended(self) -> list[EpochEffect]:
         """Resume the step that was waiting for the prepared sink transaction to end."""
         if self.state is EpochState.AWAITING_BRANCH:
             self.state = EpochState.PREPARING
             return self.branch.prepare(self.commit_epoch)
         return self._apply_pending_requests() if self.state is EpochState.FINISHING else []
 
-    def _on_branch_missing(self, event: ev.BranchMissing) -> list[EpochEffect]:
+    def _on_prepared_sink_txn_missing(self, event: ev.PreparedSinkTxnMissing) -> list[EpochEffect]:
         return self._fail_worker(event.message, exit_code=4)
 
     # Aborting.
@@ -562,41 +579,47 @@ class CommitStateMachine:
     def _on_record_failed(self, event: ev.RecordFailed) -> list[EpochEffect]:
         self._backoff.on_record_failed(event.reopen_after_s)
         self._stop_message = self._stop_message or event.stop_message
-        return self._abort()
+        return self._abort_epoch()
 
     def _on_offsets_rejected(self, _: ev.OffsetsRejected) -> list[EpochEffect]:
         self._backoff.on_stale_membership()
-        return self._abort()
+        return self._abort_epoch()
 
     def _on_send_failed(self, event: ev.SendFailed) -> list[EpochEffect]:
         self._stop_message = self._stop_message or event.stop_message
-        if event.kind is not ev.SendFailure.FATAL:
+        if event.kind is not ev.SendFailureKind.FATAL:
             return (
-                self._abort() if event.kind is ev.SendFailure.BLAMED else self._abort_unexpectedly()
+                self._abort_epoch()
+                if event.kind is ev.SendFailureKind.BLAMED
+                else self._abort_after_unexpected_failure()
             )
-        self._outcome_check.reason = MarkerReadReason.ABORTED
+        self._outcome_check.reason = CommitOutcomeCheckReason.ABORTED
         return [*self._drop_attempt(), *self._replace_producer()]
 
     def _on_send_failed_between_epochs(self, _: ev.SendFailed) -> list[EpochEffect]:
         """Replace the unusable producer. Its transaction contains no records."""
-        self._outcome_check.reason = MarkerReadReason.ABORTED
+        self._outcome_check.reason = CommitOutcomeCheckReason.ABORTED
         return [*self._cancel_takeover(), *self._replace_producer()]
 
-    def _on_send_failed_applying(self, _: ev.SendFailed) -> list[EpochEffect]:
-        self._outcome_check.reason = MarkerReadReason.COMMITTED
+    def _on_send_failed_after_commit(self, _: ev.SendFailed) -> list[EpochEffect]:
+        self._outcome_check.reason = CommitOutcomeCheckReason.COMMITTED
         return []
 
-    def _abort_unexpectedly(self, _: ev.DrainTimedOut | None = None) -> list[EpochEffect]:
+    def _abort_after_unexpected_failure(
+        self, _: ev.DrainTimedOut | None = None
+    ) -> list[EpochEffect]:
         """Abort, and back off if it happens repeatedly, because the cause may recur immediately."""
         self._backoff.on_unexpected_abort()
-        return self._abort()
+        return self._abort_epoch()
 
-    def _abort_with_backoff(self, _: ev.PrepareFailed | ev.BranchesTimedOut) -> list[EpochEffect]:
-        """Abort because a participant is unavailable, and retry with exponential back-off."""
-        self._backoff.on_participant_failed()
-        return self._abort()
+    def _abort_with_backoff(
+        self, _: ev.SinkPrepareFailed | ev.EarlierSinkTxnsTimedOut
+    ) -> list[EpochEffect]:
+        """Abort because a sink is unavailable, and retry with exponential back-off."""
+        self._backoff.on_two_phase_sink_failed()
+        return self._abort_epoch()
 
-    def _abort(self) -> list[EpochEffect]:
+    def _abort_epoch(self) -> list[EpochEffect]:
         effects = self._drop_attempt()
         self.state = EpochState.ABORTING
         return [*effects, fx.AbortTransaction(self.commit_epoch)]
@@ -605,27 +628,27 @@ class CommitStateMachine:
         self, sends: fx.AbortedSendAction = fx.AbortedSendAction.REPEAT
     ) -> list[EpochEffect]:
         """Discard the current attempt. Ending its Kafka transaction is left to the caller."""
-        kind = EpochKind.RECORDS if self._pending is None else self._pending.kind
+        kind = TransactionPurpose.RECORDS if self._pending is None else self._pending.kind
         self._pending = None
         self.branch.drop()
         self._was_aborted = True
         self._isolating.clear()
         self._backoff.count_abort()
-        if kind is EpochKind.RELEASE:
-            self._requests.release_chance = PartitionReleaseStatus.ABANDONED
-        if kind is not EpochKind.RECORDS:
+        if kind is TransactionPurpose.RELEASE:
+            self._requests.release_chance = CleanHandoverPossibility.ABANDONED
+        if kind is not TransactionPurpose.RECORDS:
             # After a failed claim the stores are closed, because the partitions may not return.
-            return [fx.CancelTakeover()] if kind is EpochKind.CLAIM else []
+            return [fx.CancelTakeover()] if kind is TransactionPurpose.CLAIM else []
         self.is_rewind_due = True
         self.attempt_id = AttemptId(self.attempt_id.assignment, self.attempt_id.attempt + 1)
-        close = [fx.CloseGate()] if self.state is EpochState.OPEN else []
-        return [*close, fx.DropAttempt(self.attempt_id, sends)]
+        close = [fx.PauseAndDrainRecords()] if self.state is EpochState.OPEN else []
+        return [*close, fx.DiscardUncommittedWork(self.attempt_id, sends)]
 
     def _on_aborted(self, event: ev.AbortCompleted) -> list[EpochEffect]:
         self._is_txn_open = False
         if event.is_producer_unusable:
-            self._outcome_check.reason = MarkerReadReason.ABORTED
-        return self._continue_after_outcome()
+            self._outcome_check.reason = CommitOutcomeCheckReason.ABORTED
+        return self._continue_after_commit_or_abort()
 
     # Unusable producers and unknown outcomes.
 
@@ -634,37 +657,37 @@ class CommitStateMachine:
         self.state = EpochState.RESOLVING
         return [fx.ReplaceProducer()]
 
-    def _read_markers(self, _: ev.ProducerReady | None = None) -> list[EpochEffect]:
+    def _read_commit_markers(self, _: ev.ProducerReady | None = None) -> list[EpochEffect]:
         partitions = (self._claimed.keys() | self._get_pending_partitions()) - self._requests.lost
         if not partitions:
-            return self._continue_without_markers()
-        return [fx.ReadMarkers(self._outcome_check.request_markers(partitions))]
+            return self._skip_commit_outcome_check()
+        return [fx.ReadCommitMarkers(self._outcome_check.start_commit_marker_read(partitions))]
 
-    def _continue_without_markers(self) -> list[EpochEffect]:
-        """Skip the marker check: all partitions were lost, so their next owners perform it."""
-        unknown = self._outcome_check.finish_check() is MarkerReadReason.OUTCOME
+    def _skip_commit_outcome_check(self) -> list[EpochEffect]:
+        """Leave the check of the last commit to the next owners, as all partitions were lost."""
+        unknown = self._outcome_check.finish_check() is CommitOutcomeCheckReason.OUTCOME
         if unknown:
             self.branch.abandon()
         send_action = fx.AbortedSendAction.UNKNOWN if unknown else fx.AbortedSendAction.REPEAT
         effects = self._drop_attempt(send_action) if self._pending is not None else []
         return [*effects, *self._apply_pending_requests()]
 
-    def _on_markers_pending(self, _: ev.MarkersPending) -> list[EpochEffect]:
+    def _on_commit_marker_read_blocked(self, _: ev.CommitMarkerReadBlocked) -> list[EpochEffect]:
         """Retry a blocked read of the commit markers, unless our commit is known to have succeeded.
 
         Kafka 4.4 may never write the end of a committed transaction into a partition whose only
         broker it considers offline. The next transaction of this producer that writes there commits
         the earlier records as well. Another worker could not do so, and would wait forever.
         """
-        if self._outcome_check.reason is not MarkerReadReason.COMMITTED:
-            return self._read_markers()
+        if self._outcome_check.reason is not CommitOutcomeCheckReason.COMMITTED:
+            return self._read_commit_markers()
         self._outcome_check.finish_check()
         return self._apply_pending_requests()
 
-    def _on_markers_read(self, event: ev.MarkersRead) -> list[EpochEffect]:
-        ours = self._outcome_check.accept_markers(event.markers, self._requests.lost)
+    def _on_commit_markers_read(self, event: ev.CommitMarkersRead) -> list[EpochEffect]:
+        ours = self._outcome_check.finish_commit_marker_read(event.markers, self._requests.lost)
         if not ours:
-            return self._continue_without_markers()
+            return self._skip_commit_outcome_check()
         proof = determine_commit_outcome(
             ours, self._pending, self._claimed, (self._own, self._committed_epoch)
         )
@@ -675,13 +698,13 @@ class CommitStateMachine:
             case TransactionVerdict.NOT_COMMITTED:
                 effects = (
                     self._drop_attempt()
-                    if self._outcome_check.finish_check() is MarkerReadReason.OUTCOME
+                    if self._outcome_check.finish_check() is CommitOutcomeCheckReason.OUTCOME
                     else []
                 )
                 return [*effects, *self._apply_pending_requests()]
             case TransactionVerdict.FENCED:
                 self._on_fenced()
-                return [fx.LogFenced(proof.explain()), *self._continue_without_markers()]
+                return [fx.LogWorkerFenced(proof.explain()), *self._skip_commit_outcome_check()]
             case TransactionVerdict.FOREIGN_CHANGE:
                 return self._fail_worker(proof.explain(), exit_code=4)
 
@@ -696,35 +719,35 @@ class CommitStateMachine:
         (LIVE, ev.RevokeRequested, _on_revoke_requested),
         (TERMINAL, ev.RevokeRequested, _on_revoke_after_stop),
         (UNDECIDED, ev.HandoverDrainTimedOut, _on_handover_drain_timeout),
-        (UNDECIDED, ev.RevokeTimedOut, _on_revoke_timeout_undecided),
-        ((*BUSY, EpochState.FINISHING), ev.RevokeTimedOut, _on_revoke_timeout_busy),
-        (BETWEEN_EPOCHS, ev.PartitionsLost, _on_lost_between_epochs),
-        ((EpochState.OPEN, *UNDECIDED), ev.PartitionsLost, _on_lost_undecided),
-        (BUSY, ev.PartitionsLost, _on_lost_while_busy),
+        (UNDECIDED, ev.RevokeTimedOut, _on_revoke_timeout_before_commit),
+        ((*BUSY, EpochState.FINISHING), ev.RevokeTimedOut, _on_revoke_timeout_while_ending_txn),
+        (BETWEEN_EPOCHS, ev.PartitionsLost, _on_partitions_lost_between_epochs),
+        ((EpochState.OPEN, *UNDECIDED), ev.PartitionsLost, _on_partitions_lost_before_commit),
+        (BUSY, ev.PartitionsLost, _on_partitions_lost_while_ending_txn),
         (LIVE, ev.StopRequested, _on_stop_requested),
         ((EpochState.TAKING_OVER,), ev.TakeoverCompleted, _on_takeover_completed),
         ((EpochState.OPEN,), ev.CommitDue, _start_drain),
-        ((EpochState.OPEN,), ev.IsolatedAttemptDue, _on_isolated_attempt_due),
-        ((EpochState.DRAINING,), ev.GateDrained, _on_drained),
-        ((EpochState.DRAINING,), ev.DrainTimedOut, _abort_unexpectedly),
+        ((EpochState.OPEN,), ev.SingleRecordAttemptDue, _on_single_record_attempt_due),
+        ((EpochState.DRAINING,), ev.RecordsDrained, _on_records_drained),
+        ((EpochState.DRAINING,), ev.DrainTimedOut, _abort_after_unexpected_failure),
         ((EpochState.OPEN, *UNDECIDED), ev.RecordFailed, _on_record_failed),
-        ((EpochState.SEALING,), ev.EpochSealed, _on_sealed),
-        ((EpochState.PREPARING,), ev.BranchPrepared, _commit_records),
-        ((EpochState.PREPARING,), ev.PrepareFailed, _on_prepare_failed),
-        ((EpochState.AWAITING_BRANCH,), ev.BranchesTimedOut, _abort_with_backoff),
-        (LIVE, ev.BranchFinished, _on_branch_finished),
-        (LIVE, ev.BranchRolledBack, _on_branch_rolled_back),
-        (LIVE, ev.BranchMissing, _on_branch_missing),
+        ((EpochState.SEALING,), ev.EpochOutputsProduced, _on_epoch_outputs_produced),
+        ((EpochState.PREPARING,), ev.SinkTxnPrepared, _commit_records),
+        ((EpochState.PREPARING,), ev.SinkPrepareFailed, _on_prepare_failed),
+        ((EpochState.AWAITING_BRANCH,), ev.EarlierSinkTxnsTimedOut, _abort_with_backoff),
+        (LIVE, ev.SinkTxnCommitted, _on_sink_txn_committed),
+        (LIVE, ev.SinkTxnRolledBack, _on_sink_txn_rolled_back),
+        (LIVE, ev.PreparedSinkTxnMissing, _on_prepared_sink_txn_missing),
         (BETWEEN_EPOCHS, ev.SendFailed, _on_send_failed_between_epochs),
         ((EpochState.OPEN, *UNDECIDED, *COMMITTING), ev.SendFailed, _on_send_failed),
-        ((EpochState.APPLYING,), ev.SendFailed, _on_send_failed_applying),
+        ((EpochState.APPLYING,), ev.SendFailed, _on_send_failed_after_commit),
         (COMMITTING, ev.OffsetsRejected, _on_offsets_rejected),
         (COMMITTING, ev.TransactionEnded, _on_transaction_ended),
-        ((EpochState.APPLYING,), ev.EpochApplied, _on_applied),
+        ((EpochState.APPLYING,), ev.EpochWrittenToStores, _on_epoch_written_to_stores),
         ((EpochState.ABORTING,), ev.AbortCompleted, _on_aborted),
-        ((EpochState.RESOLVING,), ev.ProducerReady, _read_markers),
-        ((EpochState.RESOLVING,), ev.MarkersRead, _on_markers_read),
-        ((EpochState.RESOLVING,), ev.MarkersPending, _on_markers_pending),
+        ((EpochState.RESOLVING,), ev.ProducerReady, _read_commit_markers),
+        ((EpochState.RESOLVING,), ev.CommitMarkersRead, _on_commit_markers_read),
+        ((EpochState.RESOLVING,), ev.CommitMarkerReadBlocked, _on_commit_marker_read_blocked),
         ((EpochState.RESTARTING,), ev.IncarnationReplaced, _on_incarnation_replaced),
     )
     TRANSITIONS: ClassVar[

@@ -1,12 +1,16 @@
-"""The takeover of partitions: fence previous owners, resolve branches, restore, then claim.
+"""Orders the steps by which a worker takes over newly assigned partitions.
 
-Decides only the order of the steps (see ARCHITECTURE). Offsets can be trusted only
-after every worker that might still commit them is fenced. So the first reading (unstable, it may
-show an old marker) only identifies the workers to fence, and the second (stable) one is
-authoritative. If the second names an owner that was not fenced, the round is repeated for that one.
-Owners that released their partition, and we ourselves, are not fenced. If the app has two-phase
-participants, the branches that those owners left there are resolved next (`branch_recovery`),
-before the first record and before the claim.
+The steps are (see ARCHITECTURE): fence the previous owners, resolve their prepared sink
+transactions, restore the state, and make a first commit (the *claim*).
+
+The committed offsets can be trusted only after every worker that might still commit is fenced. So
+they are read twice. The first read does not wait for open transactions, and may show outdated
+metadata. It only identifies the workers to fence. The second read is stable and authoritative. If
+the second read names an owner that is not fenced, that owner is fenced and the read is repeated.
+This worker itself is not fenced, and neither is an owner that released its partition.
+
+If the app has two-phase sinks, the previous owners' prepared transactions are resolved next
+(`branch_recovery`). That happens before the first record and before the claim.
 
 Must never import clocks, I/O or Faust: waiting and reading are effects.
 """
@@ -23,20 +27,20 @@ from onceflow.decisions.commit.branch_recovery import (
     BranchEffect,
     BranchEvent,
     FenceIncarnations,
-    HeuristicOutcomeFound,
     IncarnationsFenced,
-    SinksMissing,
+    RemovedSinksStillNeeded,
+    SinkKafkaMismatchFound,
     TwoPhaseSinkPresence,
-    expect_response,
+    check_response_type,
     explain_missing_sinks,
-    extract_markers,
-    find_unreleased_owners,
-    resolve_branches,
+    extract_commit_markers,
+    find_owners_that_may_still_write,
+    resolve_previous_sink_txns,
 )
-from onceflow.decisions.commit.events import StartPosition
+from onceflow.decisions.commit.events import PartitionStartPosition
 from onceflow.decisions.commit.marker import (
     CommittedOffset,
-    count_attempts_at_claim,
+    compute_attempt_count_on_takeover,
     explain_lost_offsets,
 )
 from onceflow.errors import invariant
@@ -44,7 +48,7 @@ from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition
 from onceflow.limits import PENDING_RETRY_S
 
 
-class ResetPolicy(StrEnum):
+class OffsetResetPolicy(StrEnum):
     """The start position for a partition that has no committed offset."""
 
     EARLIEST = "earliest"
@@ -54,20 +58,20 @@ class ResetPolicy(StrEnum):
 # Events
 
 
-class LastMarkersRead(Struct, frozen=True):
-    """Result of ``ReadLastMarkers``, for every requested partition."""
+class UnstableCommitMarkersRead(Struct, frozen=True):
+    """The committed offsets and metadata that ``ReadUnstableCommitMarkers`` requested."""
 
     markers: Mapping[Partition, CommittedOffset]
 
 
-class StableMarkersRead(Struct, frozen=True):
-    """Result of ``ReadStableMarkers``: no transaction with these offsets is open."""
+class StableCommitMarkersRead(Struct, frozen=True):
+    """Result of ``ReadStableCommitMarkers``: no transaction with these offsets is open."""
 
     markers: Mapping[Partition, CommittedOffset]
 
 
 class OffsetsStillPending(Struct, frozen=True):
-    """Result of ``ReadStableMarkers`` if an open transaction blocks these partitions."""
+    """Result of ``ReadStableCommitMarkers`` if an open transaction blocks these partitions."""
 
     partitions: frozenset[Partition]
 
@@ -85,16 +89,16 @@ class LogBoundsRead(Struct, frozen=True):
     bounds: Mapping[Partition, LogBounds]
 
 
-class TasksRestored(Struct, frozen=True):
-    """Result of ``RestoreTasks``: the stores hold every committed change."""
+class StateStoresRestored(Struct, frozen=True):
+    """Result of ``RestoreStateStores``: the stores hold every committed change."""
 
 
 TakeoverEvent = (
-    LastMarkersRead
-    | StableMarkersRead
+    UnstableCommitMarkersRead
+    | StableCommitMarkersRead
     | OffsetsStillPending
     | LogBoundsRead
-    | TasksRestored
+    | StateStoresRestored
     | BranchEvent
 )
 
@@ -102,18 +106,18 @@ TakeoverEvent = (
 # Effects
 
 
-class ReadLastMarkers(Struct, frozen=True):
-    """Read committed offsets and their markers without waiting for open transactions."""
+class ReadUnstableCommitMarkers(Struct, frozen=True):
+    """Read committed offsets and their metadata, without waiting for open transactions."""
 
     partitions: frozenset[Partition]
 
 
-class ReadStableMarkers(Struct, frozen=True):
-    """Wait, then read the stable committed offsets and their markers (read_committed).
+class ReadStableCommitMarkers(Struct, frozen=True):
+    """Wait ``after_s``, then read committed offsets and their metadata (read_committed).
 
-    Answered by ``StableMarkersRead``, or ``OffsetsStillPending`` when it times out.
-
-    ``waited_reads``: how many earlier reads were blocked by an unknown owner's open transaction.
+    The response is ``StableCommitMarkersRead``, or ``OffsetsStillPending`` if the read times out.
+    ``waited_reads`` counts the earlier reads that an open transaction of an unknown worker has
+    blocked.
     """
 
     partitions: frozenset[Partition]
@@ -127,22 +131,29 @@ class ReadLogBounds(Struct, frozen=True):
     partitions: frozenset[Partition]
 
 
-class RestoreTasks(Struct, frozen=True):
-    """Open the stores of these partitions' tasks and restore them up to the high watermark."""
+class RestoreStateStores(Struct, frozen=True):
+    """Open the state stores of these partitions, and restore them from their changelogs.
+
+    This covers all stores of the partitions' tasks. Each changelog is read up to its high
+    watermark.
+    """
 
     partitions: frozenset[Partition]
 
 
-class ReadyToClaim(Struct, frozen=True):
-    """The takeover succeeded: pass ``starts`` to the state machine as ``TakeoverCompleted``."""
+class TakeoverReadyToCommit(Struct, frozen=True):
+    """The takeover has succeeded, and only the first commit on the partitions remains.
 
-    starts: Mapping[Partition, StartPosition]
+    The engine passes ``starts`` to the commit state machine in a ``TakeoverCompleted`` event.
+    """
+
+    starts: Mapping[Partition, PartitionStartPosition]
     settled: Mapping[Incarnation, CommitEpoch] = field(
         default_factory=dict["Incarnation", "CommitEpoch"]
     )
-    """The last committed epoch with sink writes of each fenced previous owner.
+    """Maps each fenced previous owner to its last committed epoch that wrote to sinks.
 
-    See ``BranchesResolved.settled``.
+    The value is copied from ``PreviousSinkTxnsResolved.settled``.
     """
 
 
@@ -151,17 +162,17 @@ class TakeoverFailed(Struct, frozen=True):
 
     message: str
     exit_code: int
-    heuristic: HeuristicOutcomeFound | None = None
-    """The mismatch between a participant and Kafka, if that caused the failure."""
+    heuristic: SinkKafkaMismatchFound | None = None
+    """The disagreement between a two-phase sink and Kafka, if that caused the failure."""
 
 
 TakeoverEffect = (
-    ReadLastMarkers
+    ReadUnstableCommitMarkers
     | BranchEffect
-    | ReadStableMarkers
+    | ReadStableCommitMarkers
     | ReadLogBounds
-    | RestoreTasks
-    | ReadyToClaim
+    | RestoreStateStores
+    | TakeoverReadyToCommit
     | TakeoverFailed
 )
 
@@ -177,16 +188,17 @@ class TakeoverOptions(Struct, frozen=True):
     Fields:
         materialized: the topics that tables are materialized from. Without a committed offset they
             start at their first record, regardless of ``reset_policy``.
-        dead: killed workers of this machine, which may have an open transaction although no marker
-            names them.
+        dead: the killed workers of this machine. Such a worker may have an open transaction
+            although no committed offset names it.
         former: the earlier incarnations of this process. They are fenced like any other owner, but
             their end does not count as a crash caused by a record.
-        skipped: the topics that another version processes, so their records may have been deleted.
+        skipped: the topics that another version of the application processes. Their records may
+            have been deleted.
         from_end: the topics whose new partitions start at the end, regardless of ``reset_policy``.
     """
 
     own: Incarnation
-    reset_policy: ResetPolicy
+    reset_policy: OffsetResetPolicy
     participants: TwoPhaseSinkPresence = TwoPhaseSinkPresence.NONE
     materialized: frozenset[str] = frozenset()
     dead: frozenset[Incarnation] = frozenset()
@@ -199,34 +211,38 @@ class _TakeoverError(Exception):
     """Raised to end a takeover with a `TakeoverFailed` effect."""
 
     def __init__(
-        self, message: str, exit_code: int, found: HeuristicOutcomeFound | None = None
+        self, message: str, exit_code: int, found: SinkKafkaMismatchFound | None = None
     ) -> None:
         super().__init__(message)
         self.effect = TakeoverFailed(message, exit_code, found)
 
 
-def take_over(partitions: frozenset[Partition], options: TakeoverOptions) -> TakeoverSteps[None]:
+def take_over_partitions(
+    partitions: frozenset[Partition], options: TakeoverOptions
+) -> TakeoverSteps[None]:
     """Take over a fixed set of partitions; a change of the assignment needs another takeover.
 
-    The last effect is ``ReadyToClaim`` or ``TakeoverFailed``.
+    The last effect is ``TakeoverReadyToCommit`` or ``TakeoverFailed``.
     """
     invariant(partitions, "INV-TAKEOVER-1: a takeover must have at least one partition")
-    markers = expect_response((yield ReadLastMarkers(partitions)), LastMarkersRead).markers
+    markers = check_response_type(
+        (yield ReadUnstableCommitMarkers(partitions)), UnstableCommitMarkersRead
+    ).markers
     fenced = frozenset({options.own})
     to_fence = (_find_owners_to_fence(partitions, markers) - fenced) | options.dead
     settled: Mapping[Incarnation, CommitEpoch] | None = None
     try:
         while settled is None:
             if to_fence:
-                expect_response((yield FenceIncarnations(to_fence)), IncarnationsFenced)
+                check_response_type((yield FenceIncarnations(to_fence)), IncarnationsFenced)
                 fenced |= to_fence
-            markers = yield from _read_stable_markers(partitions)
+            markers = yield from _read_stable_commit_markers(partitions)
             # A transaction that was committed after the first reading may name an owner that is not
             # fenced: it may still write.
             to_fence = _find_owners_to_fence(partitions, markers) - fenced
             if not to_fence:
-                settled = yield from _resolve_previous_branches(markers, options)
-        bounds = expect_response((yield ReadLogBounds(partitions)), LogBoundsRead).bounds
+                settled = yield from _resolve_previous_owners_sink_txns(markers, options)
+        bounds = check_response_type((yield ReadLogBounds(partitions)), LogBoundsRead).bounds
         starts = {
             each: _choose_start_position(each, markers[each], bounds[each], options)
             for each in sorted(markers)
@@ -234,14 +250,14 @@ def take_over(partitions: frozenset[Partition], options: TakeoverOptions) -> Tak
     except _TakeoverError as failure:
         yield failure.effect
         return
-    expect_response((yield RestoreTasks(partitions)), TasksRestored)
+    check_response_type((yield RestoreStateStores(partitions)), StateStoresRestored)
     invariant(
         _find_owners_to_fence(partitions, markers) <= fenced and frozenset(starts) == partitions,
         "INV-TAKEOVER-4: a claim requires that all previous owners are fenced and start offsets "
         "are known",
         starts=starts,
     )
-    yield ReadyToClaim(starts, settled)
+    yield TakeoverReadyToCommit(starts, settled)
 
 
 def _find_owners_to_fence(
@@ -254,44 +270,46 @@ def _find_owners_to_fence(
         asked=partitions,
         read=set(markers),
     )
-    return find_unreleased_owners(markers)
+    return find_owners_that_may_still_write(markers)
 
 
-def _read_stable_markers(
+def _read_stable_commit_markers(
     partitions: frozenset[Partition],
 ) -> TakeoverSteps[Mapping[Partition, CommittedOffset]]:
     """Read the commit markers, retrying while an open transaction blocks the offsets.
 
     There is no retry limit, because a restart of the process would not end the wait.
     """
-    event = yield ReadStableMarkers(partitions)
+    event = yield ReadStableCommitMarkers(partitions)
     reads = 0
     while isinstance(event, OffsetsStillPending):
         reads += 1
-        event = yield ReadStableMarkers(partitions, PENDING_RETRY_S, reads)
-    return expect_response(event, StableMarkersRead).markers
+        event = yield ReadStableCommitMarkers(partitions, PENDING_RETRY_S, reads)
+    return check_response_type(event, StableCommitMarkersRead).markers
 
 
-def _resolve_previous_branches(
+def _resolve_previous_owners_sink_txns(
     markers: Mapping[Partition, CommittedOffset], options: TakeoverOptions
 ) -> TakeoverSteps[Mapping[Incarnation, CommitEpoch] | None]:
     """Commit or roll back the prepared sink transactions of previous owners.
 
     Returns:
-        ``BranchesResolved.settled``, or None if the commit markers have changed meanwhile. The
-        takeover then has to begin again.
+        ``PreviousSinkTxnsResolved.settled``, or None if the commit markers have changed meanwhile.
+        The takeover then has to begin again.
     """
     if (message := explain_lost_offsets(markers)) is not None:
         raise _TakeoverError(message, exit_code=4)
     if options.participants is TwoPhaseSinkPresence.NONE:
-        if (message := explain_missing_sinks(extract_markers(markers), frozenset())) is not None:
+        if (
+            message := explain_missing_sinks(extract_commit_markers(markers), frozenset())
+        ) is not None:
             raise _TakeoverError(message, exit_code=2)
         return {}
-    found = yield from resolve_branches(options.own, markers)
+    found = yield from resolve_previous_sink_txns(options.own, markers)
     match found:
-        case SinksMissing(message):
+        case RemovedSinksStillNeeded(message):
             raise _TakeoverError(message, exit_code=2)
-        case HeuristicOutcomeFound(message):
+        case SinkKafkaMismatchFound(message):
             raise _TakeoverError(message, 4, found)
         case _:
             return None if found is None else found.settled
@@ -299,23 +317,28 @@ def _resolve_previous_branches(
 
 def _choose_start_position(
     partition: Partition, committed: CommittedOffset, bounds: LogBounds, options: TakeoverOptions
-) -> StartPosition:
+) -> PartitionStartPosition:
     """Return the position at which processing of a partition starts."""
     offset, marker = committed.offset, committed.marker
     if offset is None:
         from_start = partition.topic in options.materialized or (
-            options.reset_policy is ResetPolicy.EARLIEST and partition.topic not in options.from_end
+            options.reset_policy is OffsetResetPolicy.EARLIEST
+            and partition.topic not in options.from_end
         )
         begin = bounds.log_start_offset if from_start else bounds.log_end_offset
-        return StartPosition(begin, is_new=True, is_first=True)
+        return PartitionStartPosition(begin, is_new=True, is_first=True)
     if partition.topic in options.skipped:
         offset = max(offset, bounds.log_start_offset)
     _check_offset_in_log(partition, offset, bounds)
     watermark, owner = (None, None) if marker is None else (marker.clock, marker.incarnation)
     # At the end of the log there is no record that a lost owner could have begun.
     is_at_end = offset == bounds.log_end_offset
-    attempts = 0 if is_at_end else count_attempts_at_claim(marker, {options.own, *options.former})
-    return StartPosition(offset, attempts, watermark, marker is None, owner)
+    attempts = (
+        0
+        if is_at_end
+        else compute_attempt_count_on_takeover(marker, {options.own, *options.former})
+    )
+    return PartitionStartPosition(offset, attempts, watermark, marker is None, owner)
 
 
 def _check_offset_in_log(partition: Partition, offset: Offset, bounds: LogBounds) -> None:

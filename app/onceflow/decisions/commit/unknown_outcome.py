@@ -1,7 +1,9 @@
-"""Tracks the commit marker check that follows an unknown outcome or an unusable producer.
+"""Tracks the check of what Kafka has committed, after a producer had to be replaced.
 
-No transaction begins until the producer is replaced, which fences the old one, and the markers are
-read (INV-EPOCH-7). `CommitOutcomeCheck` stores why the markers are read, and for which partitions.
+A producer is replaced if it is unusable, or if the outcome of its commit is unknown. The new
+producer fences the old producer. The worker then reads the offset metadata (commit markers). No
+transaction begins before that read (INV-EPOCH-7). `CommitOutcomeCheck` stores the reason for the
+read, and the partitions to read.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from onceflow.errors import invariant
 from onceflow.ids import Partition
 
 
-class MarkerReadReason(Enum):
+class CommitOutcomeCheckReason(Enum):
     """The reason for reading the commit markers after a transaction."""
 
     NONE = auto()
@@ -28,10 +30,14 @@ class MarkerReadReason(Enum):
 
 
 class CommitOutcomeCheck:
-    """The pending check of the last transaction's commit markers. There is at most one."""
+    """Tracks a pending check of whether Kafka committed the last transaction.
+
+    The check reads the metadata of the committed offsets (commit markers). At most one check is
+    pending.
+    """
 
     def __init__(self) -> None:
-        self.reason = MarkerReadReason.NONE
+        self.reason = CommitOutcomeCheckReason.NONE
         """The reason why the commit markers must be read, or NONE once they were read.
 
         Invariant: NONE whenever a transaction begins.
@@ -39,15 +45,21 @@ class CommitOutcomeCheck:
         self._requested: frozenset[Partition] | None = None
         """Partitions whose markers are being read; None before the producer is replaced."""
 
-    def request_markers(self, partitions: AbstractSet[Partition]) -> frozenset[Partition]:
-        """Record which partitions' markers are read, after the producer was replaced."""
+    def start_commit_marker_read(self, partitions: AbstractSet[Partition]) -> frozenset[Partition]:
+        """Record the partitions whose commit markers are about to be read.
+
+        Call this method after the producer was replaced.
+        """
         self._requested = frozenset(partitions)
         return self._requested
 
-    def accept_markers(
+    def finish_commit_marker_read(
         self, markers: Mapping[Partition, CommittedOffset], lost: AbstractSet[Partition]
     ) -> dict[Partition, CommittedOffset]:
-        """Check the markers that were read; return those of partitions that are still ours."""
+        """Return the commit markers that were read, except for the ``lost`` partitions.
+
+        The markers must cover exactly the requested partitions.
+        """
         invariant(
             self._requested == frozenset(markers),
             "INV-EPOCH-7: commit markers must be read after fencing, for the requested partitions",
@@ -57,7 +69,7 @@ class CommitOutcomeCheck:
         self._requested = None
         return {each: found for each, found in markers.items() if each not in lost}
 
-    def finish_check(self) -> MarkerReadReason:
+    def finish_check(self) -> CommitOutcomeCheckReason:
         """End the check and return its reason. The markers were read, or no partition is left."""
-        reason, self.reason = self.reason, MarkerReadReason.NONE
+        reason, self.reason = self.reason, CommitOutcomeCheckReason.NONE
         return reason

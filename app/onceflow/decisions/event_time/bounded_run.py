@@ -1,9 +1,12 @@
-"""Decides when a bounded run is complete: all input is read, and no window or timer is pending.
+"""Decides when a bounded run (``--until-end``) is complete.
 
-A run reads to the ends that all partitions had at its start, and then to their new ends, because
-the application may have written there. Each round moves the records one topic downstream, so the
-run is complete when no end offset has advanced. External producers may never stop, so the run is
-also complete after as many rounds with new records as there are topics: by then, every record
+A run is complete when all input is read, and no window or timer is pending. The run works in
+rounds. The first round reads up to the end offsets that the partitions had at the start. Each later
+round reads up to the new end offsets, because the application may have written to its own input
+topics. The run is complete when no end offset has advanced.
+
+External producers may never stop, so the number of rounds with new records is limited to the number
+of topics. Each round moves the records one topic downstream. After that many rounds, every record
 derived from the initial input has been read.
 """
 
@@ -25,7 +28,7 @@ class WorkerExitCondition(StrEnum):
     STOPPED = "stopped"
     """The worker runs until it is stopped."""
     READ = "read"
-    """Exit when all input is read. Another worker of the run closes the windows."""
+    """Exit when all input is read. A different worker closes the windows."""
     CLOSED = "closed"
     """Exit when all input is read and all windows are closed."""
 
@@ -58,7 +61,7 @@ class BoundedRunTracker:
 
 
 class DueTimeRange(NamedTuple):
-    """The due times of the first and last stored entries, in ms of event time."""
+    """The earliest and latest due time of stored windows or timers, in ms of event time."""
 
     first_ms: int
     last_ms: int
@@ -78,8 +81,8 @@ class WindowClosingSchedule(NamedTuple):
     origin_ms: int
     step_ms: int
 
-    def last_ms_before_next(self, due_ms: int) -> int:
-        """Return the time just before the first closing that follows ``due_ms``."""
+    def get_time_before_next_close_ms(self, due_ms: int) -> int:
+        """Return the last millisecond before the next window closes after ``due_ms``."""
         return due_ms + self.step_ms - (due_ms - self.origin_ms) % self.step_ms - 1
 
 
@@ -90,34 +93,37 @@ due within the same second are closed together.
 
 
 @dataclass(slots=True)
-class ClosingTarget:
-    """The watermark up to which a bounded run closes windows next.
+class WindowClosingTargetWatermark:
+    """The watermark up to which a bounded run (``--until-end``) closes windows next.
 
-    A window result may be sent to one of the application's own topics and count in a window that is
-    due later. Closing therefore stops before such a window can close, until all emitted records are
-    processed. It does not wait for topics that feed no window.
+    The result of a window may be sent to one of the application's own topics, and count in a later
+    window. That later window must stay open until the result has been processed. The target
+    watermark therefore stops before the later window would close. Topics that feed no window do not
+    limit the target.
 
     Attributes:
         until_ms: the target watermark.
-        awaited: per topic, the closing schedules of the windows that it feeds.
-        limits_ms: per set of input topics, how far its tables may advance at most, because an
-            upstream table can still emit results with later timestamps.
+        awaited: for each topic, the closing schedules of the windows that the topic feeds.
+        limits_ms: for each set of input topics, the highest watermark that their tables may reach.
+            The limit exists because an upstream table can still emit results with later timestamps.
     """
 
     until_ms: int
     awaited: Mapping[str, frozenset[WindowClosingSchedule]]
     limits_ms: Mapping[FeedingTopics, int] = field(default_factory=dict["FeedingTopics", "int"])
 
-    def get_limit_ms(self, feeds: FeedingTopics) -> int:
-        """Return the watermark up to which the tables with these input topics are closed."""
+    def get_watermark_limit_ms(self, feeds: FeedingTopics) -> int:
+        """Return the highest watermark allowed for the tables that read the topics ``feeds``."""
         return min(self.until_ms, self.limits_ms.get(feeds, self.until_ms))
 
     def limit_after_callback(self, due_ms: int, sent_to: Iterable[str]) -> None:
         """Lower the target watermark after a callback has emitted a result.
 
-        The windows that the topics in ``sent_to`` feed must not close before they have received the
-        result.
+        The callback sent the result to the topics in ``sent_to``. Windows that read these topics
+        must stay open until the result arrives.
         """
         for topic in self.awaited.keys() & sent_to:
-            watermarks_ms = [each.last_ms_before_next(due_ms) for each in self.awaited[topic]]
+            watermarks_ms = [
+                each.get_time_before_next_close_ms(due_ms) for each in self.awaited[topic]
+            ]
             self.until_ms = min([self.until_ms, *watermarks_ms])

@@ -30,12 +30,13 @@ _END_MS = 1 << 63
 """A sentinel that is later than any timestamp."""
 
 
-class DueEntryQueue(Generic[Key]):
-    """The entries of one table that are due at a watermark, ordered by due time.
+class DueWindowOrTimerQueue(Generic[Key]):
+    """The windows or timers of one table that are due at a watermark, earliest first.
 
     Fields:
-        complete_until_ms: ``pop`` will return every entry that is due up to this time. Entries left
-            out because they are due after the watermark are all due later than this.
+        complete_until_ms: the queue returns every window or timer that is due up to this time. The
+            queue skips entries that are due after the watermark. All skipped entries are due later
+            than this time.
         earliest_ms: nothing is due before this time.
     """
 
@@ -89,8 +90,9 @@ class DueEntryQueue(Generic[Key]):
         return None
 
     def _load_earliest_due_entry(self) -> bool:
-        """Read the timer index until the heap's first entry is certainly the earliest. Return
-        whether any entry is due.
+        """Read from the timer index until the earliest due entry is at the top of the heap.
+
+        Return whether any entry is due.
         """
         while self._next_index_entry is not None and not (
             self._due_heap and self._due_heap[0] <= self._next_index_entry
@@ -114,8 +116,11 @@ class DueEntryQueue(Generic[Key]):
         return heappop(self._due_heap)[1]
 
 
-class FiringPosition(NamedTuple):
-    """The position of an entry in the firing order: its due time, then the rank of its table."""
+class FiringOrderKey(NamedTuple):
+    """The sort key that determines when a window or timer fires.
+
+    Windows and timers are sorted by their due time first, and then by the rank of their table.
+    """
 
     due_ms: int
     rank: int
@@ -129,11 +134,11 @@ class FiringQueue(Generic[Key]):
             never decreases.
     """
 
-    def __init__(self, tables: Sequence[DueEntryQueue[Key]]) -> None:
-        self.now = FiringPosition(-(1 << 63), 0)
+    def __init__(self, tables: Sequence[DueWindowOrTimerQueue[Key]]) -> None:
+        self.now = FiringOrderKey(-(1 << 63), 0)
         self._tables = tables
 
-    def peek_next(self) -> FiringPosition | None:
+    def peek_next(self) -> FiringOrderKey | None:
         """Return the position of the next due window or timer, or None if none is left.
 
         The commit marker records whether any due entry is left.
@@ -145,11 +150,14 @@ class FiringQueue(Generic[Key]):
             if due_ms == _END_MS:
                 break
             if self._tables[rank].next_due_ms() == due_ms:
-                return FiringPosition(due_ms, rank)
+                return FiringOrderKey(due_ms, rank)
         return None
 
-    def pop(self, position: FiringPosition) -> Key:
-        """Remove and return the key that ``peek_next`` found. The caller deletes the entry."""
+    def pop(self, position: FiringOrderKey) -> Key:
+        """Remove the window or timer at ``position`` from the queue, and return its key.
+
+        ``position`` is the result of ``peek_next``. The caller deletes the entry from the store.
+        """
         invariant(
             position >= self.now,
             "INV-DUE-1: due windows and timers must be handled in time order",
@@ -160,10 +168,13 @@ class FiringQueue(Generic[Key]):
         return self._tables[position.rank].pop()
 
     def complete_until_ms(self) -> int:
-        """Return the time up to which all due entries are known to be queued in this epoch."""
+        """Return the time up to which this epoch's queue contains every due window and timer."""
         return min([each.complete_until_ms for each in self._tables], default=_END_MS)
 
-    def callback_watermarks_ms(self) -> list[int]:
-        """Return each table's watermark for detecting late writes in the current callback."""
+    def get_watermarks_during_callback_ms(self) -> list[int]:
+        """Return the watermark of each table, as the running window or timer callback sees it.
+
+        These watermarks decide whether the callback's writes are late.
+        """
         due_ms, now = self.now
         return [due_ms if rank <= now else due_ms - 1 for rank in range(len(self._tables))]

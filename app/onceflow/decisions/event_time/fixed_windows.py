@@ -58,7 +58,11 @@ class HoppingWindows:
 
     @property
     def pane_s(self) -> int:
-        """The pane length in seconds. All timestamps in a pane fall into the same windows."""
+        """The length of a pane in seconds.
+
+        A pane is a time slice that no window boundary cuts. All timestamps in a pane fall into the
+        same windows.
+        """
         return gcd(int(self.size_s), int(self.step_s))
 
     def find_windows(self, timestamp_s: float) -> list[WindowRange]:
@@ -77,7 +81,7 @@ class HoppingWindows:
         second = floor(timestamp_s)
         return self._build_window_range(second - (second + int(self.size_s)) % int(self.step_s))
 
-    def expiry_horizon_s(self, stream_time_s: float) -> int:
+    def compute_expiry_cutoff_s(self, stream_time_s: float) -> int:
         """Return the expiry cutoff: windows that start before this second have expired.
 
         ``stream_time_s`` is the highest timestamp that the task has processed. Expiry uses event
@@ -88,7 +92,7 @@ class HoppingWindows:
     def iter_retained_windows(self, stream_time_s: float) -> Iterator[WindowRange]:
         """Iterate over the windows that have started and not yet expired, newest first."""
         newest = int(self.find_latest_window(stream_time_s)[0])
-        stop = self.expiry_horizon_s(stream_time_s) - 1
+        stop = self.compute_expiry_cutoff_s(stream_time_s) - 1
         return map(self._build_window_range, range(newest, stop, -int(self.step_s)))
 
     def _build_window_range(self, start: int) -> WindowRange:

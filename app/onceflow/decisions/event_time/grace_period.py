@@ -63,20 +63,26 @@ class ClosedWindowBounds(NamedTuple):
 
 
 def compute_closed_window_bounds(late_ms: int, size_ms: int, step_ms: int) -> ClosedWindowBounds:
-    """Return the closed/open boundary when all windows ending by ``late_ms`` are closed."""
+    """Return the end of the last closed window and the start of the first open window.
+
+    A window is closed if it ends at or before ``late_ms``.
+    """
     until_ms = late_ms // step_ms * step_ms  # they end at multiples of the step
     return ClosedWindowBounds(until_ms, until_ms - size_ms + step_ms)
 
 
-class WindowsByLateness(NamedTuple):
-    """The open and the missed windows of one record, oldest first in both lists."""
+class OpenAndMissedWindows(NamedTuple):
+    """The windows of one record, split into open windows and windows that it missed.
+
+    A missed window was already closed when the record arrived. Both lists are ordered oldest first.
+    """
 
     missed: list[WindowRange]
     open: list[WindowRange]
 
 
 @dataclass(frozen=True, slots=True)
-class GraceWindows:
+class WindowsWithGracePeriod:
     """Windows that close permanently when their grace period ends."""
 
     windows: HoppingWindows
@@ -128,10 +134,12 @@ class ExpiringWindows:
         return LatenessCutoffs(first_open_s=over_s - int(self.windows.size_s) + 1)
 
 
-def split_by_lateness(ranges: list[WindowRange], bounds: LatenessCutoffs) -> WindowsByLateness:
+def split_open_and_missed_windows(
+    ranges: list[WindowRange], bounds: LatenessCutoffs
+) -> OpenAndMissedWindows:
     """Split a record's windows, ordered oldest first, into missed and open windows."""
     first = bisect_left(ranges, bounds.first_open_s, key=_window_start_s)
-    return WindowsByLateness(ranges[:first], ranges[first:])
+    return OpenAndMissedWindows(ranges[:first], ranges[first:])
 
 
 def _window_start_s(window: WindowRange) -> float:
@@ -144,9 +152,9 @@ def lateness_watermark_ms(
     """Return the watermark that decides which records are late.
 
     Args:
-        closed_ms: windows that end by this time are closed regardless of the task's watermark,
-            because an earlier application version may have read other topics or had a shorter grace
-            period. None if no window is closed.
+        closed_ms: the time up to which windows were closed earlier, or None. These windows stay
+            closed even if the task's watermark is lower. That can happen if an earlier application
+            version read other topics or had a shorter grace period.
         grace_ms: the current grace period.
         watermark_ms: the task's watermark; None if it is unknown.
     """

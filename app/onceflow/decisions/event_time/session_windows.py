@@ -1,15 +1,15 @@
-"""Session windows: groups of a key's records that follow each other within ``gap``.
+"""Session windows: groups of a key's records that are at most ``gap`` apart.
 
-A distance of exactly ``gap`` is the same session. A record extends the open sessions that it
-touches, and merges them if there are two. A session is over when the task's watermark is past its
-last record by more than ``gap`` and ``grace``; then its result is emitted once, and it does not
-change any more. A record is late if it touches no open session, and a session of its own would be
-over.
+Two records that are exactly ``gap`` apart are in the same session. A record extends an open session
+if it is within ``gap`` of that session. A record that extends two sessions merges them.
 
-So records that are late by no more than ``grace`` give the same sessions in any order.
+A session closes when the task's watermark is more than ``gap`` plus ``grace`` past its last record.
+Its result is then emitted once, and never changes. A record is late if it extends no open session,
+and a new session for it would already be closed. So records that are delayed by at most ``grace``
+give the same sessions in any order.
 
-A key's sessions are stored in one row, a format that earlier versions can read. Only if they exceed
-the size of a Kafka record does the key get additional rows, called *pages*.
+A key's sessions are stored in one row, a format that earlier versions can read. If they exceed the
+size of a Kafka record, the key gets additional rows, called *pages*.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 NOTHING_CLOSED = -(1 << 63)
-"""The result of `SessionWindows.closed_until_ms` while the watermark is unknown."""
+"""The cutoff for closed sessions while the watermark is unknown: no session is closed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,9 +53,10 @@ class SessionWindows:
         return self.gap_ms + self.grace_ms + 1
 
     def closed_until_ms(self, watermark_ms: int | None) -> int:
-        """Return the cutoff at a watermark: sessions that end at or before it are closed.
+        """Return the time up to which sessions are closed at a given watermark.
 
-        A record up to that time is late, unless it touches an open session.
+        A session is closed if its last record is at or before this time. A new record at or before
+        this time is late, unless it extends an open session.
         """
         return NOTHING_CLOSED if watermark_ms is None else watermark_ms - self.close_delay_ms
 
@@ -85,20 +86,26 @@ ENTRIES_MAX: Final = 8_000
 BYTES_MAX: Final = 320_000
 """The maximum total size of the values in a row that holds several sessions.
 
-A larger value soon gets its own row. `_is_row_full` does not count timestamps and small values.
-Even with those, a row stays below librdkafka's limit of 1 MB.
+A session with a larger value is soon moved to a row of its own. `_is_row_full` does not count
+timestamps and small values. The limit leaves room for them, so a row stays below librdkafka's limit
+of 1 MB.
 """
 
 _SMALL_BYTES: Final = BYTES_MAX // ENTRIES_MAX
-"""Values up to this size cannot fill a row before ``ENTRIES_MAX`` is reached."""
+"""The size up to which a session's value counts as small.
+
+A row of small values reaches ``ENTRIES_MAX`` sessions before it reaches ``BYTES_MAX`` bytes.
+"""
 
 HEAD_PAGE: Final = 1 << 62
 """The id of a key's main row of sessions. The main row holds the newest sessions."""
 
 
 @dataclass(frozen=True, slots=True)
-class SessionPages:
-    """The rows that hold one key's sessions, partitioned by each session's last timestamp.
+class PagedSessionRows:
+    """Reads and updates the sessions of one key, which may be spread over several rows.
+
+    Each row (page) holds the sessions whose last timestamps lie in one time range.
 
     Attributes:
         windows: the session gap and grace period.

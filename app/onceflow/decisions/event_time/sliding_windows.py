@@ -2,9 +2,10 @@
 
 One value is kept per key and time. A key's values are stored in *blocks* of time as long as the
 window. A block holds the values themselves while they are few. A block with many values is split
-into smaller blocks, and holds the first time, the last time and the merged values of each. So the
-window of a low-traffic key is read from two rows. With a busy key, a record changes one small block
-and its enclosing blocks, and merges a few dozen values, however many there are.
+into sub-blocks. The split block then holds a summary of each sub-block: its first time, its last
+time and its merged value. So the window of a low-traffic key is read from two rows. With a busy
+key, a record changes one small block and its enclosing blocks, and merges a few dozen values,
+however many there are.
 
 A record is late if its time is more than ``grace`` before its task's watermark. Blocks are deleted
 when no record that is on time can reach them.
@@ -89,10 +90,14 @@ def find_sub_block(block: TimeBlock, at_ms: int) -> TimeBlock:
 
 
 class TimeBlockContent(NamedTuple):
-    """The entries of a block in time order. Treated as immutable.
+    """The stored entries of one time block of a sliding window, in time order.
+
+    An entry is a single value, or the summary of a sub-block if the block is split. Treat objects
+    of this class as immutable.
 
     Fields:
-        firsts, lasts: first and last time of each entry. The same list if the block is not split.
+        firsts, lasts: the first and the last time of each entry. If the block is not split, both
+            fields are the same list.
         values: the value of each entry.
     """
 
@@ -148,13 +153,13 @@ class SlidingBlockUpdater:
     merge_values: Callable[[list[Any]], Any]
     size_ms: int
 
-    def plan_update(
+    def compute_changed_blocks(
         self, at_ms: int, change: Callable[[Any], Any]
     ) -> dict[TimeBlock, TimeBlockContent]:
-        """Return the blocks that change when the value at ``at_ms`` becomes ``change(value)``.
+        """Apply ``change`` to the value at ``at_ms``, and return the changed blocks.
 
-        ``change`` gets None if there is no value. Nothing is changed in place, so an error leaves
-        everything as it was.
+        ``change`` receives the old value, or None if there is no value. The existing blocks are not
+        modified, so an error leaves them intact.
         """
         block = (at_ms - at_ms % self.size_ms, self.size_ms)
         content = self.read(block)

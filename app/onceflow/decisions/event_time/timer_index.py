@@ -13,11 +13,13 @@ from typing import NamedTuple
 
 
 class TimerOrSession(NamedTuple):
-    """A timer, or an open session.
+    """A timer, or an open session window. Both are stored in the same form.
 
     Fields:
-        first_ms: the time for which a timer was set; the first record of a session.
-        last_ms: the watermark at which the timer fires; the last record of the session.
+        first_ms: for a timer, the time for which it was set. For a session, the time of its first
+            record.
+        last_ms: for a timer, the watermark at which it fires. For a session, the time of its last
+            record.
         row: the encoded value; None if there is no value.
     """
 
@@ -31,7 +33,7 @@ class TimerOrSessionRow(NamedTuple):
 
     Fields:
         index_time_ms: the time of the row's timer index entry.
-        spans: at least one, sorted by ``last_ms``.
+        spans: the timer or the sessions, sorted by ``last_ms``. Never empty.
         pages: the upper time limits of the key's additional rows, ascending. Their sessions precede
             ``spans``. Only a key with many sessions has such rows.
     """
@@ -54,7 +56,8 @@ def timer_due_ms(wanted_ms: int, watermark_ms: int | None, closing_ms: int | Non
     Args:
         wanted_ms: the timer's time plus its grace period.
         watermark_ms: the watermark that currently decides which writes are late; None if unknown.
-        closing_ms: if a callback sets the timer, the watermark up to which due entries are handled.
+        closing_ms: the watermark up to which windows and timers are firing now. None unless a
+            callback sets the timer.
     """
     if watermark_ms is None or wanted_ms > watermark_ms:
         return wanted_ms

@@ -1,13 +1,15 @@
-"""Stores the versions of a key's value, and finds the version that was valid at a given time.
+"""Stores the versions of a key's value, and looks up the version at a given time.
 
-A version is valid from its own time until that of the next one. The latest has no end, and is in
-the *head* of its key. The others are sorted by their ends, and are in *leaves*. A leaf takes the
-versions that end by a given time, and is deleted as a whole when that time leaves the retention
-period. So old versions expire by time alone, even for keys that never change again.
+A version is valid from its own timestamp until the timestamp of the next version. Each key has a
+tree of versions. The root of the tree, called the *head*, holds the latest version, which has no
+end. The older versions are sorted by their end times, and stored in *leaves*.
+
+A leaf holds the versions that end by a given time. The whole leaf is deleted when that time leaves
+the retention period. So old versions expire by time alone, even for keys that never change again.
 
 The head lists the end times of the key's leaves. If there are many leaves, inner nodes list them
-instead. So a change writes the head and one short leaf, and a historical lookup of a busy key reads
-a few rows, however many versions there are. Versions may come in any order.
+instead. So a change writes only the head and one short leaf. A historical lookup reads a few rows,
+however many versions the key has. Versions may arrive in any order.
 
 Times are whole milliseconds since 1970.
 """
@@ -28,8 +30,10 @@ writes, and a lower limit needs more rows.
 """
 
 BYTES_MAX: Final = 64_000
-"""Maximum size of a leaf with several versions. A larger version soon gets its own leaf, since a
-shared leaf might exceed the record size limit.
+"""The maximum size of a leaf that holds several versions.
+
+A larger version is soon moved to a leaf of its own. A shared leaf might exceed Kafka's record size
+limit.
 """
 
 LEAF: Final = 0
@@ -69,7 +73,7 @@ class HistoryRetention:
         retained_from_ms = watermark_ms - self.grace_ms
         return LatenessCutoffs(retained_from_ms / 1000, (retained_from_ms + 1) / 1000)
 
-    def leaf_end_ms(self, end_ms: int, watermark_ms: int | None) -> int:
+    def choose_new_leaf_end_ms(self, end_ms: int, watermark_ms: int | None) -> int:
         """Return the end time for a new leaf of the version tree.
 
         The leaf's first version ends at ``end_ms``, and this time is rounded up. The rounding
@@ -153,10 +157,10 @@ class VersionTreeHead:
 
     def is_expired(self, retained_from_ms: int) -> bool:
         """Return whether the key is deleted and all its earlier versions have expired."""
-        return self.latest.row is None and self.last_end_ms() <= retained_from_ms
+        return self.latest.row is None and self.get_latest_end_time_ms() <= retained_from_ms
 
-    def last_end_ms(self) -> int:
-        """Return the end time of the key's last row."""
+    def get_latest_end_time_ms(self) -> int:
+        """Return the latest version's timestamp, or the latest node end time if that is later."""
         return max([self.latest.since_ms, *[ends[-1] for ends in self.levels if ends]])
 
 
@@ -191,7 +195,10 @@ def find_version_at(
 def _find_first_version_ending_from(
     head: VersionTreeHead, end_ms: int, read: NodeReader
 ) -> tuple[int, ValueVersion] | None:
-    """Return the end time and version of the first version that ends at or after ``end_ms``."""
+    """Find the first version that ends at or after ``end_ms``.
+
+    Return a pair of its end time and the version, or None if there is no such version.
+    """
     for level in reversed(range(len(head.levels))):
         found = _find_version_in_subtrees(level, head.levels[level], end_ms, read)
         if found is not None:
@@ -226,7 +233,10 @@ class VersionTreeWriter:
     write: Callable[[VersionNodeAddress, VersionNode], None]
 
     def add(self, head: VersionTreeHead | None, version: ValueVersion) -> VersionTreeHead:
-        """Add a version, replacing any with the same timestamp, and return the updated head."""
+        """Add a version to the key's tree, and return the updated root of the tree.
+
+        An existing version with the same timestamp is replaced.
+        """
         if head is None:
             head = VersionTreeHead(version)
         elif version.since_ms >= head.latest.since_ms:
@@ -236,7 +246,9 @@ class VersionTreeWriter:
         else:
             self._add_out_of_order_version(head, version)
         if head.latest.row is None:
-            end_ms = self.history.leaf_end_ms(head.last_end_ms(), self.watermark_ms)
+            end_ms = self.history.choose_new_leaf_end_ms(
+                head.get_latest_end_time_ms(), self.watermark_ms
+            )
             self.write(VersionNodeAddress(end_ms, TOMBSTONE_LEVEL), VersionNode())
         return head
 
@@ -262,7 +274,7 @@ class VersionTreeWriter:
                 self._store_in_subtree(level, levels[level], end_ms, version)
                 break
         else:
-            levels[LEAF].append(self.history.leaf_end_ms(end_ms, self.watermark_ms))
+            levels[LEAF].append(self.history.choose_new_leaf_end_ms(end_ms, self.watermark_ms))
             self._store_in_subtree(LEAF, levels[LEAF], end_ms, version)
         for level, ends_ms in enumerate(levels):
             if len(ends_ms) > ENTRIES_MAX:
@@ -275,7 +287,11 @@ class VersionTreeWriter:
     def _store_in_subtree(
         self, level: int, ends_ms: list[int], end_ms: int, version: ValueVersion
     ) -> None:
-        """Store a version under the matching node of ``ends_ms``, splitting the node if full."""
+        """Store a version in the subtree that covers its end time.
+
+        ``ends_ms`` has the end times of the subtrees at ``level``. A node that becomes full is
+        split.
+        """
         child_index = bisect_left(ends_ms, end_ms)
         address = VersionNodeAddress(ends_ms[child_index], level)
         node = self.read(address) or VersionNode()

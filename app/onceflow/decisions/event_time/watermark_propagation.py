@@ -28,30 +28,33 @@ from typing import NamedTuple
 
 from onceflow.decisions.event_time.watermarks import (
     HOLD_MS_MAX,
-    BlockingPartition,
-    IdleTimeout,
-    UpstreamProgress,
+    PartitionIdleTimeout,
+    UpstreamWatermarkProgress,
+    WatermarkBlockingPartition,
     max_ignoring_none,
 )
 from onceflow.ids import Partition
 
 _PENDING_MAX = 64
-"""Maximum number of pending watermarks for a slowly read partition. Beyond this, every second one
-is dropped, so the watermark advances in larger steps.
+"""The maximum number of upstream watermarks that are queued for one partition.
+
+A partition that is read slowly can exceed this limit. Every second watermark is then dropped, so
+the partition's watermark advances in larger steps.
 """
 
 
 class SourcePartitionSnapshot(NamedTuple):
-    """The state of one source partition at one poll.
+    """The committed offset and watermark of one upstream partition, at one poll.
 
     Fields:
         offset: the committed offset; None before the first commit.
-        watermark_ms: the watermark in its commit marker; None if there is none, as in markers from
-            before event time was supported.
-        is_read: whether the offset had reached an end offset that was fetched afterwards. False
-            downstream of a ``group_by``, unless none of the partition's sources has a watermark.
-        has_due_left: whether results due at that watermark have yet to be sent. The previous
-            watermark then still applies.
+        watermark_ms: the watermark that was committed with the offset, or None. Offsets from before
+            onceflow supported event time have no watermark.
+        is_read: whether the partition is fully read. The end offset for this check is fetched after
+            the committed offset. For a partition downstream of a ``group_by``, the flag is False if
+            any of its own sources has a watermark.
+        has_due_left: whether some results that are due at this watermark have not been sent yet.
+            The previous watermark then still applies.
     """
 
     offset: int | None
@@ -87,7 +90,7 @@ class SourceWatermarks:
     """
 
     watermark_ms: int | None
-    holder: BlockingPartition | None
+    holder: WatermarkBlockingPartition | None
     idle_since_ms: int | None
     polled_ms: int
     _sources: Mapping[Partition, _SourcePartitionState]
@@ -97,12 +100,12 @@ class SourceWatermarks:
         """Return the state before the first poll."""
         return cls(None, None, None, 0, {})
 
-    def after_poll(
+    def with_poll_result(
         self,
         snapshots: Mapping[Partition, SourcePartitionSnapshot],
         now_ms: int,
         age_ms: Callable[[int], int],
-        idle_timeout: IdleTimeout,
+        idle_timeout: PartitionIdleTimeout,
     ) -> SourceWatermarks:
         """Return the state after another poll of all source partitions.
 
@@ -121,9 +124,9 @@ class SourceWatermarks:
             for snapshot in snapshots.values()
             if snapshot.watermark_ms is not None
         ]
-        unused_ms = idle_timeout.hold_back_ms(max(ages_ms, default=0))
+        unused_ms = idle_timeout.max_hold_back_ms(max(ages_ms, default=0))
         holding = [
-            BlockingPartition(partition, snapshot.watermark_ms)
+            WatermarkBlockingPartition(partition, snapshot.watermark_ms)
             for partition, (snapshot, since_ms, _) in sorted(sources.items())
             if since_ms is None
             or now_ms - since_ms < (unused_ms if snapshot.watermark_ms is None else HOLD_MS_MAX)
@@ -155,7 +158,7 @@ class SourceWatermarks:
             return _SourcePartitionState(snapshot, now_ms, is_idle_advancing=True)
         return _SourcePartitionState(snapshot, before.since_ms, before.is_idle_advancing)
 
-    def find_blocking_source(self) -> BlockingPartition | None:
+    def find_blocking_source(self) -> WatermarkBlockingPartition | None:
         """Return the source partition that holds the watermark back. Return None if there is no
         such partition, or if its watermark advances without records.
         """
@@ -164,8 +167,12 @@ class SourceWatermarks:
             None if holder is None or self._sources[holder.partition].is_idle_advancing else holder
         )
 
-    def after_failed_poll(self) -> SourceWatermarks:
-        """Return the state after a failed poll: idle sources may have unread records by now."""
+    def with_failed_poll(self) -> SourceWatermarks:
+        """Return a copy of the state in which no source counts as idle.
+
+        This method is called when a poll fails, because idle sources may have received records by
+        now.
+        """
         sources = {
             each: _SourcePartitionState(at.snapshot, None) for each, at in self._sources.items()
         }
@@ -181,15 +188,18 @@ class PendingWatermarks:
         self._pending: list[tuple[int, int]] = []
         """(end offset, watermark) pairs. Invariant: both increase."""
         self._idle: tuple[int, int] | None = None
-        """The last end offset and the time since when all sources are idle; None unless they are.
+        """Set while all sources are idle, and None otherwise.
+
+        The pair holds the partition's last end offset, and the time when the sources became idle.
         """
 
     def add(self, end: int, sources: SourceWatermarks) -> None:
-        """Record the partition's end offset. Fetch it after the sources' commit markers.
+        """Queue the sources' watermark, to apply once the partition is read up to ``end``.
 
         Args:
-            end: the read_uncommitted end offset.
-            sources: the combined source watermark.
+            end: the partition's read_uncommitted end offset. It must be fetched after the sources'
+                watermarks.
+            sources: the combined watermark of the source partitions.
         """
         watermark_ms, since_ms = sources.watermark_ms, sources.idle_since_ms
         last_end, last_ms = self._pending[-1] if self._pending else (0, -1)
@@ -209,15 +219,18 @@ class PendingWatermarks:
         """Record that it is unknown whether the sources are still idle."""
         self._idle = None
 
-    def progress_at(self, position: int) -> UpstreamProgress:
-        """Return the upstream progress once all records below ``position`` are processed."""
+    def progress_at(self, position: int) -> UpstreamWatermarkProgress:
+        """Return the upstream watermark and idle time that apply at offset ``position``.
+
+        All records below ``position`` must have been processed.
+        """
         idle = self._idle
-        return UpstreamProgress(
+        return UpstreamWatermarkProgress(
             max((at_ms for end, at_ms in self._pending if end <= position), default=None),
             idle[1] if idle is not None and position >= idle[0] else None,
         )
 
     def discard_reached_watermarks(self, watermark_ms: int | None) -> None:
-        """Discard the entries whose watermark the partition has reached and committed."""
+        """Discard the queued watermarks up to the partition's committed watermark."""
         if watermark_ms is not None:
             self._pending = [mark for mark in self._pending if mark[1] > watermark_ms]

@@ -24,7 +24,7 @@ tasks with timers also advance it per record (`engine.event_time.punctuation`).
 
 Input watermarks are stored in the commit markers. Table watermarks are not: after a restart they
 are derived from the inputs, and each table records which windows it has closed
-(`ClosedWindowsRecord`).
+(`WindowCloseTimeStore`).
 
 Times are milliseconds since 1970; ``now_ms`` is monotonic process time. This module must not import
 anything with side effects.
@@ -48,20 +48,24 @@ from delaying results forever.
 """
 
 _AGES_MAX: Final = 10
-"""The number of record ages sampled to estimate a partition's delay."""
+"""The number of record ages that are sampled to estimate a partition's delay.
+
+A record's age is the wall-clock time minus the record's event time.
+"""
 
 _AGE_SAMPLE_INTERVAL_MS: Final = 60_000
-"""The interval at which record ages are sampled while a partition has no idle period.
+"""The time between two samples of record age in a partition that is never idle.
 
-A topic that moves from old to new records is thus recognized as live within minutes.
+The samples estimate how far event time lags behind the wall clock. When a topic moves from
+historical records to live records, the estimate adapts within minutes.
 """
 
 FeedingTopics: TypeAlias = frozenset[str]
 """The topics that feed a table."""
 
 
-class TimestampSummary(NamedTuple):
-    """The event times of consecutive records.
+class EventTimeSummary(NamedTuple):
+    """A summary of the event times in a sequence of consecutive records.
 
     Fields:
         latest_ms: the largest event time; None if there is none.
@@ -74,7 +78,7 @@ class TimestampSummary(NamedTuple):
     first_ms: int | None = None
 
 
-def summarize_timestamps(timestamps_ms: Sequence[int], limit_ms: int) -> TimestampSummary:
+def summarize_timestamps(timestamps_ms: Sequence[int], limit_ms: int) -> EventTimeSummary:
     """Summarize the event times of consecutive records, to advance a watermark.
 
     Args:
@@ -86,14 +90,14 @@ def summarize_timestamps(timestamps_ms: Sequence[int], limit_ms: int) -> Timesta
     if latest_ms > limit_ms:
         plausible = [each for each in timestamps_ms if each <= limit_ms]
         latest_ms, future_count = max(plausible, default=-1), len(timestamps_ms) - len(plausible)
-    return TimestampSummary(
+    return EventTimeSummary(
         latest_ms if latest_ms >= 0 else None,
         future_count,
         first_ms if 0 <= first_ms <= limit_ms else None,
     )
 
 
-class IdleTimeout(NamedTuple):
+class PartitionIdleTimeout(NamedTuple):
     """The time that a topic must be idle before its watermark advances without records.
 
     Fields:
@@ -105,25 +109,28 @@ class IdleTimeout(NamedTuple):
     idle_after_ms: int
     is_exact: bool = False
 
-    def advance_after_ms(self, delay_ms: int) -> int:
-        """Return the idle time after which the watermark advances, for data with this delay."""
+    def idle_ms_before_advancing(self, delay_ms: int) -> int:
+        """Return how long a partition must be idle before its watermark advances.
+
+        ``delay_ms`` is the usual lag of the partition's event times behind the wall clock.
+        """
         return self.idle_after_ms if self.is_exact else max(self.idle_after_ms, 2 * delay_ms)
 
-    def hold_back_ms(self, delay_ms: int) -> int:
-        """Return how long an idle partition holds the other partitions back."""
-        timeout_ms = self.advance_after_ms(delay_ms)
+    def max_hold_back_ms(self, delay_ms: int) -> int:
+        """Return how long an idle partition may keep a table's watermark from advancing."""
+        timeout_ms = self.idle_ms_before_advancing(delay_ms)
         return (
             timeout_ms if self.is_exact else min(timeout_ms, max(HOLD_MS_MAX, self.idle_after_ms))
         )
 
 
 class Progress(NamedTuple):
-    """The progress of one partition in an epoch.
+    """The event-time progress of one input partition during one epoch.
 
     Fields:
         latest_ms: largest event time that was processed; None if no record was.
-        is_caught_up: whether the partition is read to its stable end, with nothing of it buffered,
-            paused or held back.
+        is_caught_up: whether the partition is read up to its last stable offset, and none of its
+            records is buffered, paused or held back.
         first_age_ms: how old the epoch's first record was; None if no record was processed.
         latest_age_ms: the age of the record with the largest event time, or of the sources'
             watermark.
@@ -138,12 +145,14 @@ class Progress(NamedTuple):
     first_age_ms: int | None = None
     latest_age_ms: int | None = None
     limit_ms: int | None = None
-    upstream: UpstreamProgress | None = None
+    upstream: UpstreamWatermarkProgress | None = None
 
 
-class UpstreamProgress(NamedTuple):
-    """The event-time progress of the source partitions that feed a partition. Progress counts only
-    once the fed partition has processed the records sent until then.
+class UpstreamWatermarkProgress(NamedTuple):
+    """The event-time progress of the upstream partitions that feed a partition.
+
+    The progress takes effect only after the downstream partition has processed all records that
+    were sent to it up to that point.
 
     Fields:
         watermark_ms: the sources' watermark; None if unknown, or if no source ever had a record.
@@ -194,38 +203,42 @@ class InputWatermark:
         return median_high(self.ages_ms) if self.ages_ms else self.estimated_delay_ms
 
     @property
-    def is_idle_advancing(self) -> bool:
+    def has_advanced_while_idle(self) -> bool:
         """Whether the watermark has advanced because the partition is idle."""
         return (self.watermark_ms or 0) > (self.base_ms or 0)
 
-    def is_holding_back(self, now_ms: int, idle_timeout: IdleTimeout, peer_delay_ms: int) -> bool:
-        """Return whether this partition still holds back the watermark of the tables that it feeds.
+    def is_holding_back(
+        self, now_ms: int, idle_timeout: PartitionIdleTimeout, peer_delay_ms: int
+    ) -> bool:
+        """Return whether table watermarks still have to wait for this partition.
 
         Args:
             now_ms: the current monotonic time.
-            idle_timeout: the idle timeout of its topic.
-            peer_delay_ms: the other partitions' delay, used if this one has had no record.
+            idle_timeout: the idle timeout of the partition's topic.
+            peer_delay_ms: the other partitions' delay, used if this partition has had no record.
         """
         if self.idle_since_ms is None:
             return True
         idle_ms = self._idle_duration_ms(now_ms, idle_timeout)
         if self.follows_upstream and self.watermark_ms is not None:
             return idle_ms < HOLD_MS_MAX
-        return idle_ms < idle_timeout.hold_back_ms(
+        return idle_ms < idle_timeout.max_hold_back_ms(
             peer_delay_ms if self.watermark_ms is None else self.delay_ms
         )
 
-    def _idle_duration_ms(self, now_ms: int, idle_timeout: IdleTimeout) -> int:
-        """Return how long the partition has been idle. Idle time from before the takeover counts
-        only once the idle timeout has passed on this worker.
+    def _idle_duration_ms(self, now_ms: int, idle_timeout: PartitionIdleTimeout) -> int:
+        """Return how long the partition has been idle.
+
+        The partition may already have been idle before it was assigned to this worker. That earlier
+        time is added only after the partition has been idle here for the idle timeout.
         """
         idle_ms = now_ms - (now_ms if self.idle_since_ms is None else self.idle_since_ms)
         return idle_ms + (self.prior_idle_ms if idle_ms >= idle_timeout.idle_after_ms else 0)
 
     def after_epoch(
-        self, progress: Progress, now_ms: int, idle_timeout: IdleTimeout
+        self, progress: Progress, now_ms: int, idle_timeout: PartitionIdleTimeout
     ) -> InputWatermark:
-        """Return the watermark after an epoch with this progress."""
+        """Return a copy that is advanced by the partition's progress in one epoch."""
         if progress.upstream is not None:
             watermark_ms = max_ignoring_none(self.watermark_ms, progress.upstream.watermark_ms)
             idle_since_ms = progress.upstream.idle_since_ms
@@ -258,16 +271,19 @@ class InputWatermark:
             reached_ms = min(reached_ms, progress.limit_ms) or None
         return max_ignoring_none(self.watermark_ms, reached_ms)
 
-    def _idle_watermark_ms(self, now_ms: int, idle_timeout: IdleTimeout) -> int | None:
+    def _idle_watermark_ms(self, now_ms: int, idle_timeout: PartitionIdleTimeout) -> int | None:
         idle_ms, delay_ms = self._idle_duration_ms(now_ms, idle_timeout), self.delay_ms
-        if self.base_ms is None or idle_ms < idle_timeout.advance_after_ms(delay_ms):
+        if self.base_ms is None or idle_ms < idle_timeout.idle_ms_before_advancing(delay_ms):
             return self.base_ms
         return self.base_ms + idle_ms - (0 if idle_timeout.is_exact else 2 * delay_ms)
 
     def _with_age_sample(
-        self, progress: Progress, now_ms: int, idle_timeout: IdleTimeout
+        self, progress: Progress, now_ms: int, idle_timeout: PartitionIdleTimeout
     ) -> InputWatermark:
-        """Return a copy with a new delay estimate, sampling a record's age if a sample is due."""
+        """Return a copy with an updated estimate of the partition's delay.
+
+        If a sample is due, the estimate includes the age of a new record.
+        """
         idle_since_ms, age_ms = self.idle_since_ms, progress.first_age_ms
         if idle_since_ms is None:
             # These records belong to a backlog. Estimate the delay from the last record, because
@@ -284,8 +300,11 @@ class InputWatermark:
         return replace(self, ages_ms=ages_ms, prior_idle_ms=0, _age_sampled_ms=now_ms)
 
 
-class BlockingPartition(NamedTuple):
-    """The partition holding back a watermark. Its own watermark is None before its first record."""
+class WatermarkBlockingPartition(NamedTuple):
+    """An input partition that keeps a table's watermark from advancing.
+
+    ``watermark_ms`` is the partition's own watermark, or None before its first record.
+    """
 
     partition: Partition
     watermark_ms: int | None
@@ -293,7 +312,7 @@ class BlockingPartition(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class WatermarkState:
-    """The watermarks of a task as of one committed epoch.
+    """The input and table watermarks of one task after a committed epoch.
 
     Attributes:
         inputs: the watermarks of its partitions.
@@ -318,10 +337,13 @@ class WatermarkState:
         self,
         progress: Mapping[Partition, Progress],
         now_ms: int,
-        idle_timeout: Callable[[str], IdleTimeout],
+        idle_timeout: Callable[[str], PartitionIdleTimeout],
         feeds: Collection[FeedingTopics],
     ) -> WatermarkState:
-        """Return the watermarks after an epoch. Adopt them only once that epoch is committed."""
+        """Return a copy that is advanced by the progress of one epoch.
+
+        The caller must use the copy only after that epoch has been committed.
+        """
         inputs = {
             partition: watermark.after_epoch(
                 progress[partition], now_ms, idle_timeout(partition.topic)
@@ -339,13 +361,17 @@ class WatermarkState:
         return after
 
     def table_watermark_ms(self, feeds: FeedingTopics) -> int | None:
-        """Return a table's watermark. After a takeover, fall back to its slowest partition's."""
+        """Return the watermark of the table that the topics in ``feeds`` write to.
+
+        Right after a rebalance, the table has no watermark yet. The lowest watermark of the table's
+        input partitions is returned instead.
+        """
         known_ms = self.table_watermarks.get(feeds)
         if known_ms is not None:
             return known_ms
         return min_watermark(
             watermark.watermark_ms
-            for watermark in _select_feeding_inputs(self.inputs, feeds).values()
+            for watermark in _select_table_input_watermarks(self.inputs, feeds).values()
         )
 
     def _next_table_watermark_ms(
@@ -353,22 +379,25 @@ class WatermarkState:
         inputs: Mapping[Partition, InputWatermark],
         feeds: FeedingTopics,
         now_ms: int,
-        idle_timeout: Callable[[str], IdleTimeout],
+        idle_timeout: Callable[[str], PartitionIdleTimeout],
     ) -> int | None:
         known_ms = self.table_watermark_ms(feeds)
-        own = _select_feeding_inputs(inputs, feeds)
-        holding = _select_blocking_inputs(own, now_ms, idle_timeout)
+        own = _select_table_input_watermarks(inputs, feeds)
+        holding = _select_inputs_blocking_watermark(own, now_ms, idle_timeout)
         if holding:
             watermarks_ms = [watermark.watermark_ms for watermark in holding.values()]
         else:
             watermarks_ms = [
-                watermark.watermark_ms for watermark in own.values() if watermark.is_idle_advancing
+                watermark.watermark_ms
+                for watermark in own.values()
+                if watermark.has_advanced_while_idle
             ]
         return max_ignoring_none(known_ms, min_watermark(watermarks_ms))
 
     def with_final_watermarks(self, watermarks_ms: Mapping[FeedingTopics, int]) -> WatermarkState:
-        """Return a copy with the table watermarks advanced for the end of the input. The copy has
-        only the tables in ``watermarks_ms``.
+        """Return a copy with the table watermarks that apply when the input has ended.
+
+        Each table advances to at least its value in ``watermarks_ms``. Other tables are left out.
         """
         reached = {
             each: max(self.table_watermarks.get(each, at), at) for each, at in watermarks_ms.items()
@@ -376,7 +405,10 @@ class WatermarkState:
         return replace(self, table_watermarks=reached)
 
     def with_input_watermarks(self, advanced: Mapping[Partition, InputWatermark]) -> WatermarkState:
-        """Return a copy in which these partitions, and the tables that they feed, have advanced."""
+        """Return a copy with new watermarks for the partitions in ``advanced``.
+
+        The watermarks of the tables that these partitions feed advance accordingly.
+        """
         after = WatermarkState({**self.inputs, **advanced})
         reached = {
             feeds: max(at_ms, after.table_watermark_ms(feeds) or at_ms)
@@ -395,19 +427,19 @@ class WatermarkState:
         )
 
     def find_blocking_partitions(
-        self, feeds: FeedingTopics, now_ms: int, idle_timeout: Callable[[str], IdleTimeout]
+        self, feeds: FeedingTopics, now_ms: int, idle_timeout: Callable[[str], PartitionIdleTimeout]
     ) -> set[Partition]:
-        """Return the partitions that hold a table back, because they are not idle."""
+        """Return the non-idle partitions that keep a table's watermark from advancing."""
         return {
-            *_select_blocking_inputs(
-                _select_feeding_inputs(self.inputs, feeds), now_ms, idle_timeout
+            *_select_inputs_blocking_watermark(
+                _select_table_input_watermarks(self.inputs, feeds), now_ms, idle_timeout
             )
         }
 
     def with_tables_capped(self, watermark_ms: int, read: WatermarkState) -> WatermarkState:
-        """Return a copy in which no table's watermark exceeds ``watermark_ms``.
+        """Return a copy in which each table's watermark is capped.
 
-        If a table has a later watermark in ``read``, that watermark is the table's limit instead.
+        The cap is ``watermark_ms`` or the table's watermark in ``read``, whichever is later.
         """
         bounds = {
             each: max(watermark_ms, read.table_watermarks.get(each, watermark_ms))
@@ -430,20 +462,25 @@ class WatermarkState:
             )
 
     def find_slowest_partition(
-        self, feeds: FeedingTopics, now_ms: int, idle_timeout: Callable[[str], IdleTimeout]
-    ) -> BlockingPartition | None:
-        """Return the slowest partition that holds back a table's watermark. Return None if there is
-        no such partition, or if its watermark advances without records.
+        self, feeds: FeedingTopics, now_ms: int, idle_timeout: Callable[[str], PartitionIdleTimeout]
+    ) -> WatermarkBlockingPartition | None:
+        """Return the slowest partition that keeps a table's watermark from advancing.
+
+        Return None if there is no such partition. Also return None if the slowest partition is idle
+        and its watermark already advances with the wall clock.
         """
-        holding = _select_blocking_inputs(
-            _select_feeding_inputs(self.inputs, feeds), now_ms, idle_timeout
+        holding = _select_inputs_blocking_watermark(
+            _select_table_input_watermarks(self.inputs, feeds), now_ms, idle_timeout
         )
-        waiting = [BlockingPartition(each, at.watermark_ms) for each, at in sorted(holding.items())]
+        waiting = [
+            WatermarkBlockingPartition(each, at.watermark_ms)
+            for each, at in sorted(holding.items())
+        ]
         found = min(waiting, key=_watermark_sort_key, default=None)
-        return None if found is None or holding[found.partition].is_idle_advancing else found
+        return None if found is None or holding[found.partition].has_advanced_while_idle else found
 
 
-def _select_feeding_inputs(
+def _select_table_input_watermarks(
     inputs: Mapping[Partition, InputWatermark], feeds: FeedingTopics
 ) -> Mapping[Partition, InputWatermark]:
     return {
@@ -451,12 +488,12 @@ def _select_feeding_inputs(
     }
 
 
-def _select_blocking_inputs(
+def _select_inputs_blocking_watermark(
     inputs: Mapping[Partition, InputWatermark],
     now_ms: int,
-    idle_timeout: Callable[[str], IdleTimeout],
+    idle_timeout: Callable[[str], PartitionIdleTimeout],
 ) -> dict[Partition, InputWatermark]:
-    """Return the partitions that hold a table back."""
+    """Return the input partitions that keep a table's watermark from advancing."""
     delays_ms = [
         watermark.delay_ms for watermark in inputs.values() if watermark.watermark_ms is not None
     ]
@@ -482,5 +519,5 @@ def min_watermark(watermarks_ms: Iterable[int | None]) -> int | None:
     return smallest_ms
 
 
-def _watermark_sort_key(holder: BlockingPartition) -> float:
+def _watermark_sort_key(holder: WatermarkBlockingPartition) -> float:
     return float("-inf") if holder.watermark_ms is None else holder.watermark_ms

@@ -42,7 +42,7 @@ class JoinSide(StrEnum):
 
 
 class JoinKind(StrEnum):
-    """The join type, which decides as in SQL whether unmatched records are emitted."""
+    """The SQL join type, which decides whether unmatched records are emitted."""
 
     INNER = "inner"
     LEFT = "left"
@@ -106,8 +106,10 @@ class JoinInterval:
 
     @property
     def _retention_ms(self) -> int:
-        """How long a block of buffered records must be kept, counted from the block's start. Until
-        then, an on-time record may still match a record in the block.
+        """How long the join keeps a time block of buffered records.
+
+        The time is counted from the start of the block. During this time, a record that is not late
+        may still match a record in the block.
         """
         return max(self.block_ms, self.longest_ms) + max(self.last_ms, -self.first_ms, 0)
 
@@ -116,8 +118,10 @@ class JoinInterval:
         return round(start_s * 1000) + self._retention_ms + self.grace_ms
 
     def bounds(self, watermark_ms: int | None) -> LatenessCutoffs:
-        """Return the times before which records are late and buffered blocks have expired. Nothing
-        is late or expired while the watermark is unknown.
+        """Return the cutoff times for late records and for expired blocks of the buffer.
+
+        Records before the first cutoff are late. Blocks before the second cutoff have expired.
+        While the watermark is unknown, nothing is late or expired.
         """
         if watermark_ms is None:
             return NOTHING_LATE
@@ -126,23 +130,25 @@ class JoinInterval:
 
 
 def block_starts_between(first_ms: int, last_ms: int, block_ms: int) -> range:
-    """Return the starts of the blocks of this length that overlap a range of times."""
+    """Return the start time of each fixed-length time block that overlaps a time range."""
     return range(first_ms - first_ms % block_ms, last_ms + 1, block_ms)
 
 
 class BlockAlignedRange(NamedTuple):
-    """A time range in which all records use the same time blocks of a join's buffer. The records
-    are stored in the same block, and search the same blocks for matches.
+    """A range of event times whose records can be joined as one group.
+
+    A join buffers its records in time blocks. All records in this range are stored in the same
+    block. They also search the same blocks for matches.
     """
 
     since_ms: int
     until_ms: int
 
 
-def find_aligned_range(
+def find_block_aligned_range(
     at_ms: int, distances_ms: Iterable[int], lengths_ms: Iterable[int]
 ) -> BlockAlignedRange:
-    """Return the block-aligned range that contains a record.
+    """Return the time range whose records use the same buffer blocks as a given record.
 
     Args:
         at_ms: the record's timestamp.

@@ -1,4 +1,4 @@
-"""Table-table joins: computes the result for an entry and its match, and decides when to emit it.
+"""Computes the results of table-table joins, and decides when to emit them.
 
 With equal keys, both entries are local. With a foreign key, the match may be on another worker. The
 left entry then subscribes to it, and gets a response immediately and on every change, until it
@@ -32,15 +32,15 @@ def join_values(kind: JoinKind, left: bytes | None, right: bytes | None) -> Join
     return JoinedPair(left, right) if has_result else None
 
 
-class ValueChange(NamedTuple):
+class TableValueChange(NamedTuple):
     """An entry's value at the last commit and at the end of the current epoch."""
 
     before: bytes | None
     now: bytes | None
 
 
-class Subscription(NamedTuple):
-    """A left entry's subscription to a key of the right table.
+class ForeignKeySubscription(NamedTuple):
+    """A left table entry's request for updates of one key of the right table.
 
     Fields:
         key: the key in the right table.
@@ -54,12 +54,12 @@ class Subscription(NamedTuple):
 
 
 class SubscriptionResponseStatus(StrEnum):
-    """The response status of a subscription."""
+    """Whether and how the right table has responded to a foreign-key subscription."""
 
     FIRST = "first"
     """No response yet, and no result has been emitted for the left entry."""
     NEXT = "next"
-    """No response yet; the result of the previous subscription remains valid until then."""
+    """No response has arrived yet. The previously emitted join result is still valid."""
     MISSING = "missing"
     """The response says that the right table has no entry for the key."""
     FOUND = "found"
@@ -72,14 +72,17 @@ class SubscriptionResponseStatus(StrEnum):
 
 
 class SubscriptionState(NamedTuple):
-    """A left entry's subscription, with its response status and the right value."""
+    """The stored foreign-key subscription of a left table entry.
 
-    subscription: Subscription
+    It includes the status of the response and the value from the right table.
+    """
+
+    subscription: ForeignKeySubscription
     status: SubscriptionResponseStatus
     right: bytes | None = None
 
 
-class ForeignKeyEffects(NamedTuple):
+class ForeignKeyJoinActions(NamedTuple):
     """The actions that a foreign-key join takes for one left entry in an epoch.
 
     Fields:
@@ -91,21 +94,23 @@ class ForeignKeyEffects(NamedTuple):
     """
 
     state: SubscriptionState | None
-    cancelled: Subscription | None = None
+    cancelled: ForeignKeySubscription | None = None
     is_new: bool = False
     is_sent: bool = False
     pair: JoinedPair | None = None
 
 
-def plan_foreign_key_effects(
+def plan_foreign_key_join_actions(
     kind: JoinKind,
     row: bytes | None,
-    subscription: Subscription | None,
+    subscription: ForeignKeySubscription | None,
     before: SubscriptionState | None,
     now: SubscriptionState | None,
     last_result: JoinedPair | None,
-) -> ForeignKeyEffects:
-    """Return the effects for a left entry that changed or received a response.
+) -> ForeignKeyJoinActions:
+    """Decide what a foreign-key join does for one entry of the left table.
+
+    The entry has either changed, or received a response from the right table.
 
     Args:
         kind: inner or left.
@@ -126,14 +131,14 @@ def plan_foreign_key_effects(
             if last_result is None
             else SubscriptionResponseStatus.NEXT,
         )
-        return ForeignKeyEffects(
+        return ForeignKeyJoinActions(
             state, None if before is None else before.subscription, is_new=True
         )
     cancelled = before.subscription if before is not None and state is None else None
     if state is not None and state.status.is_pending:
-        return ForeignKeyEffects(state, cancelled)
+        return ForeignKeyJoinActions(state, cancelled)
     pair = join_values(kind, row, None if state is None else state.right)
-    return ForeignKeyEffects(state, cancelled, is_sent=pair != last_result, pair=pair)
+    return ForeignKeyJoinActions(state, cancelled, is_sent=pair != last_result, pair=pair)
 
 
 STALE = JoinedPair(None, None)
@@ -143,7 +148,10 @@ STALE = JoinedPair(None, None)
 def last_emitted_result(
     kind: JoinKind, row: bytes | None, state: SubscriptionState | None
 ) -> JoinedPair | None:
-    """Return a left entry's result at the last commit, given its subscription state back then."""
+    """Return the join result that a left table entry had at the last commit.
+
+    ``state`` is the entry's subscription state at that commit.
+    """
     if state is None:
         return join_values(kind, row, None)
     if state.status is SubscriptionResponseStatus.FIRST:
@@ -157,7 +165,7 @@ KeyRange = tuple[bytes, bytes]
 """A key range as (inclusive start, exclusive end)."""
 
 
-def restart_notification_ranges(
+def plan_subscriber_ranges_to_notify(
     pending: tuple[KeyRange, ...], all_subscribers: KeyRange
 ) -> tuple[KeyRange, ...]:
     """Return the key ranges of the subscribers to notify after a right entry changed.

@@ -1,1 +1,1 @@
-"""Blue/green upgrades: the roles of two versions, and the standby's sources of state."""
+"""Blue/green upgrades: which version is active, and how the other gets its state."""

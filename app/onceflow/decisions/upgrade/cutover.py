@@ -33,7 +33,7 @@ class UpgradeStage(StrEnum):
     """The stage of one application version in a blue/green upgrade."""
 
     ACTIVE = "speaks"
-    """Processes input and emits output, as an application without another version does."""
+    """The version processes input and emits output normally."""
     DRAINING = "finishes"
     SHADOW = "follows"
     READY = "ready"
@@ -50,7 +50,7 @@ FROZEN_TIME_STAGES: Final = frozenset(
 
 
 class UpgradeRole(NamedTuple):
-    """The role of an application version relative to the other version.
+    """Whether an application version is active or on standby in a blue/green upgrade.
 
     Fields:
         other: id of the other version; "" if there never was one.
@@ -66,7 +66,7 @@ STANDALONE_ROLE: Final = UpgradeRole()
 
 
 class Windows(NamedTuple):
-    """The window parameters of a table that determine which entries a watermark has closed.
+    """The settings of a windowed table that determine when its windows close.
 
     Fields:
         lag_ms: how long after its end, in event time, a row is closed.
@@ -99,20 +99,22 @@ class WindowClosingProgress(NamedTuple):
 
     @property
     def end_ms(self) -> int | None:
-        """The end of the last window that is closed in all partitions. None until every partition
-        has a watermark.
+        """The end time of the last window that has closed in all partitions.
+
+        The value is None until every partition has a watermark.
         """
         if len(self.clocks_ms) < self.partitions:
             return None
-        return self._closed_end_ms(min(self.clocks_ms.values()))
+        return self._last_closed_window_end_ms(min(self.clocks_ms.values()))
 
-    def _closed_end_ms(self, watermark_ms: int) -> int:
+    def _last_closed_window_end_ms(self, watermark_ms: int) -> int:
         end_ms, step_ms = watermark_ms - self.windows.lag_ms, self.windows.step_ms
         return end_ms // step_ms * step_ms if step_ms else end_ms
 
     def watermark_limit_ms(self, number: int, partitions: int, windows: Windows) -> int | None:
-        """Return the watermark limit for the other version, so that it closes only windows that
-        this version has closed.
+        """Return how far the watermark of the other application version may advance.
+
+        The limit lets the other version close only windows that this version has already closed.
 
         A window that extends beyond the range closed here is therefore closed later, as a whole.
 
@@ -124,7 +126,7 @@ class WindowClosingProgress(NamedTuple):
         end_ms = self.end_ms
         if partitions == self.partitions:
             watermark_ms = self.clocks_ms.get(number)
-            end_ms = None if watermark_ms is None else self._closed_end_ms(watermark_ms)
+            end_ms = None if watermark_ms is None else self._last_closed_window_end_ms(watermark_ms)
         return None if end_ms is None else end_ms + windows.lag_ms
 
 

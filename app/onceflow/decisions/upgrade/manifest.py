@@ -29,7 +29,7 @@ from onceflow.ids import Offset
 
 
 class TableDefinition(Struct, frozen=True):
-    """The properties of a table that decide whether another version can use its entries.
+    """A table's storage layout, used to check if another version can reuse its state.
 
     Attributes:
         changelog: the name of its changelog topic.
@@ -45,7 +45,10 @@ class TableDefinition(Struct, frozen=True):
     owner: str = ""
 
     def describe_difference(self, other: TableDefinition) -> str:
-        """Describe why the entries of ``other`` do not fit this table; "" if they do."""
+        """Explain why this table cannot reuse the entries of the table ``other``.
+
+        Return "" if the two tables are compatible.
+        """
         own = {**self.traits, "partition count": str(self.partitions)}
         theirs = {**other.traits, "partition count": str(other.partitions)}
         changed = [name for name in own if theirs.get(name, own[name]) != own[name]]
@@ -53,7 +56,9 @@ class TableDefinition(Struct, frozen=True):
 
 
 class Manifest(Struct, frozen=True):
-    """A description of a version's tables and topics, published with every claim.
+    """A description of the tables and topics of one application version.
+
+    A worker publishes the manifest whenever it takes ownership of partitions.
 
     Attributes:
         tables: its tables and aggregates, by name.
@@ -86,12 +91,14 @@ class TableTreatment(StrEnum):
     REBUILT = "rebuilt"
     NEW = "new"
     DORMANT = "dormant"
-    """The table stays empty until its version is active. This applies to a new internal table of a
-    join whose other state is copied from the active version.
+    """The table stays empty until its version becomes active.
+
+    This applies when a new version adds an internal table to an existing join. The join's other
+    tables are copied from the active version.
     """
 
 
-class TablePlan(Struct, frozen=True):
+class StandbyTablePlan(Struct, frozen=True):
     """The plan for filling one table of the inactive version in a blue/green upgrade.
 
     Attributes:
@@ -133,7 +140,7 @@ class StandbyPlan(Struct, frozen=True):
     """
 
     period: int = 0
-    tables: dict[str, TablePlan] = field(default_factory=dict[str, TablePlan])
+    tables: dict[str, StandbyTablePlan] = field(default_factory=dict[str, StandbyTablePlan])
     dropped: tuple[str, ...] = ()
     idle_agents: frozenset[str] = frozenset()
     shared_reads: frozenset[str] = frozenset()
@@ -144,18 +151,19 @@ class StandbyPlan(Struct, frozen=True):
 
     @property
     def expendable_topics(self) -> frozenset[str]:
-        """The topics whose records Kafka may delete unread, without any loss to the standby.
+        """The topics that the standby version does not need to read.
 
-        Deferred topics are included only until the version first becomes active.
+        Kafka may delete their records without harm to the standby. The topics in ``deferred`` are
+        included only until the version first becomes active.
         """
         return self.skipped if self.period else self.skipped | self.deferred
 
     @property
-    def carried(self) -> dict[str, TablePlan]:
+    def carried(self) -> dict[str, StandbyTablePlan]:
         return {n: t for n, t in self.tables.items() if t.treatment is TableTreatment.CARRIED}
 
     @property
-    def computed(self) -> dict[str, TablePlan]:
+    def computed(self) -> dict[str, StandbyTablePlan]:
         return {name: table for name, table in self.tables.items() if table.is_computed}
 
 
@@ -194,7 +202,9 @@ class ChangelogCopyPosition(Struct, frozen=True):
 
 
 class Deactivation(Struct, frozen=True):
-    """The cutover at which a version last became inactive; the command records it.
+    """A record of the cutover at which an application version last became inactive.
+
+    The upgrade command writes this record.
 
     Attributes:
         period: the `UpgradeRole.number` of that cutover.

@@ -1,4 +1,6 @@
-"""Derives a `StandbyPlan` from the manifests of two versions and the standby's dataflow.
+"""Plans how the inactive version in a blue/green upgrade builds its state.
+
+The `StandbyPlan` is derived from the manifests of both versions and from the standby's dataflow.
 
 `decisions.upgrade.manifest` explains the plan. It is made in three steps:
 
@@ -20,8 +22,8 @@ from msgspec.structs import replace
 from onceflow.decisions.upgrade.manifest import (
     Manifest,
     StandbyPlan,
+    StandbyTablePlan,
     TableDefinition,
-    TablePlan,
     TableTreatment,
     is_listed_for_rebuild,
     resolve_source_table_name,
@@ -88,13 +90,14 @@ class UpgradeVersionPair(NamedTuple):
 
     @property
     def newer(self) -> Manifest:
-        """The manifest of the newer version. It decides how state is transferred, both in an
-        upgrade and in a rollback.
+        """The manifest of the newer application version.
+
+        This manifest decides how state is transferred, both in an upgrade and in a rollback.
         """
         return self.active if self.is_rollback else self.standby
 
 
-def match_tables_across_versions(pairing: UpgradeVersionPair) -> dict[str, TablePlan]:
+def match_tables_across_versions(pairing: UpgradeVersionPair) -> dict[str, StandbyTablePlan]:
     """Pair each standby table with its counterpart in the active version.
 
     Raises:
@@ -120,7 +123,10 @@ def match_tables_across_versions(pairing: UpgradeVersionPair) -> dict[str, Table
 
 
 def _resolve_source_table_names(pairing: UpgradeVersionPair) -> dict[str, str]:
-    """Return each table's name in the active version; "" if a renamed table has taken that name."""
+    """Map each standby table to its name in the active version.
+
+    A table maps to "" if ``renamed=`` gives the state of that name to a different table.
+    """
     tables = pairing.standby.tables
     sources = {
         name: resolve_source_table_name(name, table, pairing.names)
@@ -138,22 +144,22 @@ def _resolve_source_table_names(pairing: UpgradeVersionPair) -> dict[str, str]:
     }
 
 
-def _plan_standby_table(name: str, source: str, pairing: UpgradeVersionPair) -> TablePlan:
+def _plan_standby_table(name: str, source: str, pairing: UpgradeVersionPair) -> StandbyTablePlan:
     own, newer = pairing.standby.tables[name], pairing.newer
     theirs = pairing.active.tables.get(source)
     if theirs is None:
-        return TablePlan(TableTreatment.NEW, own)
+        return StandbyTablePlan(TableTreatment.NEW, own)
     difference = own.describe_difference(theirs)
     listed: tuple[str, TableDefinition] = (source, theirs) if pairing.is_rollback else (name, own)
     is_carried = (
         newer.carries_state and not difference and not is_listed_for_rebuild(*listed, newer.rebuild)
     )
     treatment = TableTreatment.CARRIED if is_carried else TableTreatment.REBUILT
-    return TablePlan(treatment, own, source, theirs.changelog, difference)
+    return StandbyTablePlan(treatment, own, source, theirs.changelog, difference)
 
 
 def _build_rebuild_error(
-    cause: str, tables: Mapping[str, TablePlan], newer: Manifest
+    cause: str, tables: Mapping[str, StandbyTablePlan], newer: Manifest
 ) -> ConfigError:
     names = {table.definition.owner or name for name, table in tables.items()}
     return ConfigError(
@@ -205,12 +211,12 @@ def plan_standby(pairing: UpgradeVersionPair, flow: StandbyDataflow, period: int
 
 
 def _mark_dormant_tables(
-    tables: Mapping[str, TablePlan], flow: StandbyDataflow
-) -> dict[str, TablePlan]:
-    """Mark the new internal tables that stay empty until their version is active. These tables
-    belong to a join or table whose state is copied from the active version.
+    tables: Mapping[str, StandbyTablePlan], flow: StandbyDataflow
+) -> dict[str, StandbyTablePlan]:
+    """Mark the new internal tables that stay empty until their version is active.
 
-    They are filled once the version is active, as after a rolling restart that adds them.
+    Such a table belongs to a join or table whose state is copied from the active version. It starts
+    to fill after the cutover, just as if a rolling restart had added it.
     """
     carried = {name for name, table in tables.items() if table.treatment is TableTreatment.CARRIED}
     joined = _union_names(each.driven_by for each in flow.processors if each.driven_by & carried)
@@ -225,9 +231,9 @@ def _mark_dormant_tables(
 
 
 def _mark_required_tables_computed(
-    pairing: UpgradeVersionPair, flow: StandbyDataflow, tables: dict[str, TablePlan]
-) -> tuple[dict[str, TablePlan], list[DataflowProcessor]]:
-    """Find the processors that must run, and mark the tables that they need as computed.
+    pairing: UpgradeVersionPair, flow: StandbyDataflow, tables: dict[str, StandbyTablePlan]
+) -> tuple[dict[str, StandbyTablePlan], list[DataflowProcessor]]:
+    """Decide which processors the standby runs, and which tables it must recompute.
 
     A table that is copied from the active version emits nothing. So a table that triggers a running
     processor must be computed from the input instead.
@@ -238,7 +244,7 @@ def _mark_required_tables_computed(
     Returns:
         The table plans and the running processors.
     """
-    replaced: dict[str, TablePlan] = {}
+    replaced: dict[str, StandbyTablePlan] = {}
     while True:
         computed = {name for name, table in tables.items() if table.is_computed}
         dormant = {
@@ -268,7 +274,10 @@ def _mark_required_tables_computed(
 def _find_running_processors(
     computed: set[str], dormant: set[str], flow: StandbyDataflow
 ) -> list[DataflowProcessor]:
-    """Return the processors that use a computed table, and all processors upstream of them."""
+    """Return the processors that must run so that the standby can compute its tables.
+
+    These are the processors that use such a table, and all processors upstream of them.
+    """
     found = [
         each
         for each in flow.processors
@@ -304,7 +313,10 @@ def _add_upstream_processors(
 def _find_input_topics(
     table: str, computed: set[str], running: Sequence[DataflowProcessor], flow: StandbyDataflow
 ) -> tuple[str, ...]:
-    """Return the shared topics that can affect a computed table, directly or indirectly."""
+    """Return the input topics that a recomputed table depends on, even indirectly.
+
+    Only topics that both versions read are returned.
+    """
     tables = {table}
     while True:
         found = _add_upstream_processors(
@@ -325,11 +337,15 @@ def _is_read_before_cutover(
     computed: set[str],
     tables: Collection[str],
 ) -> bool:
-    """Return whether a topic that only the standby reads is processed before the cutover.
+    """Return whether the standby processes one of its own topics before the cutover.
 
-    Before the cutover, output is discarded and carried tables cannot be written. So the topic is
-    read only if its readers use no carried table, and either have no output or feed an event-time
-    table, whose windows could otherwise close before the records are read.
+    The active version does not read this topic. Before the cutover, the standby discards its
+    output, and cannot write to tables that it copies from the active version. So the topic is read
+    only if both conditions hold:
+
+    - The topic's readers use no copied table.
+    - The readers have no output, or they feed an event-time table. The windows of that table could
+      otherwise close before the records are read.
     """
     readers = [each for each in flow.processors if topic in each.reads]
     used = _union_names(each.uses for each in readers)
@@ -348,7 +364,7 @@ def find_invalidated_tables(published: StandbyPlan, plan: StandbyPlan) -> list[s
     """
     has_skipped = bool(published.skipped or published.idle_agents)
 
-    def is_changed(name: str, table: TablePlan) -> bool:
+    def is_changed(name: str, table: StandbyTablePlan) -> bool:
         before = published.tables.get(name)
         if before is not None and before.is_computed != table.is_computed:
             return True

@@ -38,7 +38,7 @@ from onceflow.engine.execution.event import (
 from onceflow.engine.execution.savepoint_scope import with_savepoints
 from onceflow.engine.execution.user_errors import reraise_interruption
 from onceflow.engine.intake.async_io import AsyncCallManager, AsyncCallSpec
-from onceflow.engine.output.sender import Sender
+from onceflow.engine.output.sender import OutputRecordSender
 from onceflow.engine.runtime.background_tasks import wait_until_active
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.topology.agent_inspection import ObjectsUsedByCode, find_objects_used_by
@@ -66,7 +66,10 @@ _EXACTLY_ONCE_SINKS = (Participant, OutboxSink)
 
 _CANCELS = 5
 _CANCEL_S = 0.5
-"""The interval between attempts to cancel old actors. A revocation must end within 5 s."""
+"""The time between attempts to cancel the old instances of an agent.
+
+It is short because a partition revocation must finish within 5 s.
+"""
 _current_agent = cast("Any", faust_agent)._current_agent  # noqa: SLF001 - faust.current_agent()
 _current_actor: ContextVar[ActorRef] = ContextVar("current_actor")
 """The actor that runs in the current task."""
@@ -200,7 +203,10 @@ class Agent(faust.Agent):
 
     @cached_property
     def referenced_objects(self) -> ObjectsUsedByCode:
-        """Objects that the agent's code uses; read it only after the whole app is imported."""
+        """The objects that the agent's code refers to.
+
+        Read this property only after the whole app has been imported.
+        """
         found = find_objects_used_by(self.fun)
         found.objects += self.join_tables
         return found
@@ -294,7 +300,7 @@ class Agent(faust.Agent):
         calls.register_agent(self.name, cast("AsyncCallSpec", self.ahead), self.channel)
 
     async def _attach_async_result(self, value: Any) -> Any:
-        """Return the pair of a value and the result of its ``ahead`` call."""
+        """Return ``(value, result)``, where the result comes from the ``ahead`` function."""
         plain, record = self._maybe_unwrap_reply_request(value), current_record()
         if record is None:  # in a unit test without a worker
             ahead = cast("AsyncCallSpec", self.ahead)
@@ -344,7 +350,10 @@ class Agent(faust.Agent):
                 self.add_future(self._replace_ended_actors([aref]))
 
     async def _run_in_memory_actor(self, coro: Awaitable[Any]) -> None:
-        """Run an actor; a `ConfigError` ends the worker, because a restart would not help."""
+        """Run one instance of an agent that reads an in-memory channel.
+
+        A `ConfigError` stops the worker, because restarting the agent would not help.
+        """
         try:
             await coro
         except ConfigError as error:
@@ -368,7 +377,7 @@ class Agent(faust.Agent):
         An exception in either of them ends the worker.
         """
         runtime, stream = get_runtime(self.app), cast("Stream", aref.stream.get_active_stream())
-        _keep_subscriptions(stream)
+        _keep_subscriptions_for_new_actor(stream)
         try:
             runtime.failures.on_agent_error(stream.reader, error, aborts)
             if self._on_error is not None:
@@ -407,7 +416,7 @@ class Agent(faust.Agent):
                 if not self.should_stop:  # The stop would wait for the new actors forever.
                     await self._replace_actors(self.get_live_actors())
 
-    def replace_actor_of(self, record: object) -> Coroutine[Any, Any, None]:
+    def replace_actor_for_record(self, record: object) -> Coroutine[Any, Any, None]:
         """Replace the actor that last received ``record``, leaving the other actors running.
 
         If that actor cannot be identified, because several tasks read its stream, all actors are
@@ -418,9 +427,10 @@ class Agent(faust.Agent):
         return self._replace_ended_actors(own or live)
 
     async def _replace_ended_actors(self, ended: list[ActorRef]) -> None:
-        """Replace actors that failed or returned, unless an abort has already replaced them.
+        """Start new agent instances (actors) in place of those that failed or returned.
 
-        The new ones get the next records. Without them every epoch would wait for a reader.
+        Instances that a transaction abort has already replaced are skipped. Without a replacement,
+        the next records would have no reader, and every commit would wait.
         """
         async with self._changing_actors:
             if not self.should_stop:
@@ -430,7 +440,7 @@ class Agent(faust.Agent):
     async def _replace_actors(self, old: list[ActorRef]) -> None:
         channels = [aref.stream.get_root_stream().channel for aref in old]
         for aref in old:
-            _keep_subscriptions(cast("Stream", aref.stream))
+            _keep_subscriptions_for_new_actor(cast("Stream", aref.stream))
         await self._cancel_actors([aref.actor_task for aref in old])
         for aref in old:
             self._discard_actor(aref)
@@ -445,7 +455,10 @@ class Agent(faust.Agent):
                 self._actor_by_partition[tp] = replacement
 
     def _discard_actor(self, aref: ActorRef) -> None:
-        """Drop all references to an actor, because each abort replaces all of them."""
+        """Drop all references to a replaced agent instance (actor).
+
+        Every transaction abort replaces all instances, so old instances would otherwise accumulate.
+        """
         self._actors.discard(aref)
         self.supervisor.discard(aref)
         for ended in (aref, aref.stream.get_root_stream()):
@@ -549,7 +562,7 @@ class Agent(faust.Agent):
             )
         replies = get_reply_reader(self.app).consumer
         if delivery != "exactly_once":
-            self._check_request_readable(runtime.sender)
+            self._check_request_would_not_deadlock(runtime.sender)
             # A separate topic: replies behind one of an open transaction could not be read.
             reply_to = reply_to or f"{self.app.conf.reply_to}-outside"
         reply_to = self._get_strtopic(reply_to or self.app.conf.reply_to)
@@ -557,7 +570,7 @@ class Agent(faust.Agent):
         await replies.add(promise.correlation_id, promise)
         if delivery != "exactly_once":
             headers = [*_to_header_pairs(headers), (DELIVERY_HEADER, delivery)]
-        with runtime.sender.override_delivery(delivery):
+        with runtime.sender.override_delivery_guarantee(delivery):
             await self._send_request(promise, key, value, partition, timestamp, headers)
         try:
             await self.app.maybe_start_client()
@@ -671,7 +684,7 @@ class Agent(faust.Agent):
         self._check_may_await_reply("kvmap", "exactly_once")
         replies: Any = super().kvmap(items, reply_to=reply_to)
         loop = get_runtime(self.app).gate.loop
-        return loop.iterate(replies) if loop.is_other_thread else replies
+        return loop.iterate_on_loop(replies) if loop.is_other_thread else replies
 
     async def join(self, values: Any, key: Any = None, reply_to: Any = None) -> list[Any]:
         """Send one request per value, and return the replies in the order of the requests.
@@ -703,8 +716,12 @@ class Agent(faust.Agent):
             loop.run(join, items, reply_to) if loop.is_other_thread else join(items, reply_to)
         )
 
-    def _check_request_readable(self, sender: Sender) -> None:
-        """Raise `OutsideRecord` if this transaction's earlier sends would block the request."""
+    def _check_request_would_not_deadlock(self, sender: OutputRecordSender) -> None:
+        """Raise `OutsideRecord` if an ``ask`` request would never get a reply.
+
+        This happens if the open transaction has already written to the agent's topic. The request
+        could then not be read before the commit, and the commit waits for the reply.
+        """
         if current_record() is None or not sender.produced.get(self._get_strtopic(self.channel)):
             return
         raise OutsideRecord(
@@ -728,7 +745,10 @@ class Agent(faust.Agent):
 
 
 def _check_ask_not_in_callback() -> None:
-    """Reject ``ask`` in a callback, during which no agent may process the request."""
+    """Raise `OutsideRecord` if ``ask`` is called from a window or timer callback.
+
+    No agent processes records while such a callback runs, so the reply could never arrive.
+    """
     record = current_record()
     if record is not None and not record.channel.is_read:
         raise OutsideRecord(
@@ -738,7 +758,7 @@ def _check_ask_not_in_callback() -> None:
         )
 
 
-def _keep_subscriptions(stream: Stream) -> None:
+def _keep_subscriptions_for_new_actor(stream: Stream) -> None:
     """Keep an actor's topic subscriptions for the actor that replaces it."""
     for each in cast("Stream", stream.get_root_stream()).chain():
         each.is_replaced = True

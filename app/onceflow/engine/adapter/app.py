@@ -17,7 +17,10 @@ from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.clients.context import get_context
 from onceflow.engine.clients.topic_creation import REPARTITION_CONFIG, ROWS_SUFFIX
 from onceflow.engine.event_time.idle_timeout import set_idle_timeout
-from onceflow.engine.execution.timestamp_extraction import TimeSource, register_time_source
+from onceflow.engine.execution.timestamp_extraction import (
+    EventTimeExtractionSpec,
+    register_time_source,
+)
 from onceflow.engine.intake.async_io import AsyncCallSpec
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.sink_row_codec import SinkRowCodec, split_yielded_rows
@@ -54,7 +57,7 @@ def attach_table_sinks(table: Table, sinks: Any) -> None:
     get_runtime(app).context.repartition_topics.update(rows.topics)
     has_window = not isinstance(table, Timers)
 
-    async def send(key: Any, value: Any) -> None:
+    async def send_callback_rows(key: Any, value: Any) -> None:
         async for found in each_of(callback(key, value)):
             for row in split_yielded_rows(found):
                 await rows.send(key=key[0] if has_window else key, value=row)
@@ -63,13 +66,16 @@ def attach_table_sinks(table: Table, sinks: Any) -> None:
         async for row in stream:
             yield row
 
-    table.route_callback_rows(rows, send)
+    table.route_callback_rows(rows, send_callback_rows)
     sink_list = list(sinks) if isinstance(sinks, list | tuple) else [sinks]
     app.agent(rows, name=name, sink=sink_list)(write)
 
 
 def _resolve_call_timeout(call_timeout_s: float | None, call_bound_s: float | None) -> float:
-    """Return the timeout of an async call from the two names of that argument."""
+    """Return the timeout of an async call, in seconds.
+
+    The user may pass the timeout as ``call_timeout_s`` or under its older name ``call_bound_s``.
+    """
     if call_timeout_s is None:
         return 60 if call_bound_s is None else call_bound_s
     if call_bound_s is not None:
@@ -380,7 +386,9 @@ class App(faust.App):
         made = cast("Topic", super().topic(*topics, **options))
         if time is not None or time_unit is not None or time_zone != "UTC":
             times = get_runtime(self).topic_registry.time_extractors
-            register_time_source(times, made, TimeSource.from_arguments(time, time_unit, time_zone))
+            register_time_source(
+                times, made, EventTimeExtractionSpec.from_arguments(time, time_unit, time_zone)
+            )
         if idle_after is not None:
             set_idle_timeout(get_context(self), made.topics, idle_after)
         return made

@@ -8,7 +8,7 @@ from typing import Any
 import faust
 from faust.types import EventT, RecordMetadata
 
-from onceflow.engine.execution.gate import gate_of
+from onceflow.engine.execution.gate import get_delivery_gate
 
 
 class Channel(faust.Channel):
@@ -16,12 +16,12 @@ class Channel(faust.Channel):
 
     async def send(self, **record: Any) -> Awaitable[RecordMetadata]:  # pyright: ignore[reportIncompatibleMethodOverride] - all are passed on
         """Send a value to the channel's readers."""
-        loop = gate_of(self.app).loop
+        loop = get_delivery_gate(self.app).loop
         send = super().send
         return await (loop.run(send, **record) if loop.is_other_thread else send(**record))
 
     async def put(self, value: EventT[Any]) -> None:
         """Put an event, or a value, into the queues of the channel's readers."""
-        loop = gate_of(self.app).loop
+        loop = get_delivery_gate(self.app).loop
         put = super().put
         await (loop.run(put, value) if loop.is_other_thread else put(value))

@@ -25,12 +25,12 @@ from mode.utils.futures import notify
 from onceflow.decisions.commit import events as ev
 from onceflow.engine.adapter.faust_settings import log_ignored_settings
 from onceflow.engine.adapter.replies import get_reply_reader
-from onceflow.engine.delivery.branch_resolution import scan_branches_periodically
-from onceflow.engine.execution.gate import Cursor
+from onceflow.engine.delivery.branch_resolution import resolve_orphaned_txns_periodically
+from onceflow.engine.execution.gate import SubscriptionCursor
 from onceflow.engine.runtime.fatal_error import RaisingCrashEvent
-from onceflow.engine.runtime.runtime import Runtime, get_runtime
+from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.tables.global_table import ReplicatedTable
-from onceflow.engine.tables.join_table import JoinTable
+from onceflow.engine.tables.join_table import StreamJoinBufferTable
 from onceflow.environment import env
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
@@ -58,12 +58,12 @@ class Consumer(FaustConsumer):
     """Faust's consumer service, implemented by the engine."""
 
     def __init__(self, transport: Any, *args: Any, **options: Any) -> None:
-        self.runtime: Runtime = transport.runtime
+        self.runtime: EngineRuntime = transport.runtime
         self._applying = asyncio.Lock()
         super().__init__(transport, *args, **options)
 
     def on_init_dependencies(self) -> Iterable[Any]:
-        """Return no dependencies: the app itself starts the producer (transaction manager)."""
+        """Return an empty list, because the app itself starts the producer."""
         return []
 
     async def on_start(self) -> None:
@@ -93,7 +93,7 @@ class Consumer(FaustConsumer):
         ]
         with _exit_on_fatal_error(self.runtime):
             clients, describe = self.runtime.clients, partial(self.runtime.describe_topics, names)
-            names = await clients.retry_transient(describe, clients.retry_until_s)
+            names = await clients.retry_transient_errors(describe, clients.retry_until_s)
             clients.retry_until_s = math.inf  # The worker has started.
             if not names:
                 log.info(LogEvent.NOTHING_SUBSCRIBED)
@@ -130,13 +130,16 @@ class Consumer(FaustConsumer):
             return
 
     async def on_group_revoked(self, partitions: frozenset[Partition]) -> None:
-        """Inform Faust about partitions that were committed and released, or lost."""
+        """Notify Faust that this worker no longer owns these partitions.
+
+        The partitions were either revoked after a final commit, or lost.
+        """
         tps = {TP(p.topic, p.number) for p in partitions}
         self.app.on_rebalance_start()
         await self.app.on_partitions_revoked.send(tps)
 
     def end_rebalance(self) -> bool:
-        """End Faust's rebalance; return whether there was one."""
+        """Notify Faust that the rebalance is over. Return False if none was in progress."""
         was_rebalancing = self.app.rebalancing
         if was_rebalancing:
             self.app.on_rebalance_end()
@@ -175,7 +178,10 @@ class Consumer(FaustConsumer):
         return False
 
     async def on_task_error(self, exc: BaseException) -> None:
-        """Do nothing. Faust would commit here, so one failed agent would make all agents wait."""
+        """Do nothing when an agent fails.
+
+        Faust would commit here, which would make all agents wait because of the failed agent.
+        """
 
     async def on_stop(self) -> None:
         """Leave the group, then stop threads and clients."""
@@ -231,7 +237,7 @@ class Consumer(FaustConsumer):
         """Periodically resolve orphaned prepared transactions in two-phase sinks, if any."""
         if self.runtime.inbox.is_running and self.runtime.participants.handles:
             with _exit_on_fatal_error(self.runtime):
-                await scan_branches_periodically(self.runtime.branches)
+                await resolve_orphaned_txns_periodically(self.runtime.branches)
 
     # -- parts of Faust's interface that the engine replaces --
 
@@ -250,7 +256,7 @@ class Consumer(FaustConsumer):
         return TP(topic, partition)
 
     async def seek_to_committed(self) -> Mapping[TP, int]:
-        """Do nothing: the takeover sets the positions."""
+        """Do nothing: the engine seeks to the committed offsets on each assignment."""
         return {}
 
     async def _seek(self, partition: TP, offset: int) -> None:
@@ -261,7 +267,7 @@ class Consumer(FaustConsumer):
         raise NotImplementedError(_NO_SEEK)
 
     async def position(self, tp: TP) -> int | None:
-        """Return the committed offset of a claimed partition."""
+        """Return the committed offset of a partition that this worker owns."""
         return self.runtime.inbox.machine.committed_offsets.get(cast("Partition", tp))
 
     def highwater(self, tp: TP) -> int:
@@ -296,7 +302,7 @@ class Consumer(FaustConsumer):
 
 
 @contextmanager
-def _exit_on_fatal_error(runtime: Runtime) -> Generator[None]:
+def _exit_on_fatal_error(runtime: EngineRuntime) -> Generator[None]:
     """End the worker with the exit code of an `OnceflowError`; Faust would always use 1."""
     try:
         yield
@@ -306,20 +312,23 @@ def _exit_on_fatal_error(runtime: Runtime) -> Generator[None]:
 
 
 class TableManager(FaustTableManager):
-    """Faust's registry of tables. It does not restore them: partition takeovers do that."""
+    """Faust's registry of tables, without Faust's state recovery.
+
+    The engine restores the state itself whenever the worker is assigned partitions.
+    """
 
     async def on_start(self) -> None:
         """Create the changelog topics and start the tables, then allow the subscription."""
         runtime = get_runtime(self.app)
         with _exit_on_fatal_error(runtime):
-            await self.add_former_outer_join_timers(runtime.clients.admin)
+            await self.add_leftover_outer_join_timers(runtime.clients.admin)
             self._tables_finalized.set()
-            sources = runtime.graph.map_table_sources()
+            sources = runtime.graph.map_tables_to_input_topics()
             await runtime.topic_creator.check_table_topics(
                 runtime.state_registry.list_state_sources(),
                 sources,
                 {each.name for each in self.values() if isinstance(each, ReplicatedTable)},
-                {each.name for each in self.values() if isinstance(each, JoinTable)},
+                {each.name for each in self.values() if isinstance(each, StreamJoinBufferTable)},
             )
             if runtime.inbox.is_running:
                 await runtime.declare_topics()
@@ -335,7 +344,7 @@ class TableManager(FaustTableManager):
             )
         self._tables_registered.set()
 
-    async def add_former_outer_join_timers(self, admin: KafkaAdmin) -> None:
+    async def add_leftover_outer_join_timers(self, admin: KafkaAdmin) -> None:
         """Register the leftover timers of joins that were changed from outer to inner.
 
         Timers are registered only if their changelog topic still exists.
@@ -343,7 +352,7 @@ class TableManager(FaustTableManager):
         joins = {
             f"{self.app.conf.id}-{each.name}-alone-changelog": each
             for each in self.values()
-            if isinstance(each, JoinTable) and each.unmatched_timers is None
+            if isinstance(each, StreamJoinBufferTable) and each.unmatched_timers is None
         }
         for topic in await admin.describe_topics(joins) if joins else ():
             timers = joins[topic].unmatched_timers = joins[topic].former_timers()
@@ -359,7 +368,7 @@ class TableManager(FaustTableManager):
     async def on_rebalance(
         self, assigned: set[TP], revoked: set[TP], newly_assigned: set[TP], generation_id: int = 0
     ) -> None:
-        """Do nothing: the takeover opens and restores tasks."""
+        """Do nothing: the engine itself opens and restores the state of new partitions."""
 
     async def wait_until_recovery_completed(self) -> bool:
         """Wait until record processing starts. Return True if the app stopped instead."""
@@ -411,10 +420,11 @@ class Conductor(FaustConductor):
             self._add_late_reader(cast("Topic", topic))
 
     def _add_late_reader(self, topic: Topic) -> None:
-        """Add a new reader to partitions that are already assigned.
+        """Add a stream that starts reading after the partitions were assigned.
 
-        It gets new records only, and no epoch waits for it before its first one. Records that
-        arrived while a partition had no reader at all are fetched again.
+        The stream receives only new records. Commits do not wait for the stream until it has
+        received its first record. If a partition had no reader at all, its unread records are
+        fetched again.
         """
         unread: set[Partition] = set()
         for tp in cast("Any", self.app)._assignment or ():  # noqa: SLF001 - Faust's record of it
@@ -426,7 +436,7 @@ class Conductor(FaustConductor):
             get_runtime(self.app).epochs.refetch_unread_records(unread)
 
     def remove_subscription(self, topic: Topic) -> None:
-        """Remove a subscription without readers, so that no epoch waits for it."""
+        """Remove a subscription that has no readers, so that commits do not wait for it."""
         self._topics.discard(topic)
         for channels in self._tp_index.values():
             channels.discard(topic)
@@ -434,7 +444,7 @@ class Conductor(FaustConductor):
         topic.cursor.reset()
         topic.forget_cursor()
 
-    def get_cursors(self, partition: Partition) -> list[Cursor]:
-        """Return the cursors of all subscriptions of ``partition``."""
+    def get_cursors(self, partition: Partition) -> list[SubscriptionCursor]:
+        """Return the read position (cursor) of each subscription to ``partition``."""
         channels = self._tp_index.get(cast("TP", partition), ())
         return [c.cursor for c in cast("list[Topic]", list(channels)) if c.is_iterator]

@@ -19,7 +19,7 @@ from faust.sensors import Monitor
 from faust.types import AppT
 from yarl import URL
 
-from onceflow.decisions.commit.takeover import ResetPolicy
+from onceflow.decisions.commit.takeover import OffsetResetPolicy
 from onceflow.errors import ConfigError
 from onceflow.kafka.oauth_tokens import parse_token_expiry
 from onceflow.limits import RECORD_BOUND_S_MAX
@@ -31,7 +31,12 @@ log = EventLogger(__name__)
 
 
 class SettingTranslation(NamedTuple):
-    """The onceflow setting, or ``kafka.<option>`` of librdkafka, that replaces a Faust setting."""
+    """Describes how one Faust setting is translated.
+
+    Fields:
+        name: the onceflow setting, or ``kafka.<option>`` for a librdkafka option.
+        convert: the function that converts the setting's value.
+    """
 
     name: str
     convert: Callable[[Any], object]
@@ -116,7 +121,7 @@ IGNORED_SETTINGS: Mapping[str, str] = {
 """Settings that are allowed but have no effect, each with the reason."""
 
 STORE = "rocksdb://"
-"""The store that Faust's banner shows."""
+"""The state store URL that Faust shows in its startup banner."""
 
 CLASS_SETTINGS = (
     "Agent",
@@ -155,9 +160,9 @@ def check_argument_spelling(names: Iterable[str]) -> None:
 
 
 def is_setting_explicit(app: AppT, name: str, conf: Any = None) -> bool:
-    """Return whether Faust's setting ``name`` was set explicitly.
+    """Return whether the user set the Faust setting ``name``.
 
-    While the app is being configured, ``conf`` has to be its settings object.
+    While the app is still being configured, pass the app's settings object as ``conf``.
     """
     faust_app = app
     settings = faust_app.conf if conf is None else conf
@@ -203,7 +208,7 @@ def translate_faust_settings(app: AppT) -> dict[str, object]:
     for name, translation in TRANSLATIONS.items():
         if is_setting_explicit(app, name):
             arguments[translation.name] = translation.convert(getattr(conf, name))
-    policies = [policy.value for policy in ResetPolicy]
+    policies = [policy.value for policy in OffsetResetPolicy]
     if conf.consumer_auto_offset_reset not in (None, *policies):
         raise ConfigError(
             f"Unknown consumer_auto_offset_reset={conf.consumer_auto_offset_reset!r}. No records "
@@ -222,9 +227,10 @@ def translate_faust_settings(app: AppT) -> dict[str, object]:
 
 
 def format_setting_origins(app: AppT, message: str) -> str:
-    """Return a hint for an error message that mentions translated settings, or "".
+    """Return a hint that names the Faust settings behind an error message.
 
-    The hint names the Faust setting from which each mentioned setting was translated.
+    The message may mention an onceflow setting that was translated from a Faust setting. The hint
+    then names that Faust setting. Otherwise the result is "".
     """
     found = [
         f"{becomes.name} comes from the app's Faust setting {name}."

@@ -38,7 +38,7 @@ class Fixup(FaustFixup):
         signal = app.on_configured
         notify_handlers = signal.send
 
-        def send(conf: Any, *args: Any, **options: Any) -> None:
+        def notify_and_install_engine(conf: Any, *args: Any, **options: Any) -> None:
             # Handlers run in any order and may set the broker, so the engine comes after them.
             notify_handlers(conf, *args, **options)
             if _has_onceflow_broker(conf):
@@ -46,7 +46,7 @@ class Fixup(FaustFixup):
             _apps[conf] = app
             _watch_broker_setting(conf)
 
-        signal.send = send
+        signal.send = notify_and_install_engine
 
     def enabled(self) -> bool:
         """Return True, because the broker is known only after the configuration."""

@@ -1,4 +1,4 @@
-"""``app.join``: two topics as one stream of pairs.
+"""Implements ``app.join``, which joins two topics into one stream of record pairs.
 
 An agent of the app reads both topics, and looks up the matches of each record (`join_table`).
 The pairs go through a topic of the application to the readers of the join, in the same transaction,
@@ -33,13 +33,13 @@ from onceflow.engine.output.sender import can_send_batch
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.schema_codec import SchemaAwareCodec, get_schema_aware_codec
 from onceflow.engine.serde.topic_codecs import TopicCodecs
-from onceflow.engine.tables.join_table import JoinTable, StreamJoinResults
+from onceflow.engine.tables.join_table import StreamJoinBufferTable, StreamJoinResults
 from onceflow.engine.tables.timers import DormantTimers, Timers
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.errors import ConfigError
 from onceflow.kafka.records import RecordRun
 from onceflow.observe import catalogue
-from onceflow.state.join_buffer_rows import pack_pair, unpack_pair
+from onceflow.state.join_buffer_rows import pack_joined_values, unpack_joined_values
 
 if TYPE_CHECKING:
     from onceflow.engine.adapter.stream import Stream
@@ -71,7 +71,7 @@ class JoinInputTopics(Topic):
 
     @property
     def codecs(self) -> TopicCodecs:
-        """Functions that leave keys and values as they are."""
+        """The pass-through codecs, which leave keys and values as raw bytes."""
         return _IDENTITY_CODECS
 
 
@@ -117,7 +117,7 @@ class PairCodec(Codec):
 
     def _loads(self, s: bytes) -> tuple[Any, Any]:
         try:
-            left, right = unpack_pair(s)
+            left, right = unpack_joined_values(s)
         except ValueError as error:
             raise ValueDecodeError(str(error)) from error
         of_left, of_right = self.topics
@@ -129,7 +129,7 @@ class PairCodec(Codec):
     def _dumps(self, s: Any) -> bytes:
         left, right = s
         of_left, of_right = self.topics
-        return pack_pair(
+        return pack_joined_values(
             None if left is None else of_left.codecs.encode_value(left),
             None if right is None else of_right.codecs.encode_value(right),
         )
@@ -139,20 +139,20 @@ class SchemaPairCodec(PairCodec, SchemaAwareCodec):
     """A pair codec for inputs whose values carry Schema Registry ids."""
 
     def iter_schema_payloads(self, values: Sequence[bytes | None]) -> Iterable[bytes | None]:
-        pairs = [unpack_pair(value) for value in values if value is not None]
+        pairs = [unpack_joined_values(value) for value in values if value is not None]
         left, right = self.topics
         yield from _select_schema_encoded_values(left, [value for value, _ in pairs])
         yield from _select_schema_encoded_values(right, [value for _, value in pairs])
 
 
-class LazyPair(Sequence[Any]):
+class LazilyDecodedJoinPair(Sequence[Any]):
     """A read-only join pair that decodes each side on first access."""
 
     __slots__ = ("_topics", "_values")
 
     def __init__(self, topics: tuple[Topic, Topic], pair: bytes) -> None:
         self._topics = topics
-        self._values: list[Any] = [*unpack_pair(pair)]
+        self._values: list[Any] = [*unpack_joined_values(pair)]
 
     def __len__(self) -> int:
         return 2
@@ -175,11 +175,13 @@ class Pairs(Topic):
 
     @property
     def read_only_decoder(self) -> Callable[[Any], Any]:
-        """A decoder that decodes each side of a pair only when it is accessed.
+        """A decoder that decodes each side of a pair only when that side is accessed.
 
-        It is for functions that only read the pair, because they mostly need one side.
+        Functions that only read a pair use this decoder, because most of them need just one side.
         """
-        return partial(LazyPair, cast("PairCodec", self.schema.value_serializer).topics)
+        return partial(
+            LazilyDecodedJoinPair, cast("PairCodec", self.schema.value_serializer).topics
+        )
 
     def columns(self, event: RecordEvent, stop: int) -> tuple[int, RecordBatch]:
         stop, columns = super().columns(event, stop)
@@ -187,7 +189,7 @@ class Pairs(Topic):
         return stop, columns
 
     def _split_pairs(self, columns: RecordBatch) -> tuple[RecordBatch, RecordBatch]:
-        pairs = decode_column("value", columns.values, unpack_pair, columns.blame)
+        pairs = decode_column("value", columns.values, unpack_joined_values, columns.blame)
         lefts, rights = zip(*pairs, strict=True)
         return self.build_side_batches(columns, [*lefts], [*rights])
 
@@ -221,13 +223,16 @@ class Pairs(Topic):
 
 
 class DirectJoinInput(JoinInputTopics):
-    """Both input topics of a join, read by one agent that receives the matching pairs directly.
+    """The input of an agent that reads a join without an intermediate topic.
 
-    The topic of pairs is read as well. It carries unmatched records, and pairs that were sent while
-    another agent read the join.
+    The agent reads both input topics itself, and receives the matching pairs directly. It also
+    reads the join's result topic. That topic carries unmatched records, and pairs that were sent
+    while another agent read the join.
     """
 
-    def __init__(self, app: AppT, *, waiting: JoinTable, pairs: Pairs, **options: Any) -> None:
+    def __init__(
+        self, app: AppT, *, waiting: StreamJoinBufferTable, pairs: Pairs, **options: Any
+    ) -> None:
         super().__init__(app, **options)
         self.waiting, self.pairs = waiting, pairs
         self.join_tables = (waiting,)
@@ -295,7 +300,7 @@ def declare_join(app: AppT, left: Any, right: Any, arguments: JoinArguments) -> 
         topic: [side for side, each in zip(JoinSide, topics, strict=True) if topic in each.topics]
         for topic in inputs
     }
-    join_table = JoinTable(
+    join_table = StreamJoinBufferTable(
         app, interval, sides, unmatched_timers, kind, name=name, late=arguments.late, **options
     )
     join_table.former_timers = partial(timers, DormantTimers)
@@ -403,7 +408,7 @@ def _create_unmatched_timers(
 
     async def emit_unmatched(_: str, content: bytes) -> None:
         record = cast("RecordEvent", current_record())
-        key, value = unpack_pair(content)
+        key, value = unpack_joined_values(content)
         get_runtime(app).context.metrics.update(
             catalogue.JOINED_UNMATCHED, 1, name.removesuffix("-alone")
         )
@@ -426,12 +431,14 @@ def _create_unmatched_timers(
     return timers
 
 
-def _add_join_agent(join_table: JoinTable, pairs: Topic, inputs: JoinInputTopics) -> None:
-    """Add the agent that reads both topics."""
+def _add_join_agent(
+    join_table: StreamJoinBufferTable, pairs: Topic, inputs: JoinInputTopics
+) -> None:
+    """Add the internal agent that reads both input topics and sends the joined pairs."""
     app = inputs.app
     runtime = get_runtime(app)
 
-    async def join(stream: Stream) -> None:
+    async def join_and_send_pairs(stream: Stream) -> None:
         sent = 0
         async for met in stream.parts(join_table.join_records):
             number = cast("RecordEvent", current_record()).batch.number
@@ -442,12 +449,12 @@ def _add_join_agent(join_table: JoinTable, pairs: Topic, inputs: JoinInputTopics
                 sent = 0
                 runtime.inbox.post(ev.CommitDue(ev.CommitReason.RECORDS))
 
-    app.agent(inputs, name=f"{join_table.name}-join")(cast("AgentFun", join))
+    app.agent(inputs, name=f"{join_table.name}-join")(cast("AgentFun", join_and_send_pairs))
 
 
 async def _send_pairs(pairs: Topic, number: int, results: StreamJoinResults) -> None:
     sender, name, done = pairs.sender, pairs.get_topic_name(), 0
-    values = list(map(pack_pair, results.lefts, results.rights))
+    values = list(map(pack_joined_values, results.lefts, results.rights))
     await sender.topic_creator.ensure_topic(name)
     if not can_send_batch(sender):
         for key, value, at_ms in zip(results.keys, values, results.times_ms, strict=True):

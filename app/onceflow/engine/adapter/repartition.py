@@ -1,7 +1,7 @@
-"""``group_by``: gives records new keys and repartitions them through a topic.
+"""Implements ``group_by``, which repartitions records by a new key through a topic.
 
-A run is forwarded in bulk if only the key function needs its individual records.
-`serde.key_codecs` says how the new keys are written and read.
+A polled batch is forwarded in bulk if the key function is the only code that needs its individual
+records. `serde.key_codecs` explains how the new keys are written and read.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.clients.topic_creation import (
     REPARTITION_CONFIG,
     REPARTITION_SUFFIX,
-    unpin_partition_counts,
+    clear_declared_partition_counts,
 )
-from onceflow.engine.execution.event import RecordEvent, RecordRef, current_event_ref
+from onceflow.engine.execution.event import CurrentRecordWeakRef, RecordEvent, current_event_ref
 from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.engine.output.send_validation import wrap_encoding_error
 from onceflow.engine.runtime.repartition_names import get_group_by_topic_prefixes
@@ -39,7 +39,10 @@ from onceflow.kafka.partitioner import partition_for
 from onceflow.limits import WATCHED_KEYS_MAX
 
 _RAW_KEY_TYPES = (None, str, bytes, int, float, Decimal)
-"""The key types for which Faust accepts only str and bytes keys if no serializer is set."""
+"""The declared key types for which Faust applies no default key serializer.
+
+With these types and no explicit serializer, Faust accepts only str and bytes keys.
+"""
 
 _RECORDS_PER_TURN = 512
 """The number of records to rekey before yielding to the event loop: a few ms of work."""
@@ -72,7 +75,7 @@ class _EncodedKeyCache(dict[str, Any]):
 
 
 class _RepartitionKeyEncoder:
-    """Encodes the keys that a function returns for a repartition topic."""
+    """Encodes the new keys of records that are sent to a repartition topic."""
 
     def __init__(self, target: Topic) -> None:
         self._name = target.get_topic_name()
@@ -218,7 +221,7 @@ class Repartitioner:
         for index in range(start, min(start + _RECORDS_PER_TURN, len(run.values))):
             # The key function may read the current event.
             event = stream.current_event = RecordEvent(source, batch, index, None)
-            current_event_ref.set(RecordRef(event))
+            current_event_ref.set(CurrentRecordWeakRef(event))
             new = key = _NEEDS_SLOW_PATH
             try:
                 event.value = decode(run.values[index])
@@ -227,7 +230,7 @@ class Repartitioner:
             except Skip:
                 key = _SKIPPED
             except Exception:
-                if not event.is_untouched:
+                if not event.has_no_sends_or_writes:
                     raise
             if key.__class__ is not bytes and key is not None and key is not _SKIPPED:
                 self._is_one_by_one |= key is _NEEDS_HEADER
@@ -253,10 +256,10 @@ class Repartitioner:
 
 
 _NEEDS_SLOW_PATH: Any = object()
-"""Placeholder key of a record that needs individual handling."""
+"""A sentinel key that marks a record that cannot be repartitioned in bulk."""
 
 _NEEDS_HEADER: Any = object()
-"""Placeholder key of a record whose new key needs a header."""
+"""A sentinel key that marks a record whose new key can only be decoded with a header."""
 
 _SKIPPED: Any = object()
 """Placeholder key of a record that the key function skips."""
@@ -309,7 +312,7 @@ def _derive_prefixed_topic(source: Any, name: str, partitions: int | None, prefi
         config=REPARTITION_CONFIG,
     )
     if not partitions:  # the topic may keep any partition count that it has
-        unpin_partition_counts(app, derived.topics)
+        clear_declared_partition_counts(app, derived.topics)
     get_runtime(app).context.repartition_topics.update(derived.topics)
     return derived
 

@@ -1,4 +1,4 @@
-"""Reads the replies of ``ask``, outside of the consumer group and the epochs.
+"""Reads the replies to ``ask`` requests, outside the consumer group and epochs.
 
 Each process has its own reply topic and reads it from the start, read_committed. It commits no
 offsets, because no request waits for its reply after a crash.
@@ -15,8 +15,8 @@ from faust.agents.replies import ReplyPromise
 from faust.models import maybe_model
 from faust.types import AppT, ChannelT
 
-from onceflow.engine.clients.components import components_of
-from onceflow.engine.execution.gate import Cursor, Gate
+from onceflow.engine.clients.components import get_component_registry
+from onceflow.engine.execution.gate import RecordDeliveryGate, SubscriptionCursor
 from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.errors import DataAtRisk, OnceflowError, OutsideRecord
 from onceflow.ids import AttemptId, Partition
@@ -28,7 +28,7 @@ from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
     from onceflow.engine.adapter.topic import Topic
-    from onceflow.engine.runtime.runtime import Runtime
+    from onceflow.engine.runtime.runtime import EngineRuntime
 
 log = EventLogger(__name__)
 
@@ -40,10 +40,10 @@ _NO_ATTEMPT = AttemptId(-1, -1)
 
 
 class ReplyConsumer(FaustReplyConsumer):
-    """Delivers the replies of agents to the callers of ``ask`` that wait for them.
+    """Delivers the replies of agents to the callers that are waiting in ``ask``.
 
-    Unlike Faust's, it starts without a pause of 3 s, forgets answered requests, and fails the
-    promises of requests that could not be sent.
+    It differs from Faust's class in three ways. It starts without a pause of 3 s. It forgets
+    requests that have been answered. It fails the promise of a request that could not be sent.
     """
 
     def __init__(self, app: AppT, **options: Any) -> None:
@@ -57,7 +57,7 @@ class ReplyConsumer(FaustReplyConsumer):
         self._waiting[correlation_id].add(promise)
 
     async def start_reading(self, topic_name: str) -> None:
-        """Create a reply topic of this process and start to read it, once."""
+        """Create this process's reply topic and start reading it, unless that was done."""
         starting = self._starting.get(topic_name)
         if starting is None:
             starting = asyncio.ensure_future(self._create_and_read_topic(topic_name))
@@ -123,9 +123,9 @@ class ReplyConsumer(FaustReplyConsumer):
 class ReplyReader:
     """Reads reply topics and passes their records to the subscriptions."""
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: EngineRuntime) -> None:
         self.runtime = runtime
-        self.gate = Gate(_NO_ATTEMPT)
+        self.gate = RecordDeliveryGate(_NO_ATTEMPT)
         self.gate.closed = False
         self.topics: dict[str, list[Topic]] = {}
         self.positions: dict[Partition, int] = {}
@@ -137,11 +137,13 @@ class ReplyReader:
         return cast("Any", self.runtime.app)._reply_consumer  # noqa: SLF001 - Faust's own wiring
 
     def subscribe(self, topic: Topic) -> None:
-        """Start to read ``topic``, if a stream iterates it."""
+        """Start reading the reply topic ``topic``, provided that a stream iterates over it."""
         for name in topic.topics:
             readers = self.topics.setdefault(name, [])
             if topic.is_iterator and topic not in readers:
-                topic.use_cursor_outside_epochs(Cursor(self.gate, _ignore_finished_batch))
+                topic.use_cursor_outside_epochs(
+                    SubscriptionCursor(self.gate, _ignore_finished_batch)
+                )
                 readers.append(topic)
                 self.positions.setdefault(Partition(name, 0), LOG_START)
         if self._reading is None and self.positions:
@@ -168,11 +170,11 @@ class ReplyReader:
             try:
                 while following.keys() == self.positions.keys():
                     for run in await asyncio.to_thread(reader.poll, _POLL_RECORDS, _POLL_S):
-                        self._deliver_run(run)
+                        self._deliver_polled_replies(run)
             finally:
                 await asyncio.to_thread(reader.close)
 
-    def _deliver_run(self, run: RecordRun) -> None:
+    def _deliver_polled_replies(self, run: RecordRun) -> None:
         self.positions[run.partition] = run.offsets[-1] + 1
         readers = self.topics[run.topic]
         batch = InFlightBatch(run, _NO_ATTEMPT, len(readers))
@@ -200,7 +202,7 @@ class ReplyReader:
 
 def get_reply_reader(app: AppT) -> ReplyReader:
     """Return the `ReplyReader` of an app whose broker is ``onceflow://``."""
-    return components_of(app)[ReplyReader]
+    return get_component_registry(app)[ReplyReader]
 
 
 def _ignore_finished_batch(batch: InFlightBatch) -> None:

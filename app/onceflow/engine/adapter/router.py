@@ -1,9 +1,9 @@
-"""Routes requests for views to the worker that has a key.
+"""Routes web requests to the worker that owns the partition of a key.
 
 Faust shares the workers' URLs through its own group protocol. Here the URLs are stored in Kafka,
 which also knows each partition's owner. That lookup is asynchronous, so only `Router.route_req` and
 `Router.route_topic_req`, which ``@app.table_route`` and ``@app.topic_route`` call, know other
-workers. The other methods know this one.
+workers. The remaining methods know only the local worker.
 """
 
 from __future__ import annotations
@@ -21,22 +21,23 @@ from yarl import URL
 
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.stores.table_codec import PlainTableCodec
+from onceflow.engine.stores.table_codec import UnwindowedTableCodec
 from onceflow.engine.tables.row_layouts import create_row_decoder
 from onceflow.errors import ConfigError, Unanswered
 from onceflow.http.query_api import StateQuery
 from onceflow.ids import TaskId
 from onceflow.kafka.partitioner import partition_for
 from onceflow.state.keys import to_record_key
-from onceflow.state.restore import KeyLayout
+from onceflow.state.restore import StoreKeyLayout
 
 _ROUTED_HEADER = "Onceflow-Routed"
 """The header that marks a request as forwarded, so that it is not routed again."""
 
 _KEYS_COMPARED = 16
-"""The number of keys per partition that are sampled to detect how a table is partitioned.
+"""The number of keys sampled per partition to detect how a table is partitioned.
 
-Requests are routed by a key's JSON form only if every sampled key is in the partition of that form.
+The router hashes the JSON encoding of each sampled key. It routes requests by that hash only if the
+hash matches the partition of every sampled key.
 """
 
 
@@ -62,7 +63,7 @@ class Router(FaustRouter):
         """
         table: Any = self._get_table(table_name)
         is_whole = table.is_global or len(table.parts) == table.partition_count
-        if is_whole or (table.layout is KeyLayout.PLAIN and key in table):
+        if is_whole or (table.layout is StoreKeyLayout.PLAIN and key in table):
             return self.app.conf.canonical_url
         raise _key_owner_unknown_error(f"the worker that owns a key of table {table_name}")
 
@@ -94,23 +95,26 @@ class Router(FaustRouter):
                 raise
         else:
             raise SameNode
-        number = await self._find_partition(table, key)
+        number = await self._find_key_partition(table, key)
         if number is None:
             raise _key_owner_unknown_error(f"the worker that owns a key of table {table_name}")
         if number in table.parts:
             raise SameNode
         return await self._forward_request(TaskId(table.partition_count, number), web, request)
 
-    async def _find_partition(self, table: Any, key: Any) -> int | None:
-        """Return the partition of a key's entry, or None if keys do not determine partitions."""
+    async def _find_key_partition(self, table: Any, key: Any) -> int | None:
+        """Return the partition that stores the table entry for a key.
+
+        Return None if the table is not partitioned by its keys.
+        """
         queries, count = get_runtime(self.app).queries, table.partition_count
-        text = PlainTableCodec(table).store_key(key)
+        text = UnwindowedTableCodec(table).store_key(key)
         if not self._has_json_keyed_inputs(table, key, text):
             is_scattered = queries.is_scattered(table.name)
             return None if is_scattered else partition_for(to_record_key(text), count)
         chosen = partition_for(text, count)
         if queries.workers is None:  # Other workers cannot be queried.
-            return chosen if _is_partitioned_by_json(table) else None
+            return chosen if _is_partitioned_by_json_key(table) else None
         try:
             document = await queries.execute(StateQuery(table.name, to_record_key(text).decode()))
         except Unanswered:
@@ -122,7 +126,7 @@ class Router(FaustRouter):
         """Return whether all topics feeding a table encode this string key as JSON, with quotes."""
         runtime = get_runtime(self.app)
         described = cast("Mapping[str, Topic]", runtime.context.described)
-        topics = [described.get(name) for name in runtime.graph.get_feeding_topics(table)]
+        topics = [described.get(name) for name in runtime.graph.get_topics_that_update_table(table)]
         if to_record_key(text) is text or not topics:
             return False
         return all(
@@ -187,12 +191,15 @@ class Router(FaustRouter):
 
 
 def _encode_key(topic: Any, key: Any) -> bytes | None:
-    """Return a key as `Topic.send` writes it."""
+    """Encode a key in the same way as `Topic.send`."""
     return topic.codecs.encode_key(key) if topic.is_stock else topic.prepare_key(key, None)[0]
 
 
-def _is_partitioned_by_json(table: Any) -> bool:
-    """Return whether a sample of local entries is partitioned by the JSON form of the keys."""
+def _is_partitioned_by_json_key(table: Any) -> bool:
+    """Return whether a table appears to be partitioned by the JSON encoding of its keys.
+
+    The answer is based on a sample of this worker's entries.
+    """
     shape = create_row_decoder(table)
     return all(
         partition_for(shape.split_key(store_key).inner, table.partition_count) == number

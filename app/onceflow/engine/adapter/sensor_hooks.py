@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, cast
 from faust.sensors import Monitor, Sensor, SensorDelegate
 from faust.types import TP, AppT, SensorT
 
-from onceflow.engine.execution.sensor_errors import SensorGuard
-from onceflow.engine.execution.tracing import RecordSpan, RecordTracer, is_opentelemetry_sensor
+from onceflow.engine.execution.sensor_errors import SensorErrorGuard
+from onceflow.engine.execution.tracing import RecordTracer, RecordTraceSpan, is_opentelemetry_sensor
 from onceflow.engine.runtime.runtime import get_runtime
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def has_record_hooks(sensor: Any) -> bool:
-    """Return whether a sensor is called for each record of an agent."""
+    """Return whether a sensor overrides a hook that is called for every record."""
     cls = type(sensor)
     return cls is not Monitor and (
         cls.on_stream_event_in is not Sensor.on_stream_event_in
@@ -38,7 +38,7 @@ class GuardedSensor:
 
     def __init__(self, sensor: SensorT) -> None:
         self._sensor = sensor
-        self._guard = SensorGuard(sensor)
+        self._guard = SensorErrorGuard(sensor)
 
     def __getattr__(self, hook: str) -> Callable[..., Any]:
         guarded = vars(self)[hook] = partial(self._guard.call, self._call_hook, hook)
@@ -85,7 +85,7 @@ class SensorHooks:
         self._traces = traces
         self._stream = stream
         self._begun: list[tuple[RecordEvent, list[Any]]] = []
-        self._span: RecordSpan | None = None
+        self._span: RecordTraceSpan | None = None
 
     @classmethod
     def for_stream(cls, app: AppT, stream: StreamT) -> SensorHooks | None:

@@ -33,13 +33,13 @@ from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.execution.event import (
     FILTERED,
     AgentContextMarker,
+    CurrentRecordWeakRef,
     RecordEvent,
-    RecordRef,
     current_event_ref,
     get_inherited_send_args,
     track_unacknowledged,
 )
-from onceflow.engine.execution.gate import Cursor
+from onceflow.engine.execution.gate import SubscriptionCursor
 from onceflow.engine.execution.stream_reader import (
     AckMode,
     DeliveredRecords,
@@ -47,7 +47,7 @@ from onceflow.engine.execution.stream_reader import (
     InFlightBatch,
     StreamReader,
 )
-from onceflow.engine.execution.timestamp_propagation import InheritedTime
+from onceflow.engine.execution.timestamp_propagation import InheritedEventTime
 from onceflow.engine.execution.user_errors import reraise_interruption
 from onceflow.engine.runtime.runtime import get_punctuator, get_runtime
 from onceflow.engine.serde.schema_codec import check_forwarding_serializers
@@ -79,7 +79,7 @@ def _can_be_awaited(cls: type[Any]) -> bool:
 
 
 async def wait_until_cancelled() -> None:
-    """Wait until this actor is cancelled, because its attempt was aborted."""
+    """Block an agent instance of an aborted transaction until the engine cancels it."""
     await asyncio.get_running_loop().create_future()
 
 
@@ -129,7 +129,7 @@ class Stream(faust.Stream):
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **{**options, "loop": None})  # use the running event loop
         self.subscriptions: dict[str, Any] = {}
-        self.reader = StreamReader(self._get_last_delivery)
+        self.reader = StreamReader(self._get_last_delivered_records)
         self._turn_ends_s = 0.0
 
     def clone(self, **options: Any) -> StreamT:
@@ -138,7 +138,7 @@ class Stream(faust.Stream):
         Args:
             **options: Arguments of `faust.Stream` that differ in the copy.
         """
-        return self._share_reader(cast("Stream", super().clone(**options)))
+        return self._copy_reader_state_to(cast("Stream", super().clone(**options)))
 
     def get_active_stream(self) -> StreamT:
         """Return the last stream of the chain. Faust's version allocates lists and sets."""
@@ -147,7 +147,7 @@ class Stream(faust.Stream):
             stream = following
         return cast("StreamT", stream)
 
-    def _share_reader(self, stream: Stream) -> Stream:
+    def _copy_reader_state_to(self, stream: Stream) -> Stream:
         stream.subscriptions = self.subscriptions
         stream.reader.agent = self.reader.agent
         stream.reader.is_restarted = self.reader.is_restarted
@@ -161,21 +161,23 @@ class Stream(faust.Stream):
         return iterator
 
     def _set_current_event(self, event: EventT | None = None) -> None:
-        """Set the current event in Faust's own iteration over lists, channels and other streams.
+        """Set the current event while Faust iterates over a list, a channel or another stream.
 
-        Without an event the context stays as it is: sends and writes for values of a nested list
-        or stream belong to the record being processed.
+        If ``event`` is None, the current record stays unchanged. Sends and writes for the values of
+        a nested list or stream therefore belong to the record that is being processed.
         """
         self.current_event = event
         if event is not None:
             made = cast("faust.Event", event)
-            current_event_ref.set(RecordRef(made) if type(made) is RecordEvent else ref(made))
+            current_event_ref.set(
+                CurrentRecordWeakRef(made) if type(made) is RecordEvent else ref(made)
+            )
 
     def chain(self) -> list[Stream]:
-        """Return this stream and those that ``group_by`` and ``through`` derived from it."""
+        """Return this stream and the streams derived from it by ``group_by`` or ``through``."""
         return cast("list[Stream]", list(self._iter_ll_forwards()))
 
-    def _get_last_delivery(self) -> DeliveredRecords | None:
+    def _get_last_delivered_records(self) -> DeliveredRecords | None:
         event = self.current_event
         if type(event) is not RecordEvent:
             return None
@@ -201,7 +203,7 @@ class Stream(faust.Stream):
         return bool(await self.maybe_start())
 
     @property
-    def _acks(self) -> AckMode:
+    def _ack_mode(self) -> AckMode:
         return AckMode.AUTOMATIC if self.enable_acks else AckMode.MANUAL
 
     def _report_reader_exit(
@@ -242,10 +244,12 @@ class Stream(faust.Stream):
                 values = values_of(batch.run)
                 count = len(values)
                 while cursor.batch is batch:
-                    if gate.closed and not await gate.wait_for_admission(cursor, batch):
+                    if gate.closed and not await gate.wait_until_record_allowed(cursor, batch):
                         continue
                     index = cursor.index
-                    if punctuator is not None and punctuator.should_pause(cursor, batch, index):
+                    if punctuator is not None and punctuator.should_pause_for_callbacks(
+                        cursor, batch, index
+                    ):
                         await punctuator.fire_callbacks_or_wait()
                         continue
                     attempt_id = batch.attempt_id
@@ -260,7 +264,7 @@ class Stream(faust.Stream):
                         cursor.in_progress -= 1
                         continue
                     event = RecordEvent(channel, batch, index, value)
-                    set_current(RecordRef(event))
+                    set_current(CurrentRecordWeakRef(event))
                     self.current_event = event
                     if hooks:
                         hooks.on_records_in([event])
@@ -289,7 +293,7 @@ class Stream(faust.Stream):
         except StopAsyncIteration:
             return
         finally:
-            self._report_reader_exit([event] if event is not None else [], self._acks, task)
+            self._report_reader_exit([event] if event is not None else [], self._ack_mode, task)
             if hooks:
                 hooks.on_records_out(is_done=event is None or event.acked)
             await self._stop_reading(channel, started_here=started_here)
@@ -372,11 +376,11 @@ class Stream(faust.Stream):
                     continue
                 batch, start, stop = sliced
                 event = RecordEvent(channel, batch, start, None)
-                current_event_ref.set(RecordRef(event))
+                current_event_ref.set(CurrentRecordWeakRef(event))
                 self.current_event = event
-                self._set_culprit_range(event, stop)
+                self._set_failure_offset_range(event, stop)
                 stop, made = process(event, stop)
-                self._set_culprit_range(event, stop)
+                self._set_failure_offset_range(event, stop)
                 channel.cursor.index = stop
                 if stop == len(batch.run.offsets):
                     channel.cursor.finish_batch(batch)
@@ -397,17 +401,19 @@ class Stream(faust.Stream):
                 hooks.on_records_out(is_done=event is None or event.acked)
             await self._stop_reading(channel, started_here=started_here)
 
-    def _set_culprit_range(self, event: RecordEvent, stop: int) -> None:
-        """Set the records that a failure would be attributed to: from ``event`` up to ``stop``."""
+    def _set_failure_offset_range(self, event: RecordEvent, stop: int) -> None:
+        """Mark the records from ``event`` up to ``stop`` as the cause of any agent failure."""
         batch, start = event.batch, event.index
         offsets = batch.run.offsets
         self.reader.delivered_range = FailureOffsetRange(
             batch.partition, offsets[start], offsets[stop - 1] + 1, stop - start
         )
 
-    async def _next_record_slice(self, cursor: Cursor) -> tuple[InFlightBatch, int, int] | None:
+    async def _next_record_slice(
+        self, cursor: SubscriptionCursor
+    ) -> tuple[InFlightBatch, int, int] | None:
         """Return the next batch, and the index range of its records that may be processed now."""
-        if any(not self._is_envelope_processor(p) for p in self._processors):
+        if any(not self._is_request_unwrapper(p) for p in self._processors):
             message = (
                 "batches() cannot be combined with filter(), group_by(), through(), echo() or "
                 "ahead=, which work on single values. No record of this batch was processed. "
@@ -417,17 +423,17 @@ class Stream(faust.Stream):
         batch = await cursor.next_batch()
         start, stop = cursor.index, len(batch.run.offsets)
         if cursor.gate.closed:
-            if not await cursor.gate.wait_for_admission(cursor, batch):
+            if not await cursor.gate.wait_until_record_allowed(cursor, batch):
                 return None
-            stop = cursor.gate.find_admitted_end(batch)
+            stop = cursor.gate.find_batch_read_limit(batch)
         punctuator = get_punctuator(self.app)
-        if punctuator is not None and punctuator.should_pause(cursor, batch, start):
+        if punctuator is not None and punctuator.should_pause_for_callbacks(cursor, batch, start):
             await punctuator.fire_callbacks_or_wait()
             return None
         cursor.in_progress += 1
         return batch, start, stop
 
-    def _is_envelope_processor(self, processor: Any) -> bool:
+    def _is_request_unwrapper(self, processor: Any) -> bool:
         return isinstance(processor, MethodType) and processor.__func__ is _UNWRAP
 
     async def _finish_record_slice(self, event: RecordEvent) -> None:
@@ -552,7 +558,7 @@ class Stream(faust.Stream):
         handed_out: list[RecordEvent] = []
         hooks = SensorHooks.for_stream(self.app, self)
         try:
-            async for events in buffer.iterate_lists():
+            async for events in buffer.iterate_event_lists():
                 handed_out = events
                 self.reader.delivered_range = FailureOffsetRange(
                     events[0].batch.partition, events[0].offset, events[-1].offset + 1, len(events)
@@ -686,21 +692,21 @@ class Stream(faust.Stream):
         """Repartition records in bulk. Return False if the next one needs individual handling."""
         channel, processors = cast("Topic", self.channel), self._processors
         if not (
-            all(map(self._is_envelope_processor, processors[:-1]))
+            all(map(self._is_request_unwrapper, processors[:-1]))
             and repartitioner.can_forward_in_bulk(batch)
         ):
             return False
         cursor, punctuator = channel.cursor, get_punctuator(self.app)
         start = cursor.index
-        if punctuator is not None and punctuator.should_pause(cursor, batch, start):
+        if punctuator is not None and punctuator.should_pause_for_callbacks(cursor, batch, start):
             await punctuator.fire_callbacks_or_wait()
             return True
         stop, keys, values, times_ms = repartitioner.rekey_records(batch, start)
         if stop == start:
             return False
         event = self.current_event = RecordEvent(channel, batch, start, None)
-        current_event_ref.set(RecordRef(event))
-        self._set_culprit_range(event, stop)
+        current_event_ref.set(CurrentRecordWeakRef(event))
+        self._set_failure_offset_range(event, stop)
         cursor.in_progress += 1
         cursor.index = stop
         if stop == len(batch.run.offsets):
@@ -709,7 +715,7 @@ class Stream(faust.Stream):
         while done < len(keys):
             some = slice(done, None)
             done += sender.send_batch(
-                name, keys[some], values[some], times_ms[some], time_class=InheritedTime
+                name, keys[some], values[some], times_ms[some], time_class=InheritedEventTime
             )
             await asyncio.sleep(0)
         self.events_total += done
@@ -750,7 +756,7 @@ class Stream(faust.Stream):
         if channel_it is None:
             channel_it = aiter(target)
             self.subscriptions[name] = channel_it
-        derived = self._share_reader(cast("Stream", self._chain(channel=channel_it)))
+        derived = self._copy_reader_state_to(cast("Stream", self._chain(channel=channel_it)))
 
         def start_forwarding(processor: Any) -> None:
             self.add_processor(processor)
@@ -773,6 +779,9 @@ class Stream(faust.Stream):
             self._passive = False
 
     async def _halt_after_abort(self) -> None:
-        """Block an agent's actor after an abort until it is replaced. Other streams continue."""
+        """Block an agent instance after an abort, until a new instance replaces it.
+
+        Streams that are not read by an agent continue.
+        """
         if self.reader.is_restarted:
             await wait_until_cancelled()

@@ -15,12 +15,12 @@ import faust
 
 from onceflow.engine.execution.event import (
     FILTERED,
+    CurrentRecordWeakRef,
     RecordEvent,
-    RecordRef,
     current_event_ref,
     track_unacknowledged,
 )
-from onceflow.engine.execution.gate import CollectedRecords
+from onceflow.engine.execution.gate import BufferedTakeRecords
 from onceflow.engine.execution.stream_reader import InFlightBatch, StreamReader
 from onceflow.engine.runtime.runtime import get_punctuator, get_runtime
 from onceflow.ids import AttemptId, Partition
@@ -31,11 +31,12 @@ if TYPE_CHECKING:
 
 @dataclass(eq=False)
 class TakeBuffer:
-    """Collects unread records per partition for one stream.
+    """Collects the records for one stream's ``take()``, in one list per partition.
 
     Fields:
-        held: collected records per partition. The cursor's ``collected`` has the same objects; if
-            one is missing there, it belongs to an aborted attempt or a lost partition.
+        held: the collected records of each partition. The cursor's ``collected`` holds the same
+            lists. A list that is missing there belongs to an aborted transaction or to a lost
+            partition.
     """
 
     stream: faust.Stream
@@ -49,23 +50,26 @@ class TakeBuffer:
         self.decode, self.values_of = self.channel.reading()
         self.cursor = self.channel.cursor
         self.gate = self.cursor.gate
-        self.held: dict[Partition, CollectedRecords] = {}
+        self.held: dict[Partition, BufferedTakeRecords] = {}
         self.attempt_id: AttemptId = self.gate.attempt_id
 
-    async def iterate_lists(self) -> AsyncGenerator[list[RecordEvent], None]:
-        """Yield lists of events; the caller passes each to `ack_events` or `defer_acks`."""
+    async def iterate_event_lists(self) -> AsyncGenerator[list[RecordEvent], None]:
+        """Yield lists of events for ``take()``.
+
+        The caller must pass each list to `ack_events` or to `defer_acks`.
+        """
         punctuator = get_punctuator(self.stream.app)
         while not self.stream.should_stop:
             if self.attempt_id is not self.gate.attempt_id:
                 self._drop_stale_lists()
-            partition = self._find_due_partition()
+            partition = self._find_partition_to_deliver()
             if partition is None:
                 try:
                     await self._collect_records()
                 except StopAsyncIteration:
                     return  # the subscription ended
                 continue
-            if punctuator and punctuator.should_pause(
+            if punctuator and punctuator.should_pause_for_callbacks(
                 self.cursor, *self.held[partition].records[0]
             ):
                 await punctuator.fire_callbacks_or_wait()
@@ -84,7 +88,7 @@ class TakeBuffer:
             track_unacknowledged(event)
 
     def _drop_stale_lists(self) -> None:
-        """Drop the lists of an aborted attempt or a lost partition."""
+        """Drop the records collected in an aborted transaction or from a lost partition."""
         for partition, collected in list(self.held.items()):
             if collected not in self.cursor.collected:
                 del self.held[partition]
@@ -100,7 +104,7 @@ class TakeBuffer:
             return 0
         return sum(1 for batch, index in held if batch.run.offsets[index] < limit)
 
-    def _find_due_partition(self) -> Partition | None:
+    def _find_partition_to_deliver(self) -> Partition | None:
         """Return a partition whose list is full, overdue, or needed for a commit."""
         now_s = asyncio.get_running_loop().time()
         for partition, collected in self.held.items():
@@ -118,13 +122,17 @@ class TakeBuffer:
         return None
 
     async def _collect_records(self) -> None:
-        """Move unread records into the lists, or wait for records, a deadline or the gate."""
-        batch = self.cursor.ready_batch()
+        """Move unread records into the per-partition lists.
+
+        If no record can be collected, wait until records arrive, a list times out, or processing
+        resumes after a commit.
+        """
+        batch = self.cursor.get_readable_batch()
         if batch is not None and batch.attempt_id is not self.gate.attempt_id:
             self.cursor.drop_batch(batch)
             return
-        if batch is None or (self.gate.closed and not self._is_below_gate_limit(batch)):
-            if batch is not None and self.cursor.requeue_if_at_limit(batch):
+        if batch is None or (self.gate.closed and not self._is_below_commit_offset_limit(batch)):
+            if batch is not None and self.cursor.requeue_if_at_commit_limit(batch):
                 return
             self.gate.mark_reader_idle(self.cursor)
             await self._wait_for_records()
@@ -132,7 +140,7 @@ class TakeBuffer:
         collected = self.held.get(batch.partition)
         if collected is None:
             due_s = asyncio.get_running_loop().time() + (self.within_s or 0.0)
-            collected = self.held[batch.partition] = CollectedRecords(batch.partition, due_s)
+            collected = self.held[batch.partition] = BufferedTakeRecords(batch.partition, due_s)
             self.cursor.collected.append(collected)
         capacity = max(self.max_size - len(collected.records), 1)
         stop = min(len(batch.run.offsets), self.cursor.index + capacity)
@@ -141,7 +149,7 @@ class TakeBuffer:
         if stop == len(batch.run.offsets):
             self.cursor.finish_batch(batch)
 
-    def _is_below_gate_limit(self, batch: InFlightBatch) -> bool:
+    def _is_below_commit_offset_limit(self, batch: InFlightBatch) -> bool:
         limit = self.gate.limits.get(batch.partition)
         return limit is not None and batch.run.offsets[self.cursor.index] < limit
 
@@ -183,7 +191,7 @@ class TakeBuffer:
         if events:
             # The last record that was decoded may have been filtered out.
             self.stream.current_event = events[-1]
-            current_event_ref.set(RecordRef(events[-1]))
+            current_event_ref.set(CurrentRecordWeakRef(events[-1]))
             self.stream.events_total += len(events)
         self.gate.signal_progress()
         return events
@@ -196,7 +204,7 @@ class TakeBuffer:
             failures.on_decode_error(self.channel, batch, index, error)
             return None
         event = RecordEvent(self.channel, batch, index, value)
-        current_event_ref.set(RecordRef(event))
+        current_event_ref.set(CurrentRecordWeakRef(event))
         self.stream.current_event = event
         event.value = await self.process(value)
         if event.value is FILTERED:

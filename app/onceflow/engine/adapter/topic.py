@@ -1,4 +1,4 @@
-"""Topics whose subscriptions read batches, and whose sends join the epoch."""
+"""The engine's version of Faust's topic: it reads batches and sends transactionally."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from onceflow.engine.clients.context import get_context
 from onceflow.engine.clients.key_quoting import get_key_quoting
 from onceflow.engine.clients.topic_creation import TopicCreationPlan, get_topic_plans
 from onceflow.engine.execution.event import RecordEvent, current_record
-from onceflow.engine.execution.subscription import Subscription
+from onceflow.engine.execution.subscription import SubscribedTopic
 from onceflow.engine.intake.schema_prefetch import register_registry_codecs
-from onceflow.engine.output.pending_sends import AcceptedSend
+from onceflow.engine.output.pending_sends import AcceptedSendResult
 from onceflow.engine.output.send_validation import (
     check_key_and_value_encoded,
     check_topic_name,
     wrap_encoding_error,
 )
-from onceflow.engine.output.sender import Sender, can_send_batch, sender_of
+from onceflow.engine.output.sender import OutputRecordSender, can_send_batch, get_sender
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.key_codecs import is_typed_key_without_serializer
-from onceflow.engine.serde.schema_codec import TopicSchemas, get_schema_aware_codec
+from onceflow.engine.serde.schema_codec import TopicSchemaSerdes, get_schema_aware_codec
 from onceflow.errors import (
     ConfigError,
     OutsideRecord,
@@ -87,7 +87,7 @@ def register_topic_plan(topic: Topic) -> None:
             plans[name] = plan
 
 
-class Topic(Subscription):
+class Topic(SubscribedTopic):
     """A Kafka topic with the codecs for its keys and values. `App.topic` returns it.
 
     Pass a topic to `App.agent` to consume it, and call `send` to produce to it.
@@ -101,7 +101,7 @@ class Topic(Subscription):
     """
 
     join_tables: tuple[Any, ...] = ()
-    _sender: Sender | None = None
+    _sender: OutputRecordSender | None = None
 
     def __init__(self, app: AppT, **options: Any) -> None:
         if options.get("pattern") is not None:
@@ -223,7 +223,7 @@ class Topic(Subscription):
             )
         except (TypeError, StaleAttempt) as error:
             check_key_and_value_encoded(name, key_bytes, value_bytes)
-            sent = self._get_record_app_sender(error).send(
+            sent = self._get_calling_app_sender(error).send(
                 name, key_bytes, value_bytes, partition, timestamp, headers, delivery=delivery
             )
         except ProducerFull:
@@ -237,7 +237,7 @@ class Topic(Subscription):
                 *record, key_serializer="raw", value_serializer="raw", callback=callback
             )
             sender.link_message_future(sent, message)
-        if sent.__class__ is not AcceptedSend:
+        if sent.__class__ is not AcceptedSendResult:
             await sender.pace.throttle(cast("asyncio.Future[RecordMetadata]", sent))
         return sent
 
@@ -298,7 +298,7 @@ class Topic(Subscription):
             left_ms = None if times_ms is None else times_ms[done:]
             done += sender.send_batch(name, key_rows[done:], rows[done:], left_ms)
             if done == len(rows):
-                return [AcceptedSend(name, None)] * done
+                return [AcceptedSendResult(name, None)] * done
             await asyncio.sleep(0)
 
     def send_soon(self, **record: Any) -> FutureMessage:  # pyright: ignore[reportIncompatibleMethodOverride] - all are passed on
@@ -332,7 +332,7 @@ class Topic(Subscription):
 
     @property
     def accepts_encoded_records(self) -> bool:
-        """Whether encoded records can be sent here as they are, without waiting for anything."""
+        """Whether already encoded records can be sent to this topic unchanged and immediately."""
         return (
             self.is_stock
             and not (self._has_named_keys or self._is_quoting_unknown)
@@ -373,7 +373,7 @@ class Topic(Subscription):
         if partition is not None:
             await topic_creator.require_partition(name, partition)
 
-    async def _ensure_schemas(self, schemas: TopicSchemas, key: Any, value: Any) -> None:
+    async def _ensure_schemas(self, schemas: TopicSchemaSerdes, key: Any, value: Any) -> None:
         """Wait until the Schema Registry has the schemas of a key and a value."""
         try:
             await schemas.prepare_writers(key, value)
@@ -385,13 +385,14 @@ class Topic(Subscription):
             await asyncio.sleep(RETRY_S)
             # If the agent catches the error and continues, its epoch must not be committed.
             inbox = runtime.inbox
-            inbox.post(ev.SendFailed(inbox.machine.commit_epoch, ev.SendFailure.ABORTABLE))
+            inbox.post(ev.SendFailed(inbox.machine.commit_epoch, ev.SendFailureKind.ABORTABLE))
             raise TransactionAborted(str(error)) from error
 
-    def _get_record_app_sender(self, error: Exception) -> Sender:
-        """Return the sender of the other app whose record is being processed.
+    def _get_calling_app_sender(self, error: Exception) -> OutputRecordSender:
+        """Return the sender to use when an agent of another app sends to this topic.
 
-        If no record of another app is being processed, ``error`` is raised again.
+        The send must join the transaction of that other app. If no record of another app is being
+        processed, raise ``error`` again.
         """
         record = current_record()
         if record is None or record.app is self.app:
@@ -404,7 +405,7 @@ class Topic(Subscription):
                 "sent. Send with delivery='at_least_once', which produces a duplicate if the "
                 "record is reprocessed."
             )
-        return sender_of(app)
+        return get_sender(app)
 
     def serialize_record(
         self,
@@ -422,7 +423,10 @@ class Topic(Subscription):
         return key_bytes, value_bytes, opened
 
     async def resolve_key_quoting(self) -> None:
-        """Wait until it is known whether this app writes typed keys with or without JSON quotes."""
+        """Determine whether this topic's keys are written with or without JSON quotes.
+
+        This concerns typed keys, such as a `UUID`.
+        """
         if self._is_quoting_unknown:
             await get_key_quoting(self.app).resolve_format(str(self))
             self._is_quoting_unknown = False
@@ -445,7 +449,7 @@ class Topic(Subscription):
         return super().prepare_value(value, value_serializer, schema, headers)
 
     @property
-    def sender(self) -> Sender:
+    def sender(self) -> OutputRecordSender:
         """The app's sender, cached."""
         if self._sender is None:
             self._sender = get_runtime(self.app).sender
@@ -494,10 +498,10 @@ class Topic(Subscription):
         topic_creator = self.sender.topic_creator
         for name in self.topics:
             if name == self.app.conf.id + LEADER_SUFFIX:
-                continue  # `Runtime.declare_topics` creates it, concurrently with the others.
+                continue  # `EngineRuntime.declare_topics` creates it, concurrently with the others.
             if self.internal:
                 clients = get_runtime(self.app).clients
-                await clients.retry_transient(
+                await clients.retry_transient_errors(
                     partial(topic_creator.declare_internal_topic, name), clients.retry_until_s
                 )
             else:

@@ -21,8 +21,8 @@ from onceflow.engine.adapter.faust_settings import (
 )
 from onceflow.engine.adapter.replies import ReplyConsumer, ReplyReader
 from onceflow.engine.adapter.topic import TopicArguments, build_topic_config
-from onceflow.engine.commit.membership import FaustHooks
-from onceflow.engine.runtime.runtime import Runtime
+from onceflow.engine.commit.membership import FaustRebalanceCallbacks
+from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.errors import ConfigError, TopologyError
 from onceflow.kafka.partitioner import partition_for
 from onceflow.limits import PRODUCER_STOP_S
@@ -45,7 +45,7 @@ class Producer(FaustProducer):
     """
 
     def __init__(self, transport: Any, *args: Any, **options: Any) -> None:
-        self.runtime: Runtime = transport.runtime
+        self.runtime: EngineRuntime = transport.runtime
         super().__init__(transport, *args, **options)
 
     async def on_start(self) -> None:
@@ -57,7 +57,7 @@ class Producer(FaustProducer):
             self.runtime.bind_log_context()
         signal = cast("Any", self.app).on_produce_message
         if (traces := self.runtime.tracing.start()) is not None:
-            signal.connect(traces.propagate)
+            signal.connect(traces.add_trace_headers)
         if any(True for _ in signal.iter_receivers(self.app)):
             self.runtime.sender.announce = signal.send
 
@@ -131,7 +131,7 @@ class Producer(FaustProducer):
             replication_factor=self.runtime.topic_creator.replication_factor(replication),
             config=build_topic_config(described),
         )
-        self.runtime.topic_creator.mark_existing(topic, description)
+        self.runtime.topic_creator.mark_topic_existing(topic, description)
 
     def key_partition(self, topic: str, key: bytes | None) -> TP:
         """Return the partition of a key: murmur2, as in Java's producer."""
@@ -155,11 +155,11 @@ class Producer(FaustProducer):
     async def on_rebalance(
         self, assigned: set[TP], revoked: set[TP], newly_assigned: set[TP]
     ) -> None:
-        """Do nothing: the engine's takeover claims assigned partitions."""
+        """Do nothing: the engine itself takes over newly assigned partitions."""
 
 
 class Transport(FaustTransport):
-    """Creates the `Runtime` of an app and the services that share it."""
+    """Creates the `EngineRuntime` of an app and the services that share it."""
 
     Consumer = Consumer
     Producer = Producer
@@ -169,7 +169,7 @@ class Transport(FaustTransport):
 
     def __init__(self, url: list[URL], app: AppT, loop: Any = None) -> None:
         super().__init__(url, app, loop)
-        self.runtime = Runtime(
+        self.runtime = EngineRuntime(
             app,
             _resolve_bootstrap_servers(url),
             load_settings(app, url),
@@ -183,7 +183,7 @@ class Transport(FaustTransport):
     def create_consumer(self, callback: Any, **options: Any) -> Any:
         """Create the app's consumer, and give the engine its callbacks."""
         consumer = cast("Consumer", super().create_consumer(callback, **options))
-        self.runtime.membership.hooks = FaustHooks(
+        self.runtime.membership.hooks = FaustRebalanceCallbacks(
             assigned=consumer.on_group_assigned,
             assignments_applied=consumer.wait_for_assignment,
             revoked=consumer.on_group_revoked,
@@ -199,9 +199,10 @@ class Transport(FaustTransport):
 
 
 def _resolve_bootstrap_servers(url: list[URL]) -> str:
-    """Return the bootstrap servers from ``ONCEFLOW_BROKER``, or else from the app's URLs.
+    """Return the Kafka bootstrap servers.
 
-    Faust's own variable takes precedence: Faust has already put it in place of the program's URL.
+    ``ONCEFLOW_BROKER`` overrides the app's broker URLs, unless Faust's own environment variable for
+    the broker is set. In that case Faust has already replaced the URLs with that variable's value.
     """
     chosen = os.environ.get(BROKER_VARIABLE)
     if chosen and FAUST_BROKER_VARIABLE not in os.environ:

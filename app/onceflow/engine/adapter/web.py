@@ -1,7 +1,7 @@
-"""Faust's web server for an app's views, for several workers on one host.
+"""Adapts Faust's web server so that several workers can run on one host.
 
-A port that the user set has to be free. If the default port is taken, the next free one is used and
-logged, as for the status page, if the app has views of its own.
+A port that the user sets must be free. If the default port is taken and the app has its own views,
+the worker uses the next free port and logs it. The status page does the same.
 """
 
 from __future__ import annotations
@@ -51,7 +51,10 @@ class Web(aiohttp.Web):
 
 
 def set_web_port(app: AppT, port: int) -> None:
-    """Set the port of the web server, and change the worker's URL unless the app has set it."""
+    """Set the port of the web server.
+
+    The worker's URL is updated too, unless the app has set that URL explicitly.
+    """
     conf = app.conf
     changed: dict[str, object] = {"web_port": port}
     if not is_setting_explicit(app, "canonical_url"):

@@ -34,7 +34,7 @@ from onceflow.engine.runtime.repartition_names import (
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.environment import env, random_uuid
 from onceflow.errors import ConfigError, OnceflowError
-from onceflow.ids import SCHEME, new_incarnation
+from onceflow.ids import SCHEME, new_worker_instance_id
 from onceflow.limits import LEFT_TASKS_S
 from onceflow.name_suffix import INPUT_TOPICS_VARIABLE, SUFFIX_VARIABLE, has_name_suffix
 from onceflow.observe import logs
@@ -52,7 +52,10 @@ _PERMANENT_ERRORS = (
 """The import-time errors that recur at every start until the user's module is fixed."""
 
 PRINTED_MAX = 10_000
-"""The most characters buffered without a newline, for example from a progress bar."""
+"""The maximum number of printed characters that are buffered while no newline arrives.
+
+A progress bar, for example, may never print a newline.
+"""
 
 _NOT_UTF8_MESSAGE = "the source file is not encoded as UTF-8"
 
@@ -213,13 +216,18 @@ def import_app(path: str) -> Any:
 
 
 def print_inputs(path: str) -> None:
-    """Print the topics that an app only reads, in the format of `INPUT_TOPICS_VARIABLE`."""
+    """Print the app's input topics: the topics that it reads but never writes.
+
+    The output has the format of `INPUT_TOPICS_VARIABLE`.
+    """
     app = import_app(path)
     if app.conf.autodiscover:
         app.discover()
     graph = get_runtime(app).graph
-    read = set[str]().union(*[graph.get_connections(each).reads for each in app.agents.values()])
-    sys.stdout.write("\n" + ",".join(sorted(read - graph.get_sent_topics())))
+    read = set[str]().union(
+        *[graph.get_agent_topics_and_tables(each).reads for each in app.agents.values()]
+    )
+    sys.stdout.write("\n" + ",".join(sorted(read - graph.get_all_output_topics())))
 
 
 def _inspect_input_topics(path: str) -> str:
@@ -262,7 +270,7 @@ def reinitialize_after_fork(app: AppT) -> None:
     conf = app.conf
     if conf.broker[0].scheme == SCHEME:
         runtime = get_runtime(app)
-        runtime.context.incarnation = new_incarnation(env.token_bytes)
+        runtime.context.incarnation = new_worker_instance_id(env.token_bytes)
         runtime.context.settings = load_settings(app, conf.broker)
     if not is_setting_explicit(app, "reply_to"):
         set_without_warning(conf, "reply_to", f"{conf.reply_to_prefix}{random_uuid()}")
@@ -290,7 +298,7 @@ def run(
     app = import_app(app_path)
     scheme = app.conf.broker[0].scheme
     if scheme != SCHEME:
-        _warn_plain_faust(app.conf.id, scheme, until)
+        _warn_engine_not_enabled(app.conf.id, scheme, until)
         if datadir is not None:
             set_without_warning(app.conf, "datadir", datadir)
         return _execute_worker(app.Worker(loglevel=loglevel))
@@ -318,8 +326,12 @@ def _execute_worker(worker: Any) -> int:
     return 0
 
 
-def _warn_plain_faust(app_id: str, scheme: str, until: WorkerExitCondition) -> None:
-    """Warn that the app runs on plain Faust, or raise `ConfigError` for a bounded run."""
+def _warn_engine_not_enabled(app_id: str, scheme: str, until: WorkerExitCondition) -> None:
+    """Warn that the app runs on plain Faust, without exactly-once processing.
+
+    Raises:
+        ConfigError: a bounded run was requested, which plain Faust does not support.
+    """
     advice = f"Its broker URL starts with {scheme}://; change it to {SCHEME}://host:port."
     if until is not WorkerExitCondition.STOPPED:
         raise ConfigError(
@@ -332,9 +344,10 @@ def _warn_plain_faust(app_id: str, scheme: str, until: WorkerExitCondition) -> N
 def resolve_repartition_topic_names(
     app: Any, broker: str | None = None, command: Sequence[str] = ()
 ) -> None:
-    """Use the names of existing repartition topics, which a blue/green upgrade may change.
+    """Make the app use the names of the repartition topics that already exist in Kafka.
 
-    This is needed if the worker may have been started without the setting ``after=``.
+    These names depend on the blue/green upgrade setting ``after=``. The lookup is needed because
+    the worker may have been started without that setting.
     """
     if app.conf.broker[0].scheme != SCHEME:
         return

@@ -17,7 +17,7 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.client_factories import AdminAccess
+    from onceflow.engine.clients.client_factories import AdminClientProvider
     from onceflow.kafka.admin import ConsumerGroupInfo
 
 log = EventLogger(__name__)
@@ -29,9 +29,12 @@ DENIED_BACKOFF_S: Final = 600.0
 
 
 class OptionalBrokerFeatures:
-    """Sends the broker requests that a worker can do without. They raise only `Unreachable`."""
+    """Sends optional broker requests, and tolerates brokers that deny them.
 
-    def __init__(self, clients: AdminAccess) -> None:
+    The methods raise no error other than `Unreachable`.
+    """
+
+    def __init__(self, clients: AdminClientProvider) -> None:
         self._clients = clients
         self._denied_until_s: dict[tuple[BrokerFeature, frozenset[str]], float] = {}
         self._reported: set[BrokerFeature] = set()

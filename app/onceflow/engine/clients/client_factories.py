@@ -15,7 +15,7 @@ from onceflow.kafka.blocking_requests import SharedAdminClient
 from onceflow.kafka.changelog_reader import ReaderPool, fetch_next_timestamps
 from onceflow.kafka.configuration import ClientConfig, ClientHooks
 from onceflow.kafka.hanging_transactions import BlockedPartitionsReport, find_blocked_partitions
-from onceflow.kafka.idempotent_producer import PlainProducer
+from onceflow.kafka.idempotent_producer import NonTransactionalProducer
 from onceflow.kafka.offsets import CommittedOffsetReader
 from onceflow.kafka.producer import TransactionalProducer
 from onceflow.limits import TAKEOVER_RETRY_S
@@ -31,13 +31,15 @@ log = EventLogger(__name__)
 
 
 class ClientFactories(NamedTuple):
-    """The functions that create clients; the topology driver replaces them with in-memory fakes.
+    """The functions that create Kafka clients.
+
+    In tests, the topology driver replaces them with functions that create in-memory fakes.
 
     ``next_timestamps`` creates a short-lived client; ``describe_group`` uses an existing one.
     """
 
     admin: Callable[[ClientConfig], KafkaAdmin]
-    plain: Callable[[ClientConfig], PlainProducer]
+    plain: Callable[[ClientConfig], NonTransactionalProducer]
     transactional: Callable[[ClientConfig, str, int, ClientHooks], TransactionalProducer]
     offsets: Callable[[ClientConfig], CommittedOffsetReader]
     readers: Callable[[ClientConfig, SharedAdminClient], ReaderPool]
@@ -52,13 +54,14 @@ class ClientFactories(NamedTuple):
 
 
 KAFKA_FACTORIES = ClientFactories(
-    KafkaAdmin, PlainProducer, TransactionalProducer, CommittedOffsetReader, ReaderPool
+    KafkaAdmin, NonTransactionalProducer, TransactionalProducer, CommittedOffsetReader, ReaderPool
 )
 
 
-class AdminAccess:
-    """Provides the Kafka admin client and retries failed requests. Helpers of `KafkaClients` depend
-    only on this base class.
+class AdminClientProvider:
+    """Provides the Kafka admin client, and retries failed requests.
+
+    This is the base class of `KafkaClients`. The helpers of that class depend only on this base.
 
     Attributes:
         config: The addresses and options of Kafka.
@@ -77,11 +80,11 @@ class AdminAccess:
             self._admin = self.factories.admin(self.config)
         return self._admin
 
-    def renew_admin(self) -> None:
-        """Discard the admin client after a command closed it; the next use creates one."""
+    def discard_closed_admin_client(self) -> None:
+        """Discard the closed admin client, so that the next use creates a new client."""
         self._admin = None
 
-    async def retry_transient(
+    async def retry_transient_errors(
         self, request: Callable[[], Awaitable[T]], until_s: float = math.inf
     ) -> T:
         """Run a request, retrying transient errors until the monotonic time ``until_s``."""

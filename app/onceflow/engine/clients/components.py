@@ -1,4 +1,4 @@
-"""Gives objects that Faust or the user instantiates access to the engine of their app.
+"""Lets tables, topics and codecs look up the engine components of their app.
 
 Tables, topics and codecs receive only the app, so they look up their collaborators here, by type.
 All other components receive theirs as constructor arguments in `runtime.wiring`.
@@ -15,7 +15,7 @@ _Component = TypeVar("_Component")
 
 
 class ComponentRegistry(dict[type, object]):
-    """The components of one app's engine that can be looked up, by their class."""
+    """A registry in which an app's engine components are looked up by class."""
 
     def register(self, *components: object) -> None:
         """Make components available under their own classes."""
@@ -30,6 +30,6 @@ class _EngineTransport(Protocol):
     components: ComponentRegistry
 
 
-def components_of(app: AppT) -> ComponentRegistry:
+def get_component_registry(app: AppT) -> ComponentRegistry:
     """Return the components of an app whose broker is ``onceflow://``."""
     return cast("_EngineTransport", app.transport).components

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from mode import Worker
 
-from onceflow.decisions.commit.takeover import ResetPolicy
-from onceflow.decisions.event_time.watermarks import IdleTimeout
+from onceflow.decisions.commit.takeover import OffsetResetPolicy
+from onceflow.decisions.event_time.watermarks import PartitionIdleTimeout
 from onceflow.decisions.rescale import RescaleStage, RescaleState
-from onceflow.engine.clients.components import components_of
-from onceflow.engine.clients.faust_internals import runs_event_loop
+from onceflow.engine.clients.components import get_component_registry
+from onceflow.engine.clients.faust_internals import is_event_loop_run_by_worker
 from onceflow.engine.clients.upgrade_role import UpgradeState
 from onceflow.environment import env
 from onceflow.errors import (
@@ -32,7 +32,7 @@ from onceflow.observe.health import WorkerHealth, WorkerState
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.metrics import WorkerMetrics
-from onceflow.observe.status_snapshot import WorkerStatusBoard
+from onceflow.observe.status_snapshot import WorkerStatusTracker
 from onceflow.safe_text import format_error_message
 from onceflow.schemas.registry import RegistryClient
 from onceflow.schemas.schema_cache import SchemaCache
@@ -46,13 +46,17 @@ if TYPE_CHECKING:
 log = EventLogger(__name__)
 
 RECENT_ERROR_S = 60.0
-"""How long the last error is reported as the cause of a stall. A persistent error recurs sooner,
-because the longest call timeout is 30 s.
+"""How long the last Kafka error continues to be reported as the cause of a stall.
+
+A persistent error recurs within this time, because no call has a timeout above 30 s.
 """
 
 DENIAL_S_MAX = 30.0
-"""How long a running worker retries a missing ACL or topic: the time that librdkafka allows for
-metadata to reach all brokers (``topic.metadata.propagation.max.ms``)."""
+"""How long a running worker retries a request that fails on a missing ACL or topic.
+
+The value is the time that librdkafka allows for metadata to reach all brokers
+(``topic.metadata.propagation.max.ms``).
+"""
 
 
 def wall_ms() -> int:
@@ -87,10 +91,11 @@ class TransientErrorTracker:
         self._first_denial_s = self._last_denial_s = float("-inf")
 
     def is_transient(self, error: BaseException) -> bool:
-        """Return whether a Kafka error should be retried; call it for every occurrence.
+        """Return whether a Kafka error should be retried.
 
-        A missing ACL or topic is transient for a worker that has committed, until such errors have
-        kept recurring for `DENIAL_S_MAX`.
+        An error about a missing ACL or topic is retried only if the worker has committed before,
+        and only until such errors have recurred for `DENIAL_S_MAX`. To measure that time, call this
+        method for every error.
         """
         if not isinstance(error, ConfigError) or error.is_lasting or not self.has_committed:
             return isinstance(error, Unreachable)
@@ -194,11 +199,11 @@ class WorkerContext:
         self.metrics = WorkerMetrics()
         self.transient_errors = TransientErrorTracker()
         self.health = WorkerHealth()
-        self.status_board = WorkerStatusBoard(self.health)
+        self.status_board = WorkerStatusTracker(self.health)
         self.partition_counts: dict[str, int] = {}
         self.joins: list[DeclaredJoin] = []
         self.repartition_topics: set[str] = set()
-        self.idle_timeouts: dict[str, IdleTimeout] = {}
+        self.idle_timeouts: dict[str, PartitionIdleTimeout] = {}
         self.other_names: dict[str, str] = {}
         self.has_predecessor = False
         self.pending_repartitions: set[str] = set()
@@ -224,7 +229,7 @@ class WorkerContext:
         self.metrics.update(catalogue.LATE_RECORDS, records, store)
         self._late[store] += records
 
-    def take_late_counts(self) -> Counter[str]:
+    def pop_late_record_counts(self) -> Counter[str]:
         """Return how many records were late since the last call, by table or aggregate."""
         late, self._late = self._late, Counter()
         return late
@@ -235,17 +240,21 @@ class WorkerContext:
         root = self.app.beacon.root
         if root is None or not isinstance(root.data, Worker):
             return True
-        return not runs_event_loop(root.data)
+        return not is_event_loop_run_by_worker(root.data)
 
     @property
     def is_rescale_moving_state(self) -> bool:
-        """Whether a rescale is holding back partitions until the table entries have moved."""
+        """Whether a rescale has added partitions that must not be read yet.
+
+        The new partitions wait until the table entries have been moved to them.
+        """
         return self.rescale is not None and self.rescale.stage is RescaleStage.SETTLING
 
     @property
     def has_other_version(self) -> bool:
-        """Whether another version of the application may exist. Its agents have the same names, so
-        internal topic names must include the app id.
+        """Whether another version of the application may exist in a blue/green upgrade.
+
+        Both versions have the same agent names, so internal topic names must include the app id.
         """
         predecessor = self.upgrade.version_info.after or self.settings.predecessor
         return has_name_suffix() or self.has_predecessor or bool(predecessor)
@@ -282,8 +291,12 @@ class WorkerContext:
         counts = self.partition_counts.items()
         return frozenset(Partition(topic, number) for topic, n in counts for number in range(n))
 
-    def exclude_frozen_tables(self, sources: list[_NamedT]) -> list[_NamedT]:
-        """Filter out the tables, aggregates and joins that a standby does not compute."""
+    def exclude_read_only_tables(self, sources: list[_NamedT]) -> list[_NamedT]:
+        """Return only the tables, aggregates and joins that this version may update.
+
+        The inactive version in a blue/green upgrade must not update state that it does not compute
+        itself.
+        """
         frozen = self.upgrade.frozen
         return [each for each in sources if each.name not in frozen] if frozen else sources
 
@@ -293,9 +306,12 @@ class WorkerContext:
         return dead_letter_topic_name(self.app.conf.id)
 
     @property
-    def app_ids(self) -> tuple[str, ...]:
-        """App ids whose internal records this version processes: its own and its predecessors'."""
-        return (str(self.app.conf.id), *self.upgrade.predecessors, "")
+    def accepted_app_ids(self) -> tuple[str, ...]:
+        """The app ids whose internal records this version processes.
+
+        These are this version's own id and the ids of earlier versions.
+        """
+        return (str(self.app.conf.id), *self.upgrade.predecessor_app_ids, "")
 
     @property
     def own_topics(self) -> frozenset[str]:
@@ -307,11 +323,13 @@ class WorkerContext:
         )
 
     @property
-    def reset_policy(self) -> ResetPolicy:
+    def reset_policy(self) -> OffsetResetPolicy:
         """The offset reset policy for partitions without a committed offset."""
         if self.upgrade.is_shadow or has_name_suffix():
-            return ResetPolicy.EARLIEST
-        return ResetPolicy(self.app.conf.consumer_auto_offset_reset or ResetPolicy.EARLIEST)
+            return OffsetResetPolicy.EARLIEST
+        return OffsetResetPolicy(
+            self.app.conf.consumer_auto_offset_reset or OffsetResetPolicy.EARLIEST
+        )
 
     def report_state(self, state: WorkerState) -> None:
         """Report the worker's state to health and metrics."""
@@ -351,9 +369,11 @@ class WorkerContext:
         )
         self.exit_with_error(error, exit_code)
 
-    def hit_crash_point(self, point: CrashPoint) -> None:
-        """Kill this process for a crash test, if the settings select this crash point. The settings
-        also specify how often the point must be reached first.
+    def crash_if_configured(self, point: CrashPoint) -> None:
+        """Kill this process if a crash test has selected this crash point.
+
+        The ``crash_point`` setting also specifies how often the point must be reached before the
+        kill.
         """
         env.reach(point)
         wanted = self.settings.crash_at
@@ -366,4 +386,4 @@ class WorkerContext:
 
 def get_context(app: AppT) -> WorkerContext:
     """Return the context of an app whose broker is ``onceflow://``."""
-    return components_of(app)[WorkerContext]
+    return get_component_registry(app)[WorkerContext]

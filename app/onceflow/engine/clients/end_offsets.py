@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
 
 
-class LogTail(NamedTuple):
+class UnreadOffsetRange(NamedTuple):
     """The range from a read position to the end offset of its partition."""
 
     position: int
@@ -27,14 +27,18 @@ class LogTail(NamedTuple):
 
 
 @dataclass(slots=True)
-class _TailHistory:
-    """The unread offset ranges seen in one partition: the latest range, the latest empty range, and
-    the latest range with records.
+class _UnreadRangeHistory:
+    """The most recent unread offset ranges that were seen in one partition.
+
+    Fields:
+        last: the latest range.
+        empty: the latest range that contained no records.
+        full: the latest range that contained records.
     """
 
-    last: LogTail | None = None
-    empty: LogTail | None = None
-    full: LogTail | None = None
+    last: UnreadOffsetRange | None = None
+    empty: UnreadOffsetRange | None = None
+    full: UnreadOffsetRange | None = None
 
 
 class EndOffsetTracker:
@@ -42,25 +46,29 @@ class EndOffsetTracker:
 
     def __init__(self, clients: KafkaClients) -> None:
         self._clients = clients
-        self._logs: dict[Partition, _TailHistory] = defaultdict(_TailHistory)
+        self._logs: dict[Partition, _UnreadRangeHistory] = defaultdict(_UnreadRangeHistory)
 
     async def fetch_end_offsets(self, positions: Mapping[Partition, int]) -> dict[Partition, int]:
         ends = await self._clients.admin.fetch_end_offsets(positions)
-        tails = {partition: LogTail(at, ends[partition]) for partition, at in positions.items()}
-        stalled: dict[Partition, LogTail] = {}
+        tails = {
+            partition: UnreadOffsetRange(at, ends[partition]) for partition, at in positions.items()
+        }
+        stalled: dict[Partition, UnreadOffsetRange] = {}
         for partition, tail in tails.items():
             log = self._logs[partition]
             if (
-                self.skip_empty_tail(partition, tail.position) < tail.end
+                self.skip_offsets_without_records(partition, tail.position) < tail.end
                 and log.last == tail != log.full
             ):
                 stalled[partition] = tail
             log.last = tail
         if stalled:
-            await self._check_tails_for_records(stalled)
+            await self._check_unread_ranges_for_records(stalled)
         return ends
 
-    async def _check_tails_for_records(self, tails: Mapping[Partition, LogTail]) -> None:
+    async def _check_unread_ranges_for_records(
+        self, tails: Mapping[Partition, UnreadOffsetRange]
+    ) -> None:
         clients = self._clients
         stable = await clients.admin.last_stable_offsets(tails)
         # Records of an open transaction may still be committed.
@@ -77,7 +85,7 @@ class EndOffsetTracker:
             else:
                 self._logs[partition].full = tails[partition]
 
-    def skip_empty_tail(self, partition: Partition, position: int) -> int:
+    def skip_offsets_without_records(self, partition: Partition, position: int) -> int:
         """Return ``position``, advanced past any range known to contain no records."""
         tail = self._logs[partition].empty
         if tail is None or not tail.position <= position < tail.end:

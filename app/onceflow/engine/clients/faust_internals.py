@@ -1,4 +1,4 @@
-"""Typed access to the private attributes of Faust and mode that the engine's lower layers need."""
+"""Typed access to the private attributes of Faust and of its ``mode`` library."""
 
 # pyright: reportPrivateUsage=false
 # ruff: noqa: SLF001
@@ -25,16 +25,16 @@ def app_tasks(app: AppT) -> MutableSequence[Callable[[], Awaitable[object]]]:
     return cast("App", app)._app_tasks
 
 
-def mark_crashed(app: AppT, error: BaseException) -> None:
+def mark_app_crashed(app: AppT, error: BaseException) -> None:
     """Mark the app and its services as crashed, without logging and without affecting a parent."""
     app._crash(error)
 
 
-def relative_now(table: Table) -> float:
+def get_table_current_time_s(table: Table) -> float:
     """Return the time that a table uses for ``now()``, in seconds since the Unix epoch."""
     return table._relative_now()
 
 
-def runs_event_loop(worker: Worker) -> bool:
-    """Return whether a mode worker runs the event loop itself, as ``faust worker`` does."""
+def is_event_loop_run_by_worker(worker: Worker) -> bool:
+    """Return whether a ``mode.Worker`` runs the event loop itself, as in ``faust worker``."""
     return worker._starting_fut is not None

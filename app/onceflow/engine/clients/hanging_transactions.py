@@ -17,7 +17,7 @@ from onceflow.kafka.blocking_requests import CONSUMER_OFFSETS_TOPIC
 from onceflow.kafka.hanging_transactions import (
     BlockedPartitionsReport,
     HangingTxnRepair,
-    RepairBudget,
+    HangingTxnRepairLimits,
 )
 from onceflow.kafka.offsets import OffsetsPending
 from onceflow.limits import HANGING_TXN_CHECK_S, HANGING_TXN_RECHECK_S, TAKEOVER_RETRY_S
@@ -25,21 +25,24 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.client_factories import AdminAccess
+    from onceflow.engine.clients.client_factories import AdminClientProvider
     from onceflow.engine.clients.context import TransientErrorTracker
 
 T = TypeVar("T")
 
 log = EventLogger(__name__)
 
-_BUDGET: Final = RepairBudget(time_s=20.0, log_bytes=32 << 20)
+_BUDGET: Final = HangingTxnRepairLimits(time_s=20.0, log_bytes=32 << 20)
 """The time and bytes that a worker may spend on repairing hanging transactions. The limits are
 small because agents wait meanwhile. The outcome of a transaction is usually near the end of the
 log.
 """
 
 _ATTEMPTS: Final = 5
-"""The number of failed repair attempts after which a replaced producer is used anyway."""
+"""The maximum number of attempts to repair hanging transactions.
+
+After that many failures, the worker starts to use its new producer anyway.
+"""
 
 
 class HangingTxnRepairer:
@@ -50,7 +53,7 @@ class HangingTxnRepairer:
     """
 
     def __init__(
-        self, clients: AdminAccess, transient_errors: TransientErrorTracker, id_prefix: str
+        self, clients: AdminClientProvider, transient_errors: TransientErrorTracker, id_prefix: str
     ) -> None:
         self.written_topics: Callable[[], Collection[str]] = frozenset[str]
         self._clients = clients
@@ -60,16 +63,19 @@ class HangingTxnRepairer:
         self._due_s: dict[Partition | frozenset[Partition], float] = {}
 
     async def repair_own_transactions(self, transactional_ids: Iterable[str]) -> None:
-        """Complete the hanging transactions of this worker's producers before reuse.
+        """Complete any hanging transactions of this worker's producers before they are reused.
 
-        Otherwise their next transaction would impose its outcome on the hanging records. Unless a
-        leader has changed since the last call, this costs one metadata and one offset request. If a
-        transaction is proved to hang and cannot be repaired, this waits until someone else does.
+        Otherwise a producer's next commit or abort would also apply to the hanging records. The
+        check costs one metadata request and one offset request, unless a partition leader has
+        changed since the last call. If a transaction certainly hangs and cannot be repaired here,
+        this method waits until someone else repairs it.
         """
         ids = re.compile("|".join(map(re.escape, transactional_ids)))
         for attempt in count(1):
             try:
-                survey = await self._clients.retry_transient(self._find_blocked_output_partitions)
+                survey = await self._clients.retry_transient_errors(
+                    self._find_blocked_output_partitions
+                )
             except OnceflowError as error:
                 _log_failures([error])
                 return
@@ -105,14 +111,14 @@ class HangingTxnRepairer:
         return survey
 
     async def repair_all_transactions(
-        self, budget: RepairBudget
+        self, budget: HangingTxnRepairLimits
     ) -> tuple[BlockedPartitionsReport, HangingTxnRepair]:
         """Complete the hanging transactions of all workers, in every topic that is visible."""
         topics = {each.topic for each in await self._clients.admin.list_partitions()}
         survey = await self._find_blocked_partitions({*topics, CONSUMER_OFFSETS_TOPIC}, {})
         return survey, await self._run_repair(survey, self._worker_ids, budget)
 
-    async def read_with_repair(
+    async def read_and_repair_if_blocked(
         self, reading: Awaitable[T], read: Partition | frozenset[Partition]
     ) -> T:
         """Await a read of records or committed offsets, and try to unblock it if necessary.
@@ -156,7 +162,7 @@ class HangingTxnRepairer:
         )
 
     async def _run_repair(
-        self, survey: BlockedPartitionsReport, ids: re.Pattern[str], budget: RepairBudget
+        self, survey: BlockedPartitionsReport, ids: re.Pattern[str], budget: HangingTxnRepairLimits
     ) -> HangingTxnRepair:
         repair = HangingTxnRepair(self._clients.admin, self._clients.config, ids, budget)
         await repair.run(survey.blocked)

@@ -17,7 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from onceflow.decisions.commit.marker import CommittedOffset, parse_marker
-from onceflow.engine.clients.client_factories import AdminAccess
+from onceflow.engine.clients.client_factories import AdminClientProvider
 from onceflow.engine.clients.concurrency import run_concurrently
 from onceflow.engine.clients.hanging_transactions import HangingTxnRepairer
 from onceflow.engine.clients.upgrade_role import (
@@ -28,16 +28,16 @@ from onceflow.engine.clients.upgrade_role import (
 from onceflow.environment import env
 from onceflow.errors import Fenced, OnceflowError, OutcomeUnknown, Unreachable
 from onceflow.ids import Incarnation, Offset, Partition
-from onceflow.kafka.blocking_requests import LogOffsets
+from onceflow.kafka.blocking_requests import LogStartAndEndOffsets
 from onceflow.kafka.changelog_reader import ChangelogReader, ReaderPool
 from onceflow.kafka.configuration import ClientConfig, ClientHooks
 from onceflow.kafka.errors import get_local_broker_hint
-from onceflow.kafka.idempotent_producer import PlainProducer
+from onceflow.kafka.idempotent_producer import NonTransactionalProducer
 from onceflow.kafka.offsets import (
     CommittedOffsetReader,
+    CoordinatorProbePartition,
+    OffsetReadConsistency,
     OffsetsPending,
-    OffsetStability,
-    ProbeOffsetPartition,
 )
 from onceflow.kafka.producer import TransactionalProducer
 from onceflow.kafka.threads import BlockingCallThread, CallTimedOut
@@ -71,7 +71,7 @@ most one such thread. The thread exits when a connection of its producer changes
 """
 
 _OVERHEAD_BYTES = 200
-"""The size overhead of a producer batch whose records do not compress."""
+"""The bytes that a producer batch adds to its records if they cannot be compressed."""
 
 
 def transactional_id(app_id: str, writer: str) -> str:
@@ -94,7 +94,7 @@ def log_pending_offsets(context: WorkerContext, pending: OffsetsPending) -> None
     )
 
 
-class KafkaClients(AdminAccess):
+class KafkaClients(AdminClientProvider):
     """The worker's Kafka clients, created at startup or on first use.
 
     Fields:
@@ -121,7 +121,7 @@ class KafkaClients(AdminAccess):
         self.recover_offsets: Callable[
             [frozenset[Partition]], Awaitable[Mapping[Partition, CommittedOffset]]
         ]
-        self.choose_witness: Callable[[], Awaitable[ProbeOffsetPartition]]
+        self.choose_witness: Callable[[], Awaitable[CoordinatorProbePartition]]
         self.transaction_thread: BlockingCallThread
         self.transaction = cast("TransactionalProducer", None)  # until `start` has created it
         self._context = context
@@ -132,8 +132,8 @@ class KafkaClients(AdminAccess):
         self._stuck: list[BlockingCallThread] = []
         self.retry_until_s = -math.inf
         self._producer_index = 0
-        self._plain: list[PlainProducer] = []
-        self._plain_of: dict[str, PlainProducer] = {}
+        self._plain: list[NonTransactionalProducer] = []
+        self._plain_of: dict[str, NonTransactionalProducer] = {}
         self._offsets: CommittedOffsetReader | None = None
         self._readers: ReaderPool | None = None
         self._starting: asyncio.Task[None] | None = None
@@ -148,10 +148,10 @@ class KafkaClients(AdminAccess):
         return self._offsets
 
     def limit_batch_size(self, most_bytes: int) -> None:
-        """Limit producer batches to a topic's ``max.message.bytes``.
+        """Limit the size of producer batches to a topic's ``max.message.bytes``.
 
-        A producer has one batch size for all topics, fixed at its start. So a producer whose
-        batches are too large is replaced before its next turn.
+        A producer has one batch size for all topics, which is fixed when the producer is created. A
+        producer whose batch size is too large is therefore replaced before its next transaction.
         """
         self.batch_bytes = min(self.batch_bytes, max(1, most_bytes - _OVERHEAD_BYTES))
 
@@ -162,14 +162,14 @@ class KafkaClients(AdminAccess):
         options = {**self.config.options, "batch.size": str(self.batch_bytes)}
         return replace(self.config, options=options)
 
-    def get_plain_producer(self, topic: str) -> PlainProducer:
+    def get_plain_producer(self, topic: str) -> NonTransactionalProducer:
         """Return the non-transactional producer for a topic.
 
         A topic always uses the same producer: a second one could overtake records that the first
         has queued.
         """
         if self._context.upgrade.is_shadow and topic not in self._context.own_topics:
-            return cast("PlainProducer", ShadowPlainProducer())
+            return cast("NonTransactionalProducer", ShadowPlainProducer())
         producer = self._plain_of.get(topic)
         if producer is None:
             if not self._plain or self._has_oversized_batches(self._plain[-1]):
@@ -181,9 +181,12 @@ class KafkaClients(AdminAccess):
     def open_reader(
         self,
         positions: Mapping[Partition, int],
-        watermarks: Mapping[Partition, LogOffsets] | None = None,
+        watermarks: Mapping[Partition, LogStartAndEndOffsets] | None = None,
     ) -> ChangelogReader:
-        """Open a single-threaded reader of whole partitions. Blocks; raises its errors."""
+        """Open a single-threaded reader of whole partitions.
+
+        The call blocks, and raises any error of the reader.
+        """
         readers = self._readers or self.factories.readers(self.config, self.admin.client)
         return readers.open(positions, watermarks)
 
@@ -214,7 +217,7 @@ class KafkaClients(AdminAccess):
         until_s = env.monotonic() + START_S_MAX
 
         async def create(number: int) -> None:
-            created[number] = await self.retry_transient(
+            created[number] = await self.retry_transient_errors(
                 partial(self._create_producer, number), until_s
             )
 
@@ -291,11 +294,12 @@ class KafkaClients(AdminAccess):
         self.transaction_thread = BlockingCallThread()
 
     def alternate_producer(self) -> None:
-        """Use the other producer for the next epoch.
+        """Switch to the other of the two transactional producers for the next epoch.
 
-        The first produce of a transaction waits until the broker has written the end markers of the
-        same producer's last one (20 ms and more); with two producers that happens meanwhile. There
-        is still one transaction at a time: an epoch begins after the last one's outcome is known.
+        A producer cannot send in a new transaction until the broker has written the markers of its
+        previous transaction. That takes 20 ms or more. With two producers, the markers are written
+        while the other producer is in use. Only one transaction is open at a time, because an epoch
+        begins only when the outcome of the previous epoch is known.
         """
         self._producer_index = (self._producer_index + 1) % len(self._txn_producers)
         self.select_producer_for_role()
@@ -319,13 +323,14 @@ class KafkaClients(AdminAccess):
         self.transaction.begin()
 
     async def replace_producer(self) -> None:
-        """Replace the current producer, waiting for Kafka indefinitely.
+        """Replace the current transactional producer, waiting indefinitely for Kafka.
 
-        The new one has the id of the present incarnation, and fences earlier producers of that id.
+        The new producer uses the transactional id of the current worker instance. It fences all
+        earlier producers with that id.
         """
         self._unusable_producer = self._txn_producers[self._producer_index]
         await self._destroy_producer(self._unusable_producer)
-        self._txn_producers[self._producer_index] = await self.retry_transient(
+        self._txn_producers[self._producer_index] = await self.retry_transient_errors(
             partial(self._create_producer, self._producer_index)
         )
         self.select_producer_for_role()
@@ -341,22 +346,22 @@ class KafkaClients(AdminAccess):
                 producer.poll()
 
     async def read_offsets(
-        self, partitions: Iterable[Partition], stability: OffsetStability
+        self, partitions: Iterable[Partition], stability: OffsetReadConsistency
     ) -> dict[Partition, CommittedOffset]:
-        """Read committed offsets and markers of the app's group.
+        """Read the committed offsets of the app's group, with their metadata (commit markers).
 
-        A stable read includes offsets that Kafka has deleted, if `OffsetBackup.recover_offsets`
-        finds them. Only a group member can do a proven read.
+        A stable read also returns offsets that Kafka has deleted, if `OffsetBackup.recover_offsets`
+        finds them in the backup. Only a member of the group can use `OffsetReadConsistency.PROVEN`.
 
         Raises:
             OffsetsPending: an open transaction may change the offsets (stable reads only).
         """
-        if stability is OffsetStability.PROVEN:
+        if stability is OffsetReadConsistency.PROVEN:
             self.offsets.witness = await self.choose_witness()
         group, requested = self._context.app.conf.id, frozenset(partitions)
         reading = self.offsets.fetch_committed(group, requested, stability, OFFSETS_S_MAX)
-        if stability is not OffsetStability.LATEST:
-            reading = self.hanging_txns.read_with_repair(reading, requested)
+        if stability is not OffsetReadConsistency.LATEST:
+            reading = self.hanging_txns.read_and_repair_if_blocked(reading, requested)
         found = await reading
         committed = {
             partition: CommittedOffset(
@@ -364,7 +369,7 @@ class KafkaClients(AdminAccess):
             )
             for partition, at in found.items()
         }
-        if stability is not OffsetStability.LATEST:
+        if stability is not OffsetReadConsistency.LATEST:
             missing = frozenset(p for p, at in committed.items() if at.offset is None)
             committed.update(await self.recover_offsets(missing) if missing else {})
         return committed
@@ -389,8 +394,8 @@ class KafkaClients(AdminAccess):
         requested = frozenset(partitions)
         while True:
             try:
-                return await self.retry_transient(
-                    lambda: self.read_offsets(requested, OffsetStability.STABLE), until_s
+                return await self.retry_transient_errors(
+                    lambda: self.read_offsets(requested, OffsetReadConsistency.STABLE), until_s
                 )
             except OffsetsPending as pending:
                 if env.monotonic() > until_s:
@@ -398,7 +403,7 @@ class KafkaClients(AdminAccess):
                 log_pending_offsets(self._context, pending)
 
     @property
-    def plain_producers(self) -> tuple[PlainProducer, ...]:
+    def plain_producers(self) -> tuple[NonTransactionalProducer, ...]:
         """The non-transactional producers created so far."""
         return tuple(self._plain)
 
@@ -433,8 +438,8 @@ async def read_offsets_by_owner(
     tens of workers, there is no such instant for all partitions together.
     """
     requested = frozenset(partitions)
-    latest = await clients.retry_transient(
-        lambda: clients.read_offsets(requested, OffsetStability.LATEST), until_s
+    latest = await clients.retry_transient_errors(
+        lambda: clients.read_offsets(requested, OffsetReadConsistency.LATEST), until_s
     )
     owned: dict[Incarnation | None, set[Partition]] = {}
     for partition, at in latest.items():

@@ -1,4 +1,4 @@
-"""Decides whether the text of a topic's typed keys is written with or without JSON's quotes.
+"""Decides whether typed keys, such as UUIDs, are written with or without JSON quotes.
 
 A key's bytes choose its partition, so an application has to keep the form under which its state
 was routed. One release, c43723ae, wrote quotes for key types such as `UUID`; all others do not.
@@ -20,11 +20,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.commit.marker import OffsetBackupRecord
-from onceflow.engine.clients.components import components_of
+from onceflow.engine.clients.components import get_component_registry
 from onceflow.engine.clients.offset_backup import (
     KeyFormatRecord,
     find_key_format,
-    find_last_claiming_worker,
+    find_last_partition_owner,
 )
 from onceflow.environment import env
 from onceflow.errors import ConfigError, TopologyError
@@ -94,7 +94,7 @@ class KeyQuotingResolver:
         setting, recorded, worker = (
             self._context.settings.typed_keys,
             find_key_format(metadata),
-            find_last_claiming_worker(metadata),
+            find_last_partition_owner(metadata),
         )
         was_quoting = worker is not None and worker.writes_quotes
         key_format = self.app_format
@@ -111,7 +111,7 @@ class KeyQuotingResolver:
         """Adopt the key format of the previous application version, on the first start. The
         existing state is partitioned by that format.
         """
-        worker = find_last_claiming_worker(other_metadata)
+        worker = find_last_partition_owner(other_metadata)
         was_quoting = worker is not None and worker.writes_quotes
         self._adopt_format(
             find_key_format(other_metadata)
@@ -119,8 +119,9 @@ class KeyQuotingResolver:
         )
 
     def _adopt_format(self, key_format: KeyFormatRecord) -> KeyFormatRecord:
-        """Set the application's key format, unless the ``typed_keys`` setting overrides it. The
-        result is stored when the worker next claims partitions.
+        """Set the application's key format, unless the ``typed_keys`` setting overrides it.
+
+        The format is saved in Kafka the next time that the worker takes ownership of partitions.
         """
         setting = self._context.settings.typed_keys
         self.app_format = (
@@ -139,10 +140,14 @@ class KeyQuotingResolver:
                 "then has state in two partitions, so this worker is stopping. Stop all workers of "
                 f"that release, and check the results since they started. {_SETTING_ADVICE}"
             )
-            self._raise_fatal(error)
+            self._fail_worker_and_raise(error)
 
-    def _raise_fatal(self, error: TopologyError) -> None:
-        """Raise an error. In a worker, fail the worker instead of blaming the current record."""
+    def _fail_worker_and_raise(self, error: TopologyError) -> None:
+        """Raise an error, and stop the worker if one is running.
+
+        Stopping the worker prevents the error from being treated as a failure of the current
+        record.
+        """
         if self._offset_backup.topics:
             self._context.fail(error)
         raise error
@@ -161,7 +166,7 @@ class KeyQuotingResolver:
         key = topic, asyncio.get_running_loop()
         if key not in self._resolving:
             # The sending record must not see an outage as its own error.
-            finding = self._clients.retry_transient(
+            finding = self._clients.retry_transient_errors(
                 partial(self._detect_format, topic), self._clients.retry_until_s
             )
             self._resolving[key] = asyncio.ensure_future(finding)
@@ -212,7 +217,7 @@ class KeyQuotingResolver:
                 "the application has no offset backup topic and the records do not show it. The "
                 f"wrong form would separate keys from their state. {_SETTING_ADVICE}"
             )
-            self._raise_fatal(error)
+            self._fail_worker_and_raise(error)
         return forms == {True} and not (is_own and self._has_metadata)
 
     def _read_keys(self, starts: Mapping[Partition, int]) -> list[bytes]:
@@ -228,4 +233,4 @@ class KeyQuotingResolver:
 
 def get_key_quoting(app: AppT) -> KeyQuotingResolver:
     """Return the `KeyQuotingResolver` of an app whose broker is ``onceflow://``."""
-    return components_of(app)[KeyQuotingResolver]
+    return get_component_registry(app)[KeyQuotingResolver]

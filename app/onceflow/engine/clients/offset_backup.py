@@ -30,10 +30,10 @@ from onceflow.decisions.commit.marker import (
     restore_offsets_from_backup,
 )
 from onceflow.decisions.rescale import RescaleState
-from onceflow.decisions.topic_identity import KnownTopic
+from onceflow.decisions.topic_identity import RecordedTopicIdentity
 from onceflow.engine.clients.context import offset_backup_topic_name
 from onceflow.engine.clients.rescale_state import RESCALE_PARTITION, read_rescale_record
-from onceflow.engine.clients.state_provenance import first_offset_record
+from onceflow.engine.clients.state_provenance import build_first_offset_record
 from onceflow.engine.clients.topic_creation import (
     TopicCreationPlan,
     TopicCreator,
@@ -58,18 +58,22 @@ log = EventLogger(__name__)
 IDLE_CHECK_S = 30.0
 """The interval between checks for idle partitions.
 
-Each check also backs up the positions of the other partitions, one record each. After two intervals
-without input, all of a worker's positions are backed up.
+Each check also backs up the offsets of the partitions that are not idle, with one record per
+partition. After two intervals without input, all of a worker's offsets are backed up.
 """
 
 OFFSETS_RENEWED_S = 3_600.0
-"""The time without a commit after which all offsets are committed again. Under Kafka's consumer
-protocol, an offset's age counts from its last commit, and old offsets are deleted when their worker
-leaves the group.
+"""The time without a commit after which a worker commits all its offsets again.
+
+This keeps the offsets from expiring. Under Kafka's consumer group protocol, an offset's age counts
+from its last commit. Old offsets are deleted when their worker leaves the group.
 """
 
 _OPEN_TXN_WAIT_S = 1.0
-"""A transaction that stays open longer than this usually belongs to a dead worker."""
+"""How long a read of the backup topic waits for an open transaction.
+
+A transaction that stays open for longer usually belongs to a dead worker.
+"""
 
 _LOOKUP_ATTEMPTS = 50
 """How often to look up a topic that the brokers do not know; this takes a few seconds."""
@@ -140,7 +144,10 @@ _TABLE = "table "
 _TOPIC = "topic "
 _KEYS = "typed keys"
 _PAUSED = "paused "
-"""Name prefixes of metadata records. No topic name contains a space."""
+"""The prefixes that identify the kinds of metadata record.
+
+Each prefix contains a space, so it cannot be confused with a topic name.
+"""
 
 _REVISION = 1
 """The format revision of a worker's metadata record, stored in its offset field.
@@ -169,7 +176,10 @@ class WorkerEndpoint(NamedTuple):
 
 
 def encode_worker_record(endpoint: WorkerEndpoint) -> BackupRecord:
-    """Return the record with a worker's addresses, which replaces that of earlier starts."""
+    """Return the metadata record that publishes a worker's addresses.
+
+    It replaces the record from any earlier start of the same worker.
+    """
     addresses = f"{endpoint.url} {endpoint.web_url}"
     record = OffsetBackupRecord(
         endpoint.incarnation, _REVISION, addresses, is_last=False, tables=endpoint.tables
@@ -177,22 +187,25 @@ def encode_worker_record(endpoint: WorkerEndpoint) -> BackupRecord:
     return encode_backup_record(Partition(_WORKER + endpoint.name, 0), record)
 
 
-class LastClaimingWorker(NamedTuple):
-    """The last worker to claim partitions, and whether its release quotes typed keys."""
+class LastPartitionOwner(NamedTuple):
+    """The worker that most recently took ownership of partitions.
+
+    ``writes_quotes`` says whether its onceflow release writes typed keys with JSON quotes.
+    """
 
     name: str
     writes_quotes: bool
 
 
-def find_last_claiming_worker(
+def find_last_partition_owner(
     metadata: Mapping[Partition, OffsetBackupRecord],
-) -> LastClaimingWorker | None:
-    """Return the worker that wrote the most recent worker record, if any."""
+) -> LastPartitionOwner | None:
+    """Return the worker that most recently took ownership of partitions, if any."""
     found = None
     for (name, _), at in metadata.items():
         if name.startswith(_WORKER):
             writes_quotes = at.tables is not None and at.offset < _REVISION
-            found = LastClaimingWorker(name.removeprefix(_WORKER), writes_quotes)
+            found = LastPartitionOwner(name.removeprefix(_WORKER), writes_quotes)
     return found
 
 
@@ -221,14 +234,14 @@ def find_key_format(metadata: Mapping[Partition, OffsetBackupRecord]) -> KeyForm
     return None if at is None else KeyFormatRecord(at.topic_id == "quoted", bool(at.offset))
 
 
-def encode_scattered_table_record(name: str) -> BackupRecord:
+def encode_not_key_partitioned_record(name: str) -> BackupRecord:
     """Return the record that marks a table's entries as not partitioned by their keys."""
     return encode_backup_record(
         Partition(_TABLE + name, 0), OffsetBackupRecord("", 0, "", is_last=False)
     )
 
 
-def encode_topic_record(name: str, topic: KnownTopic) -> BackupRecord:
+def encode_topic_record(name: str, topic: RecordedTopicIdentity) -> BackupRecord:
     """Return the record that stores the id and partition count of a topic in use."""
     record = OffsetBackupRecord(topic.topic_id, topic.partition_count, "", is_last=False)
     return encode_backup_record(Partition(_TOPIC + name, 0), record)
@@ -246,10 +259,12 @@ def find_paused_agents(metadata: Mapping[Partition, OffsetBackupRecord]) -> froz
     return frozenset(name.removeprefix(_PAUSED) for name, _ in metadata if name.startswith(_PAUSED))
 
 
-def find_known_topics(metadata: Mapping[Partition, OffsetBackupRecord]) -> dict[str, KnownTopic]:
+def find_known_topics(
+    metadata: Mapping[Partition, OffsetBackupRecord],
+) -> dict[str, RecordedTopicIdentity]:
     """Return the recorded id and partition count of each topic that the application used."""
     return {
-        name.removeprefix(_TOPIC): KnownTopic(at.topic_id, at.offset)
+        name.removeprefix(_TOPIC): RecordedTopicIdentity(at.topic_id, at.offset)
         for (name, _), at in metadata.items()
         if name.startswith(_TOPIC)
     }
@@ -259,17 +274,24 @@ def encode_topic_tombstone(name: str) -> tuple[bytes, None]:
     """Return the tombstone that deletes a topic's metadata record. A worker writes the record again
     when it next claims partitions.
     """
-    return encode_topic_record(name, KnownTopic("", 0)).key, None
+    return encode_topic_record(name, RecordedTopicIdentity("", 0)).key, None
 
 
-class WorkerDirectory(NamedTuple):
-    """The data for routing queries: worker addresses, and tables not partitioned by key."""
+class QueryRoutingDirectory(NamedTuple):
+    """The information that is needed to route interactive queries.
+
+    Fields:
+        workers: the addresses of each worker instance.
+        scattered: the names of the tables that are not partitioned by their keys.
+    """
 
     workers: Mapping[str, WorkerEndpoint]
     scattered: frozenset[str]
 
     @classmethod
-    def from_metadata(cls, metadata: Mapping[Partition, OffsetBackupRecord]) -> WorkerDirectory:
+    def from_metadata(
+        cls, metadata: Mapping[Partition, OffsetBackupRecord]
+    ) -> QueryRoutingDirectory:
         """Build the directory from the contents of the offset backup topic."""
         endpoints = [
             WorkerEndpoint(
@@ -286,7 +308,10 @@ class WorkerDirectory(NamedTuple):
 
 
 class OffsetBackup:
-    """Writes and reads one application's offset backup topic; it writes only if ``is_enabled``."""
+    """Writes and reads one application's offset backup topic.
+
+    Nothing is written unless ``is_enabled`` is true.
+    """
 
     def __init__(self, app_id: str, clients: KafkaClients, topic_creator: TopicCreator) -> None:
         self.topic = offset_backup_topic_name(app_id)
@@ -297,13 +322,14 @@ class OffsetBackup:
         self._topic_ids: dict[str, str] = {}
         self._last_read: tuple[int, dict[Partition, OffsetBackupRecord]] = (LOG_START, {})
         self._recovered: set[Partition] = set()
-        self.topics: Mapping[str, KnownTopic] = {}
+        self.topics: Mapping[str, RecordedTopicIdentity] = {}
         """The current ids and partition counts of the topics that the application uses."""
         self.key_format: KeyFormatRecord | None = None
         """The format of typed keys. It is stored when the worker claims partitions."""
         self.first_offsets: dict[Partition, int | None] = {}
-        """The start offset of each partition that no worker has claimed before. The value is None
-        for partitions with an earlier owner.
+        """The offset at which the application starts to read each new partition.
+
+        The value is None for a partition that a worker has owned before.
         """
         self.report: BackupRecord | None = None
         """This worker's upgrade progress, to be recorded in the current transaction."""
@@ -321,7 +347,7 @@ class OffsetBackup:
         return self._last_read[1]
 
     @property
-    def known_topics(self) -> dict[str, KnownTopic]:
+    def known_topics(self) -> dict[str, RecordedTopicIdentity]:
         """The topics that the application used, as of the last read."""
         return find_known_topics(self._last_read[1])
 
@@ -422,7 +448,7 @@ class OffsetBackup:
                 )
                 yield encode_backup_record(partition, position)
                 if self.first_offsets.get(partition) == at.offset:
-                    yield encode_backup_record(*first_offset_record(partition, at.offset))
+                    yield encode_backup_record(*build_first_offset_record(partition, at.offset))
 
     def build_metadata_records(
         self, scattered: Iterable[str], endpoint: WorkerEndpoint | None
@@ -430,7 +456,7 @@ class OffsetBackup:
         """Yield the metadata records that the current transaction must write."""
         if not self.is_enabled:
             return
-        due = {*map(encode_scattered_table_record, scattered)}
+        due = {*map(encode_not_key_partitioned_record, scattered)}
         if self.report is not None:
             yield self.report
         if endpoint is not None:
@@ -451,8 +477,8 @@ class OffsetBackup:
     ) -> dict[Partition, CommittedOffset]:
         """Return the backed-up offsets of partitions whose committed offsets Kafka has deleted.
 
-        Partitions that were never claimed are left out. `decisions.commit.marker` says which data
-        of the others may be missing.
+        Partitions that no worker has ever owned are left out. The backup of a partition may be
+        incomplete; `decisions.commit.marker` explains which data may be missing.
 
         Raises:
             OffsetsPending: an open transaction blocks the read.
@@ -500,7 +526,11 @@ class OffsetBackup:
         return self._last_read[1]
 
     async def read_stable_metadata(self) -> Mapping[Partition, OffsetBackupRecord]:
-        """Like `read_metadata`, but stop at a transaction that a dead worker has left open."""
+        """Read the backup topic up to its last stable offset, and return its contents.
+
+        Unlike `read_metadata`, this does not wait for a transaction that a dead worker has left
+        open.
+        """
         partition = Partition(self.topic, 0)
         while True:
             position, contents, is_complete = await asyncio.to_thread(
@@ -514,9 +544,9 @@ class OffsetBackup:
             if position >= stable[partition]:
                 return contents
 
-    async def read_worker_directory(self) -> WorkerDirectory:
+    async def read_worker_directory(self) -> QueryRoutingDirectory:
         """Return the worker directory; raises `OffsetsPending` if the read is blocked."""
-        return WorkerDirectory.from_metadata(
+        return QueryRoutingDirectory.from_metadata(
             await self.read_metadata() if self.is_enabled else self._last_read[1]
         )
 
@@ -526,7 +556,9 @@ class OffsetBackup:
         """Read the topic to its end, and return the positions of these partitions."""
         reading = asyncio.to_thread(self._read_to_end, partitions, *self._last_read)
         if self._app_id == self._clients.config.group:
-            reading = self._clients.hanging_txns.read_with_repair(reading, Partition(self.topic, 0))
+            reading = self._clients.hanging_txns.read_and_repair_if_blocked(
+                reading, Partition(self.topic, 0)
+            )
         position, contents, _ = await reading
         self._last_read = position, contents
         return {each: contents[each] for each in partitions & contents.keys()}
@@ -537,10 +569,13 @@ class OffsetBackup:
         position: int,
         known: dict[Partition, OffsetBackupRecord],
     ) -> tuple[int, dict[Partition, OffsetBackupRecord], bool]:
-        """Read the topic from ``position`` to its present end. Blocks: use a thread.
+        """Read the backup topic from ``position`` to its current end.
 
-        With ``missing`` None, it stops early if nothing arrives. Returns the new position, the
-        contents, and whether the end was reached.
+        The call blocks, so run it in a thread. If ``missing`` is None, the read stops early when no
+        more records arrive.
+
+        Returns:
+            The new position, the topic's contents, and whether the end was reached.
         """
         partition, contents = Partition(self.topic, 0), dict(known)
         reader = self._clients.open_reader({partition: position})

@@ -13,7 +13,12 @@ from typing import Any, Final
 
 import orjson
 
-from onceflow.decisions.rescale import CopyProgress, RescaledTopic, RescaleStage, RescaleState
+from onceflow.decisions.rescale import (
+    PartitionCopyProgress,
+    RescaledTopic,
+    RescaleStage,
+    RescaleState,
+)
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader, poll_until_end
@@ -59,7 +64,10 @@ def decode_rescale_state(value: bytes) -> RescaleState:
         content["since_ms"],
         {name: RescaledTopic(**each) for name, each in content["topics"].items()},
         content["forms"],
-        {Partition(topic, number): CopyProgress(*at) for topic, number, *at in content["copied"]},
+        {
+            Partition(topic, number): PartitionCopyProgress(*at)
+            for topic, number, *at in content["copied"]
+        },
         {name: RescaledTopic(**each) for name, each in content["earlier"].items()},
         content.get("owners", ()),  # earlier versions do not write them
     )

@@ -1,4 +1,4 @@
-"""Metadata on where an application's state comes from, besides the input that Kafka retains.
+"""Records the origins of an application's state: start offsets and manual edits.
 
 An upgrade that rebuilds a table needs this metadata to determine whether the input can reproduce
 that table:
@@ -30,7 +30,7 @@ _CORRECTION: Final = "correction "
 
 
 class StateCorrection(msgspec.Struct, frozen=True):
-    """The last manual change of an entry.
+    """Describes the last time that an operator manually changed a table entry.
 
     Attributes:
         key: the store key of the entry.
@@ -43,7 +43,7 @@ class StateCorrection(msgspec.Struct, frozen=True):
     role_number: int = 0
 
 
-def first_offset_record(partition: Partition, offset: int) -> MetadataRecord:
+def build_first_offset_record(partition: Partition, offset: int) -> MetadataRecord:
     key = Partition(_FIRST_OFFSET + partition.topic, partition.number)
     return key, OffsetBackupRecord("", offset, "", is_last=False)
 
@@ -82,8 +82,10 @@ def find_corrections(metadata: MetadataRecords, table: str) -> list[StateCorrect
 def iter_inherited_corrections(
     active: MetadataRecords, plan: StandbyPlan
 ) -> Iterator[MetadataRecord]:
-    """Yield the records of manual table edits that a cutover copies to the standby. They concern
-    only the tables whose state the standby copies.
+    """Yield the metadata records of manual table edits that the standby version inherits.
+
+    The standby inherits the edits at the cutover, and only for tables that it copies from the
+    active version.
     """
     for name, table in plan.carried.items():
         for correction in find_corrections(active, table.source):

@@ -52,10 +52,17 @@ REPARTITION_CONFIG = {
     "message.timestamp.before.max.ms": _ANY_MS,
     "message.timestamp.after.max.ms": _ANY_MS,
 }
-"""Repartition topics carry event time; records are deleted by offset once they are processed."""
+"""The config of repartition topics.
+
+Record timestamps hold the event time. Retention is unlimited, because workers delete the records by
+offset after processing them.
+"""
 
 OUTBOX_CONFIG = _RETAIN_FOREVER
-"""The config of outbox topics. Only the applier deletes records, once it applied them."""
+"""The config of outbox topics.
+
+Records never expire. The worker deletes them after it has written them to the sink.
+"""
 
 _AFTER_MAX = "message.timestamp.after.max.ms"
 _BEFORE_MAX = "message.timestamp.before.max.ms"
@@ -69,8 +76,10 @@ backup is compacted late.
 _CLOCK_SKEW_MS = 60_000
 
 _TIME_TO_READ_MS = 3_600_000
-"""The time that consumers need to read a record, capped at a tenth of the retention. A record that
-expires sooner counts as lost.
+"""The time that consumers are assumed to need to read a record.
+
+A record that would expire sooner counts as lost. At most a tenth of the topic's retention is
+assumed.
 """
 
 
@@ -97,7 +106,7 @@ def get_topic_plans(app: AppT) -> dict[str, TopicCreationPlan]:
     return _plans.setdefault(app, {})
 
 
-def unpin_partition_counts(app: AppT, names: Iterable[Any], like: str = "") -> None:
+def clear_declared_partition_counts(app: AppT, names: Iterable[Any], like: str = "") -> None:
     """Remove the declared partition counts of these topics. If ``like`` names a topic, they get
     that topic's count instead.
     """
@@ -115,7 +124,10 @@ def outbox_topic_name(app_id: str, sink: str) -> str:
 
 
 def can_retention_delete_live_keys(config: Mapping[str, str]) -> bool:
-    """Return whether a topic deletes records by age or size that compaction would keep."""
+    """Return whether a topic's retention may delete the latest record of a key.
+
+    This is the case if the topic deletes records by age or size, not only by compaction.
+    """
     return "delete" in config.get("cleanup.policy", "") and has_finite_retention(config)
 
 
@@ -135,8 +147,12 @@ def get_retention_ms(config: Mapping[str, str]) -> int:
     return retention_ms if deletes else _NO_LIMIT
 
 
-def max_safe_age_ms(config: Mapping[str, str]) -> int | None:
-    """Return the record age above which a topic may reject a record or delete it unread."""
+def max_safe_record_age_ms(config: Mapping[str, str]) -> int | None:
+    """Return the maximum age of a record that can safely be sent to a topic.
+
+    The topic may reject an older record, or delete it before it is read. Return None if there is no
+    limit.
+    """
     behind_ms, retention_ms = int(config.get(_BEFORE_MAX, _NO_LIMIT)), get_retention_ms(config)
     is_appended = config.get("message.timestamp.type") == "LogAppendTime"
     if is_appended or min(behind_ms, retention_ms) >= _NO_LIMIT:
@@ -162,7 +178,7 @@ class TopicCreator:
         ahead_max_ms: how far ahead of the wall clock a topic's timestamps may be.
         behind_max_ms: how far behind the wall clock they may be, for topics with such a limit.
         retention_ms: the retention of each topic that deletes by the records' own timestamps.
-        oldest_ms: the `max_safe_age_ms` of the topics that have one.
+        oldest_ms: the `max_safe_record_age_ms` of the topics that have one.
         safe_age_ms: half of the age at which a topic deletes or rejects records; younger ones are
             certainly read in time. It is 0 where the broker sets the timestamps.
     """
@@ -186,9 +202,15 @@ class TopicCreator:
         self._pending: dict[tuple[str, asyncio.AbstractEventLoop], asyncio.Task[None]] = {}
         self._declared: set[str] = set()
         self.inherited_counts: Mapping[str, int] = {}
-        """The predecessor's internal partition counts, by this version's topic names."""
+        """The partition counts of the previous version's internal topics.
+
+        The keys are the names that these topics have in this version.
+        """
         self._needed: dict[str, int] = {}
-        """The partition counts that tables require of topics without a declared count."""
+        """The partition count that a topic needs in order to match the tables that it feeds.
+
+        Only topics that declare no partition count are listed.
+        """
 
     @property
     def plans(self) -> dict[str, TopicCreationPlan]:
@@ -230,7 +252,7 @@ class TopicCreator:
 
     async def _retry_transient(self, request: Callable[[], Awaitable[T]]) -> T:
         """Retry a request made for user code, so that an outage does not fail a record."""
-        return await self._clients.retry_transient(request, self._clients.retry_until_s)
+        return await self._clients.retry_transient_errors(request, self._clients.retry_until_s)
 
     def _on_ensure_done(self, name: str, task: asyncio.Task[None]) -> None:
         del self._pending[name, task.get_loop()]
@@ -265,7 +287,7 @@ class TopicCreator:
         # Partitions may have been added since the last lookup.
         describe = partial(self._clients.admin.describe_topics, [name])
         for found, description in (await self._retry_transient(describe)).items():
-            self.mark_existing(found, description)
+            self.mark_topic_existing(found, description)
         if not -1 <= number < self.partition_counts.get(name, 0):
             error = SerializationError(
                 f"A record was sent to partition {number} of {name}, but the topic's partition "
@@ -299,11 +321,11 @@ class TopicCreator:
             return
         found = await self._clients.admin.describe_topics(wanted)
         for name, description in found.items():
-            self.mark_existing(name, description)
+            self.mark_topic_existing(name, description)
         missing = [name for name in wanted if name not in found]
         if self._app.conf.topic_allow_declare:
             results = await asyncio.gather(
-                *(self._create_missing(name) for name in missing), return_exceptions=True
+                *(self._create_missing_topic(name) for name in missing), return_exceptions=True
             )
             _raise_creation_errors(dict(zip(missing, results, strict=True)))
         elif missing:
@@ -401,7 +423,7 @@ class TopicCreator:
         if name not in self.existing:
             found = await self._clients.admin.describe_topics([name])
             if name in found:
-                self.mark_existing(name, found[name])
+                self.mark_topic_existing(name, found[name])
         count, wanted = self.partition_counts.get(name), self.planned_partition_count(name)
         if count is None:
             await self._create_topic(name)
@@ -436,7 +458,7 @@ class TopicCreator:
             or self._app.conf.topic_partitions
         )
 
-    async def _create_missing(self, name: str) -> None:
+    async def _create_missing_topic(self, name: str) -> None:
         try:
             await self._create_topic(name)
         except NameRefused as refused:
@@ -446,7 +468,7 @@ class TopicCreator:
             found = await self._clients.admin.describe_topics([name])
             if name not in found:
                 raise
-            self.mark_existing(name, found[name])
+            self.mark_topic_existing(name, found[name])
 
     async def _create_topic(self, name: str) -> None:
         """Create a topic; if that is rejected, retry without the optional settings."""
@@ -471,9 +493,9 @@ class TopicCreator:
                 "refused": str(refused),
             }
         log.info(LogEvent.TOPIC_CREATED, topic=name, partitions=partitions, **adapted)
-        self.mark_existing(name, description)
+        self.mark_topic_existing(name, description)
 
-    def mark_existing(self, name: str, description: TopicDescription) -> None:
+    def mark_topic_existing(self, name: str, description: TopicDescription) -> None:
         """Record that a topic exists, and its partition count."""
         self.existing.add(name)
         self.partition_counts[name] = description.partition_count
@@ -515,7 +537,7 @@ class TopicCreator:
             self.behind_max_ms[name] = behind_ms + _CLOCK_SKEW_MS
         if retention_ms < _NO_LIMIT:
             self.retention_ms[name] = retention_ms
-        oldest_ms = max_safe_age_ms(config)
+        oldest_ms = max_safe_record_age_ms(config)
         if oldest_ms is not None:
             self.oldest_ms[name], self.safe_age_ms[name] = (
                 oldest_ms,

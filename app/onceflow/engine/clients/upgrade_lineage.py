@@ -68,11 +68,11 @@ class DeadLetterLocation(Struct, frozen=True, array_like=True):
 
 
 class VersionLineage:
-    """The former versions of the application that this worker runs.
+    """The other versions of this application that are or were active in an upgrade.
 
     Attributes:
         former: the other versions that are active or have been.
-        repair_id: the app id to which this version's repairs are addressed.
+        repair_id: the id under which this version receives replayed dead letters in shadow mode.
     """
 
     def __init__(self) -> None:
@@ -95,10 +95,12 @@ class VersionLineage:
         return (build_former_version_record(*each) for each in self.former.items())
 
     def find_successor_agents(self, version: str | None, agents: Collection[str]) -> frozenset[str]:
-        """Return the agents that replace ``agents`` of ``version``, which is None if unknown.
+        """Return this version's agents that correspond to ``agents`` of an earlier version.
 
-        An agent that no longer exists may have been renamed without ``renamed=``. The agents that
-        its version did not have take its place; all others have already processed its records.
+        ``version`` is the id of the earlier version, or None if it is unknown. If one of ``agents``
+        no longer exists, it may have been renamed without ``renamed=``. All agents that are new
+        since that version then take its place. The remaining agents have already processed its
+        records.
         """
         if version is None:
             names = {old: new for each in self.former.values() for old, new in each.items()}
@@ -124,8 +126,10 @@ def find_former_versions(metadata: MetadataRecords) -> dict[str, AgentNames]:
 
 
 def get_shadow_replay_id(app_id: str, metadata: MetadataRecords) -> str:
-    """Return the id that addresses replayed dead letters to this version in shadow mode. A reset
-    changes the id, so earlier replays are ignored.
+    """Return the id under which a version in shadow mode gets replayed dead letters.
+
+    A reset of the application changes the id, so dead letters that were replayed earlier are
+    ignored.
     """
     return f"{app_id} in shadow mode {_get_reset_count(metadata)}"
 
@@ -142,7 +146,10 @@ def _get_reset_count(metadata: MetadataRecords) -> int:
 
 
 def build_retired_version_record(version: str, active: str) -> MetadataRecord:
-    """Return the record stating that `upgrade finish` removed a version in favour of ``active``."""
+    """Return the metadata record that marks a version as removed by `upgrade finish`.
+
+    ``active`` is the version that replaced it.
+    """
     return build_json_record(Partition(_RETIRED + version, 0), active)
 
 
@@ -171,7 +178,9 @@ def iter_retired_dead_letters(metadata: MetadataRecords) -> Iterator[DeadLetterL
             yield from read_json_record(metadata, key, list[DeadLetterLocation]) or ()
 
 
-def select_inheritable_records(metadata: MetadataRecords) -> dict[Partition, OffsetBackupRecord]:
+def select_records_kept_after_retirement(
+    metadata: MetadataRecords,
+) -> dict[Partition, OffsetBackupRecord]:
     """Return the metadata records that remain valid after their version is retired."""
     prefixes = _RETIRED, _FAILURES, _OBSOLETE
     return {key: record for key, record in metadata.items() if key.topic.startswith(prefixes)}

@@ -1,4 +1,6 @@
-"""The records of a blue/green upgrade that carries state, in a version's offset backup topic.
+"""Builds and reads the metadata records of a blue/green upgrade that copies state.
+
+Each version stores these records in its offset backup topic.
 
 `decisions.upgrade.manifest` defines their contents, which are stored as JSON. Like all metadata
 records, they have the form of a position in a topic that cannot exist, so earlier releases ignore
@@ -49,7 +51,10 @@ def build_manifest_record(manifest: Manifest) -> MetadataRecord:
 
 
 def find_manifest(metadata: MetadataRecords) -> Manifest | None:
-    """Return the manifest of a version; None if it has only run on earlier releases."""
+    """Return the manifest, which describes a version's tables and topics.
+
+    Return None if the version has only run on onceflow releases that publish no manifest.
+    """
     return read_json_record(metadata, _MANIFEST, Manifest)
 
 
@@ -58,7 +63,10 @@ def build_deactivation_record(deactivation: Deactivation) -> MetadataRecord:
 
 
 def find_deactivation(metadata: MetadataRecords) -> Deactivation:
-    """Return the last deactivation of a version; its period is 0 if there was none."""
+    """Return the record of the last time that a version became inactive.
+
+    If the version has never become inactive, the result's ``period`` is 0.
+    """
     return read_json_record(metadata, _DEACTIVATION, Deactivation) or Deactivation(0)
 
 

@@ -76,9 +76,10 @@ def build_role_record(role: UpgradeRole) -> tuple[Partition, OffsetBackupRecord]
 
 
 def build_version_info_record(info: AppVersionInfo) -> tuple[Partition, OffsetBackupRecord]:
-    """Return the metadata record with a version's description.
+    """Return the metadata record that describes an application version.
 
-    Each claim rewrites it, so it is separate from the role, which a command may have changed.
+    Workers rewrite this record whenever they take ownership of partitions. The role is stored in a
+    separate record, so that workers do not overwrite a role that a command has changed.
     """
     text = orjson.dumps([sorted(info.sends), info.renamed]).decode()
     return _VERSION_INFO, OffsetBackupRecord(info.after, 0, text, is_last=False)
@@ -92,8 +93,12 @@ def find_version_info(metadata: Mapping[Partition, OffsetBackupRecord]) -> AppVe
     return AppVersionInfo(metadata[_VERSION_INFO].topic_id, frozenset(sends), renamed)
 
 
-def map_renamed_names(other: AppVersionInfo, app_id: str, own: AppVersionInfo) -> dict[str, str]:
-    """Return the names that tables and agents of another version have here, if they differ.
+def map_renamed_tables_and_agents(
+    other: AppVersionInfo, app_id: str, own: AppVersionInfo
+) -> dict[str, str]:
+    """Map the other version's table and agent names to their names in this version.
+
+    Only renamed tables and agents are included.
 
     Args:
         other: the other version's description.
@@ -129,7 +134,7 @@ def build_report_record(
 def find_worker_reports(
     metadata: Mapping[Partition, OffsetBackupRecord],
 ) -> dict[str, WorkerUpgradeReport]:
-    """Return the last report of each worker, by incarnation."""
+    """Return the latest upgrade progress report of each worker instance."""
     found: dict[str, WorkerUpgradeReport] = {}
     for partition, at in metadata.items():
         if partition.topic.startswith(_REPORT):
@@ -147,7 +152,10 @@ def find_worker_reports(
 def merge_closed_windows(
     reports: Iterable[WorkerUpgradeReport], names: Mapping[str, str]
 ) -> dict[str, WindowClosingProgress]:
-    """Return how far a version has closed windows, by table; ``names`` renames the tables."""
+    """Combine the workers' reports on how far each table's windows have closed.
+
+    ``names`` maps the table names in the reports to the names that the result uses.
+    """
     together: dict[str, WindowClosingProgress] = {}
     for own_name, closed in [each for report in reports for each in report.closed.items()]:
         name = names.get(own_name, own_name)
@@ -241,8 +249,8 @@ class UpgradeState:
         return self.role.stage in SHADOW_STAGES
 
     @property
-    def predecessors(self) -> tuple[str, ...]:
-        """The other app ids whose replayed dead letters this version processes."""
+    def predecessor_app_ids(self) -> tuple[str, ...]:
+        """The ids of other versions whose replayed dead letters this version processes."""
         # Release c43723ae records no lineage, only the version that it began after.
         former = *self.lineage.former, self.version_info.after
         return (*former, self.role.other, self.lineage.repair_id) if self.is_shadow else former
@@ -280,8 +288,10 @@ class UpgradeState:
         )
 
     def force_new_report(self) -> None:
-        """Force a new upgrade progress report. The last report names a former incarnation of this
-        worker.
+        """Make the worker send a new upgrade progress report.
+
+        This is needed when the worker's instance id has changed, because the last report has the
+        old id.
         """
         self.reported = (0, False)
 
@@ -316,7 +326,7 @@ class UpgradeState:
         return self.limits.get(partition) if self.role.stage is UpgradeStage.SHADOW else None
 
     def is_private_topic(self, topic: str) -> bool:
-        """Return whether only this application is known to write to a topic."""
+        """Return whether this application is the only known writer of a topic."""
         return topic in self._repartition_topics or topic in self.private_topics
 
     def _is_intermediate_topic(self, topic: str) -> bool:

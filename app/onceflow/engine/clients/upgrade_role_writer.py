@@ -16,34 +16,43 @@ from onceflow.engine.clients.context import offset_backup_topic_name
 from onceflow.engine.clients.offset_backup import encode_backup_record
 from onceflow.engine.clients.upgrade_metadata import MetadataRecord
 from onceflow.engine.clients.upgrade_role import build_role_record
-from onceflow.kafka.command_writer import CommandTxnWriter, OutgoingRecord
+from onceflow.kafka.command_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
 
 _TIMEOUT_MS: Final = 10_000
-"""The transaction timeout; a killed command blocks readers of later records this long."""
+"""The timeout of the transaction that changes the roles.
+
+If the command is killed, its open transaction blocks readers for this long.
+"""
 
 
 def role_writer_txn_id(version: str) -> str:
-    """Return the transactional id with which roles are changed while a version is active."""
+    """Return the transactional id for changing the upgrade roles.
+
+    The id is derived from the application id of the active version.
+    """
     return f"{version}.succession"
 
 
 def acquire_role_writer(
     config: ClientConfig, active: str, standby: str, manifest: Manifest | None
-) -> CommandTxnWriter:
-    """Fence all other role writers and return a new one. Blocks; read the roles afterwards.
+) -> CliTransactionWriter:
+    """Return a transactional writer for the upgrade roles, fencing all earlier writers.
 
-    Release c43723ae uses the id of the version whose name sorts first. That id is always fenced,
-    and the writer uses it if the active version has no ``manifest``, as on that release.
+    The call blocks. Read the current roles only after it has returned.
+
+    Release c43723ae derives the transactional id from the version whose name sorts first. That id
+    is always fenced too. If the active version has no ``manifest``, as on that release, the new
+    writer uses that id.
     """
     former = min(active, standby)
     holder = former if manifest is None else active
     if holder != former:
-        with CommandTxnWriter(config, role_writer_txn_id(former)) as fence:
+        with CliTransactionWriter(config, role_writer_txn_id(former)) as fence:
             fence.take_over()
     with ExitStack() as undo:
         writer = undo.enter_context(
-            CommandTxnWriter(config, role_writer_txn_id(holder), timeout_ms=_TIMEOUT_MS)
+            CliTransactionWriter(config, role_writer_txn_id(holder), timeout_ms=_TIMEOUT_MS)
         )
         writer.take_over()
         undo.pop_all()
@@ -51,12 +60,14 @@ def acquire_role_writer(
 
 
 def write_roles(
-    writer: CommandTxnWriter,
+    writer: CliTransactionWriter,
     roles: Mapping[str, UpgradeRole],
     stages: Mapping[str, UpgradeStage],
     metadata: Mapping[str, Iterable[MetadataRecord]] | None = None,
 ) -> None:
-    """Change the stages of both versions. Blocks; raises as `CommandTxnWriter.write`.
+    """Change the upgrade stages of both versions in one transaction.
+
+    The call blocks, and raises the same errors as `CliTransactionWriter.write`.
 
     Args:
         writer: the writer from `acquire_role_writer`.

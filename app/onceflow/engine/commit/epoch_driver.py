@@ -1,4 +1,6 @@
-"""Runs the commit protocol: performs the effects that `decisions.commit.state_machine` returns.
+"""Runs the commit protocol by executing the actions that its state machine requests.
+
+The state machine is in `decisions.commit.state_machine`, which calls these actions *effects*.
 
 A single task handles one event after another, so effects keep their order. The result of each
 effect is posted as the next event.
@@ -16,14 +18,14 @@ from onceflow.decisions.commit import effects as fx
 from onceflow.decisions.commit import events as ev
 from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.decisions.commit.epoch_states import UNDECIDED, EpochState
-from onceflow.decisions.commit.offset_tracking import EpochKind
+from onceflow.decisions.commit.offset_tracking import TransactionPurpose
 from onceflow.decisions.commit.pacing import CommitPacer, TableWriteStats
 from onceflow.decisions.commit.state_machine import CommitStateMachine
 from onceflow.engine.clients.context import WorkerContext
-from onceflow.engine.commit.membership import handover_timeouts
+from onceflow.engine.commit.membership import enforce_revocation_timeouts
 from onceflow.engine.event_time.window_closing import get_wall_clock_timers
 from onceflow.engine.execution.gate import set_attempt_id
-from onceflow.engine.execution.input_partition import HoldReason
+from onceflow.engine.execution.input_partition import DeliveryWaitReason
 from onceflow.engine.failures.poison_pill_search import BACKOFF_FACTOR
 from onceflow.environment import env
 from onceflow.errors import (
@@ -46,13 +48,13 @@ from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
     from onceflow.engine.commit.open_epoch import OpenEpoch
-    from onceflow.engine.commit.takeover import TakeoverDriver
-    from onceflow.engine.commit.transaction_jobs import TransactionJobs
+    from onceflow.engine.commit.takeover import PartitionTakeoverDriver
+    from onceflow.engine.commit.transaction_jobs import KafkaTransactionRunner
     from onceflow.engine.commit.unassigned_sends import UnassignedSendCommitter
     from onceflow.engine.commit.upgrade_listener import StandbyEpochListener
     from onceflow.engine.delivery.two_phase import TwoPhaseCommitter
     from onceflow.engine.failures.failure_handler import FailureHandler
-    from onceflow.engine.tables.state_registry import StateRegistry
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 
 log = EventLogger(__name__)
 
@@ -62,7 +64,7 @@ _IDLE_S = 1.0
 Epochs must still end then, because the passing of time can close windows.
 """
 
-_TOWARDS_COMMIT = (ev.GateDrained, ev.EpochSealed, ev.BranchPrepared)
+_TOWARDS_COMMIT = (ev.RecordsDrained, ev.EpochOutputsProduced, ev.SinkTxnPrepared)
 """The events that move an epoch towards its commit."""
 
 _CANCEL_S = 0.5
@@ -71,23 +73,23 @@ _CANCEL_S = 0.5
 
 @dataclass(eq=False)
 class EpochDriver:
-    """Drives the commit epochs of one worker.
+    """Runs one worker's commit cycle. Each cycle (epoch) is one Kafka transaction.
 
     Fields:
         paused: the partitions that are not read because a sink does not accept their rows.
-        replace_incarnation: lets the worker continue as a new incarnation.
-        ready: set when the gate opens, cleared when a takeover begins.
+        replace_incarnation: lets the worker continue under a new instance id.
+        ready: set when record processing starts, cleared when new partitions are assigned.
     """
 
     context: WorkerContext
-    state_registry: StateRegistry
+    state_registry: StatefulOperatorRegistry
     work: OpenEpoch
     upgrade_listener: StandbyEpochListener
-    transactions: TransactionJobs
+    transactions: KafkaTransactionRunner
     two_phase: TwoPhaseCommitter
     unassigned: UnassignedSendCommitter
     failures: FailureHandler
-    take_over: Callable[[fx.BeginTakeover], TakeoverDriver]
+    take_over: Callable[[fx.BeginPartitionTakeover], PartitionTakeoverDriver]
     replace_incarnation: Callable[[], Awaitable[None]]
 
     def __post_init__(self) -> None:
@@ -101,16 +103,16 @@ class EpochDriver:
         self.inbox.start(self.machine)
         self.ready = asyncio.Event()
         self.opened_s = self.closed_s = env.monotonic()
-        self._takeover: TakeoverDriver | None = None
+        self._takeover: PartitionTakeoverDriver | None = None
         self._wait_task: asyncio.Task[None] | None = None
-        """The task that the epoch is waiting for, if any.
+        """The asyncio task that the current epoch is waiting for, if any.
 
-        It waits for a delay before record delivery, for in-flight records, or for window and timer
-        callbacks.
+        The task waits for one of three things: a delay before records are delivered, the records in
+        flight, or the window and timer callbacks.
         """
         self._closed_at_s = 0.0
         self._lost_at_s = -math.inf
-        """The time of the last abort for a record whose retries were exhausted."""
+        """The time of the last abort that was caused by a record with no retries left."""
         settings = self.context.settings
         longest_s = min(settings.commit_interval_max_ms / 1000, settings.record_bound_s)
         early_s = settings.commit_early_ms / 1000
@@ -162,41 +164,41 @@ class EpochDriver:
     async def _perform_commit_step(self, effect: fx.CommitStep) -> None:
         """Perform one step of a commit. The cases are listed in the order in which they occur."""
         match effect:
-            case fx.CloseGate():
+            case fx.PauseAndDrainRecords():
                 # Readers finish their in-flight records and get no new ones.
-                await self._close_gate()
-            case fx.SealEpoch():
+                await self._pause_delivery_for_commit()
+            case fx.ProduceEpochOutputs():
                 # Changed rows go to the changelogs, results per commit to their topics.
-                await self._begin_seal(effect)
-            case fx.PrepareBranch():
+                await self._start_producing_epoch_output(effect)
+            case fx.PrepareSinkTxn():
                 # Two-phase sinks prepare the rows of the epoch; skipped if it has none.
                 self.inbox.spawn(self.two_phase.prepare(effect))
             case fx.CommitTransaction():
                 # Offsets and markers join the transaction; then it is committed.
                 self._reject_sends_and_writes()
                 self.inbox.spawn(self.transactions.commit_transaction(effect))
-            case fx.ApplyToStores():
+            case fx.WriteEpochToStores():
                 # The changes are written to the stores, and the futures of sends resolve.
-                self._apply_epoch(effect)
-            case fx.FinishBranch():
+                self._apply_epoch_to_stores(effect)
+            case fx.CommitSinkTxn():
                 # Two-phase sinks commit the rows while the next epoch runs.
                 self.inbox.spawn(self.two_phase.commit_branch(effect))
             case fx.BeginTransaction():
                 # The next epoch begins, on the other producer.
                 await self.transactions.begin(effect)
                 await self.upgrade_listener.begin_epoch()
-            case fx.OpenGate():
-                self._open_gate(effect)
+            case fx.ResumeRecordDelivery():
+                self._resume_delivery(effect)
 
     def _reject_sends_and_writes(self) -> None:
-        """Reject further sends and writes until the next epoch opens.
+        """Reject all further sends and table writes until the next epoch opens.
 
-        Also assert that no record is in flight, and that no send or write of this epoch was
-        rejected.
+        This also asserts two invariants: no record is in flight, and none of this epoch's sends or
+        writes was rejected.
         """
         gate, pending = self.gate, self.machine.pending_transaction
         gate.is_committing = True
-        if pending is not None and pending.kind is EpochKind.RECORDS:
+        if pending is not None and pending.kind is TransactionPurpose.RECORDS:
             invariant(
                 gate.rejected is None,
                 "INV-EPOCH-8: no offset is committed after an effect of its record was rejected",
@@ -208,21 +210,21 @@ class EpochDriver:
             )
 
     async def _perform_abort_step(self, effect: fx.AbortStep) -> None:
-        """Perform one step of an abort, or of resolving an unknown outcome."""
+        """Perform one step of aborting a transaction, or of finding out if it committed."""
         match effect:
-            case fx.DropAttempt():
+            case fx.DiscardUncommittedWork():
                 await self._drop_attempt(effect)
             case fx.AbortTransaction():
                 self.inbox.spawn(self.transactions.abort(effect))
-            case fx.AwaitBranches():
-                self.inbox.spawn(self.two_phase.await_branches(effect))
-            case fx.RollBackBranch():
+            case fx.AwaitEarlierSinkTxns():
+                self.inbox.spawn(self.two_phase.wait_for_earlier_transactions(effect))
+            case fx.RollBackSinkTxn():
                 self.inbox.spawn(self.two_phase.roll_back(effect))
             case fx.ReplaceProducer():
                 self.inbox.spawn(self.transactions.replace_producer())
-            case fx.ReadMarkers(partitions):
-                self.inbox.spawn(self.transactions.read_markers(partitions))
-            case fx.LogFenced(message):
+            case fx.ReadCommitMarkers(partitions):
+                self.inbox.spawn(self.transactions.read_commit_markers(partitions))
+            case fx.LogWorkerFenced(message):
                 self.txn_errors.report_fenced(self.machine.commit_epoch, Fenced(message))
             case fx.RewindConsumer(offsets):
                 self.intake.start_fetching(
@@ -230,9 +232,9 @@ class EpochDriver:
                 )
 
     async def _perform_handover_step(self, effect: fx.HandoverStep) -> None:
-        """Perform a step of a takeover, a revocation or the worker's end."""
+        """Perform one step of acquiring partitions, revoking them, or shutting down."""
         match effect:
-            case fx.BeginTakeover():
+            case fx.BeginPartitionTakeover():
                 self.ready.clear()
                 self._takeover = self.take_over(effect)
                 self._takeover.task = self.inbox.spawn(self._takeover.run())
@@ -240,14 +242,14 @@ class EpochDriver:
                 if self._takeover is not None:
                     await self._takeover.cancel()
                     self._takeover = None
-            case fx.ForgetPartitions(partitions, attempt_id):
+            case fx.DropLostPartitions(partitions, attempt_id):
                 await self.work.drop_partitions(partitions)
                 set_attempt_id(self.gate, attempt_id)
             case fx.FinishRevoke():
-                self.work.membership.finish_revokes(self.inbox.events)
+                self.work.membership.unblock_handled_revocations(self.inbox.events)
             case fx.ReplaceIncarnation():
                 self.two_phase.in_doubt.clear()
-                self.inbox.spawn(self._restart_incarnation())
+                self.inbox.spawn(self._switch_to_new_instance_id())
             case fx.StopWorker():
                 self._mark_stopped()
             case fx.FailWorker(message, exit_code):
@@ -255,7 +257,7 @@ class EpochDriver:
                 error.exit_code = exit_code
                 self.context.fail(error)
 
-    async def _restart_incarnation(self) -> None:
+    async def _switch_to_new_instance_id(self) -> None:
         self.work.tasks.report_takeover_started(self.work.membership.assigned)
         await self.replace_incarnation()
         self.inbox.post(ev.IncarnationReplaced(self.context.incarnation))
@@ -266,7 +268,7 @@ class EpochDriver:
             return
         self.inbox.post(ev.StopRequested())
         try:
-            with handover_timeouts(self.inbox, timeout_s):
+            with enforce_revocation_timeouts(self.inbox, timeout_s):
                 await asyncio.wait_for(self.inbox.stopped.wait(), timeout_s * 2 + _CANCEL_S)
         except TimeoutError:  # An effect waits for Kafka, so that no event is handled.
             self.inbox.halt()
@@ -277,11 +279,14 @@ class EpochDriver:
         inbox, interval_s = self.inbox, self.context.settings.commit_interval_ms / 1000
         while not inbox.stopped.is_set():
             now_s = env.monotonic()
-            is_behind, early_s = self._has_record_backlog(), self.pacer.early_at_s - now_s
+            is_behind, early_s = (
+                self._has_record_backlog(),
+                self.pacer.earliest_idle_commit_time_s - now_s,
+            )
             # Longer epochs would let a backlog of records starve the windows that are due.
             may_grow = is_behind and not self.work.has_due_work()
             due_s = self.pacer.next_commit_time(self.closed_s, self.opened_s, is_behind=may_grow)
-            wait_s = 0.0 if self._has_only_due_work() else due_s - now_s
+            wait_s = 0.0 if self._has_only_windows_or_timers_due() else due_s - now_s
             if wait_s > 0 and not is_behind and early_s > 0:
                 await asyncio.sleep(min(wait_s, early_s))
                 continue
@@ -309,10 +314,13 @@ class EpochDriver:
             )
         )
 
-    def _has_only_due_work(self) -> bool:
-        """Return whether the next epoch should end at once, to continue closing windows."""
+    def _has_only_windows_or_timers_due(self) -> bool:
+        """Return whether windows or timers are still due, and no records are waiting.
+
+        In that case the next epoch ends immediately, so that more windows can close.
+        """
         return (
-            self.pacer.commits_early
+            self.pacer.allows_early_commits
             and not any(
                 each.in_progress or each.batch or each.batches for each in self.gate.cursors
             )
@@ -346,15 +354,15 @@ class EpochDriver:
         timer.cancel()
 
     def on_send_rejected(self, error: BaseException) -> None:
-        """End the open attempt, because its transaction rejected a send."""
+        """Abort or fail the current epoch, because its transaction rejected a send."""
         commit_epoch, txn_errors = self.machine.commit_epoch, self.txn_errors
         if isinstance(error, (ProducerFull, StaleAttempt)):
             log.warning(LogEvent.EPOCH_ABORTED, commit_epoch=commit_epoch, error=str(error))
-            self.inbox.post(ev.SendFailed(commit_epoch, ev.SendFailure.ABORTABLE))
+            self.inbox.post(ev.SendFailed(commit_epoch, ev.SendFailureKind.ABORTABLE))
         elif not isinstance(error, TransactionAborted):
             if isinstance(error, Fenced):
                 txn_errors.report_fenced(commit_epoch, error)
-            self.inbox.post(ev.SendFailed(commit_epoch, ev.SendFailure.FATAL))
+            self.inbox.post(ev.SendFailed(commit_epoch, ev.SendFailureKind.FATAL))
         elif self.machine.state is EpochState.OPEN or self.machine.state in UNDECIDED:
             self.inbox.spawn(txn_errors.diagnose_failure(commit_epoch))
 
@@ -366,33 +374,36 @@ class EpochDriver:
             self.paused.pause_for(frozenset({partition}), min(for_s, RETRY_BACKOFF_S_MAX))
 
     async def abort_and_reprocess(self) -> None:
-        """Abort the open attempt, so that new actors reprocess all uncommitted records."""
+        """Abort the current transaction, and reprocess all uncommitted records.
+
+        New agent instances receive the records.
+        """
         while not self.inbox.is_open:
             await self.gate.opened.wait()
         self.inbox.post(ev.RecordFailed(self.machine.attempt_id))
         await self.inbox.settled.wait()
 
-    async def _close_gate(self) -> None:
+    async def _pause_delivery_for_commit(self) -> None:
         await self._cancel_wait_task()
         self._closed_at_s = self.closed_s = env.monotonic()
         read = [at.partition for at in self.intake.inputs.busy]
         self.gate.close(self.machine.committed_offsets, read)
         if self.gate.is_drained():
-            self._report_drained()
+            self._report_in_flight_records_done()
         else:
-            self._wait_task = self.inbox.spawn(self._wait_drained())
+            self._wait_task = self.inbox.spawn(self._wait_for_in_flight_records())
 
-    async def _wait_drained(self) -> None:
+    async def _wait_for_in_flight_records(self) -> None:
         timeout_s = self.context.settings.record_bound_s
-        self.failures.on_drain_started()
+        self.failures.on_commit_wait_started()
         try:
             await asyncio.wait_for(self.gate.wait_drained(), timeout_s)
         except TimeoutError:
-            self.failures.on_drain_timeout(self.machine.commit_epoch)
+            self.failures.on_commit_wait_timeout(self.machine.commit_epoch)
             return
-        self._report_drained()
+        self._report_in_flight_records_done()
 
-    def _report_drained(self) -> None:
+    def _report_in_flight_records_done(self) -> None:
         offsets: dict[Partition, Offset] = dict(self.machine.committed_offsets)
         for partition, position in self.gate.get_commit_offsets().items():
             offsets[partition] = max(offsets[partition], position)  # pyright: ignore[reportArgumentType]
@@ -411,25 +422,25 @@ class EpochDriver:
         number, is_backup_due = self.machine.commit_epoch, offset_backup.is_idle_check_due()
         if is_backup_due:
             self.upgrade_listener.request_progress_report()
-        self.inbox.post(ev.GateDrained(number, offsets, has_effects, is_backup_due))
+        self.inbox.post(ev.RecordsDrained(number, offsets, has_effects, is_backup_due))
 
-    async def _begin_seal(self, effect: fx.SealEpoch) -> None:
+    async def _start_producing_epoch_output(self, effect: fx.ProduceEpochOutputs) -> None:
         """Start producing the epoch's changelog records and per-commit outputs.
 
         If user callbacks may run, the work runs in a task so that a revocation can cancel it.
         """
-        if self.work.runs_callbacks():
-            self._wait_task = self.inbox.spawn(self._seal_epoch(effect))
+        if self.work.may_run_user_callbacks():
+            self._wait_task = self.inbox.spawn(self._produce_epoch_output(effect))
         else:
-            await self._seal_epoch(effect)
+            await self._produce_epoch_output(effect)
 
-    async def _seal_epoch(self, effect: fx.SealEpoch) -> None:
+    async def _produce_epoch_output(self, effect: fx.ProduceEpochOutputs) -> None:
         started_s = env.monotonic()
         self.transactions.phases["process"] = started_s - self.opened_s
-        self.context.hit_crash_point(CrashPoint.BEFORE_PRODUCE)
+        self.context.crash_if_configured(CrashPoint.BEFORE_PRODUCE)
         try:
             if not await self.work.close_due_windows_and_timers():
-                abortable = ev.SendFailed(effect.commit_epoch, ev.SendFailure.ABORTABLE)
+                abortable = ev.SendFailed(effect.commit_epoch, ev.SendFailureKind.ABORTABLE)
                 self.inbox.post(abortable)
                 return
             self.txn_errors.changelogs = await self.work.seal()
@@ -438,11 +449,13 @@ class EpochDriver:
                 self.on_send_rejected(self.gate.rejected)
             return
         except SerializationError as error:
-            self.inbox.post(await self.txn_errors.attribute_failure(effect.commit_epoch, error))
+            self.inbox.post(
+                await self.txn_errors.attribute_failure_to_records(effect.commit_epoch, error)
+            )
             return
         except RecordError as error:
-            self.failures.on_seal_failed(error)
-            self.inbox.post(ev.SendFailed(effect.commit_epoch, ev.SendFailure.ABORTABLE))
+            self.failures.on_epoch_results_failed(error)
+            self.inbox.post(ev.SendFailed(effect.commit_epoch, ev.SendFailureKind.ABORTABLE))
             return
         except TransactionAborted:
             await self.txn_errors.diagnose_failure(effect.commit_epoch)
@@ -451,17 +464,19 @@ class EpochDriver:
             self.inbox.post(self.transactions.report_producer_lost(effect.commit_epoch, error))
             return
         self.sender.detach_transaction()
-        self.context.hit_crash_point(CrashPoint.AFTER_PRODUCE)
+        self.context.crash_if_configured(CrashPoint.AFTER_PRODUCE)
         self.transactions.phases["seal"] = env.monotonic() - started_s
-        self.upgrade_listener.after_seal()
-        watermarks = self.work.tasks.watermarks.marker_watermarks()
-        self.inbox.post(ev.EpochSealed(effect.commit_epoch, self.two_phase.rows, watermarks))
+        self.upgrade_listener.add_progress_report_if_due()
+        watermarks = self.work.tasks.watermarks.get_watermarks_to_commit()
+        self.inbox.post(
+            ev.EpochOutputsProduced(effect.commit_epoch, self.two_phase.rows, watermarks)
+        )
 
-    def _apply_epoch(self, effect: fx.ApplyToStores) -> None:
+    def _apply_epoch_to_stores(self, effect: fx.WriteEpochToStores) -> None:
         started_s = env.monotonic()
-        self.context.hit_crash_point(CrashPoint.BEFORE_APPLY)
+        self.context.crash_if_configured(CrashPoint.BEFORE_APPLY)
         rows, phases = self.work.apply(effect.partitions), self.transactions.phases
-        self.context.hit_crash_point(CrashPoint.AFTER_APPLY)
+        self.context.crash_if_configured(CrashPoint.AFTER_APPLY)
         phases["apply"] = env.monotonic() - started_s
         self.inbox.commits += 1
         if self._closed_at_s:
@@ -470,19 +485,19 @@ class EpochDriver:
             written = TableWriteStats(rows, phases.get("seal", 0.0) + phases["apply"])
             self.pacer.record_commit(now_s, open_s, now_s - self._closed_at_s, written)
         self.work.notify_committed(self.transactions.record_epoch_end(TransactionOutcome.COMMITTED))
-        self.inbox.post(ev.EpochApplied(effect.commit_epoch))
+        self.inbox.post(ev.EpochWrittenToStores(effect.commit_epoch))
 
-    def _open_gate(self, effect: fx.OpenGate) -> None:
+    def _resume_delivery(self, effect: fx.ResumeRecordDelivery) -> None:
         if effect.after_s:
-            self._wait_task = self.inbox.spawn(self._open_gate_after_delay(effect))
+            self._wait_task = self.inbox.spawn(self._resume_delivery_after_delay(effect))
         else:
-            self._open_gate_now(effect)
+            self._resume_delivery_now(effect)
 
-    async def _open_gate_after_delay(self, effect: fx.OpenGate) -> None:
+    async def _resume_delivery_after_delay(self, effect: fx.ResumeRecordDelivery) -> None:
         await asyncio.sleep(effect.after_s)
-        self._open_gate_now(effect)
+        self._resume_delivery_now(effect)
 
-    def _open_gate_now(self, effect: fx.OpenGate) -> None:
+    def _resume_delivery_now(self, effect: fx.ResumeRecordDelivery) -> None:
         set_attempt_id(self.gate, effect.attempt_id)
         self.sender.attach_transaction(
             self.txn_errors.sends.wrap_transaction(self.work.clients.transaction)
@@ -499,26 +514,33 @@ class EpochDriver:
             self.machine.committed_offsets
         ):
             self.intake.start_fetching(self.work.rewind_cursors(resumed, self.paused.partitions))
-        self.intake.deliver_held_partitions(
-            HoldReason.SUSPECTS, HoldReason.READERS, HoldReason.OTHER_VERSION
+        self.intake.deliver_waiting_records(
+            DeliveryWaitReason.SUSPECTS,
+            DeliveryWaitReason.READERS,
+            DeliveryWaitReason.OTHER_VERSION,
         )
         self.ready.set()
         self.inbox.settled.set()
 
     async def _cancel_wait_task(self) -> None:
-        """Cancel the task that the epoch waits for. Callbacks that keep running have no effect."""
+        """Cancel the asyncio task that the current epoch is waiting for.
+
+        If a user callback ignores the cancellation, its sends and writes have no effect.
+        """
         waiting, self._wait_task = self._wait_task, None
         if waiting is not None and not waiting.done():
             waiting.cancel()
             await asyncio.wait({waiting}, timeout=_CANCEL_S)
 
-    async def _drop_attempt(self, effect: fx.DropAttempt) -> None:
+    async def _drop_attempt(self, effect: fx.DiscardUncommittedWork) -> None:
         if effect.sends is fx.AbortedSendAction.UNKNOWN:
             self.sender.fail_in_doubt_sends()
         if not self.intake.isolation.is_lost:  # an isolated epoch has no other work
             self.pacer.record_abort(env.monotonic())
         await self._cancel_wait_task()
-        await self.work.drop_attempt(effect.attempt_id, self.transactions.record_abort())
+        await self.work.discard_uncommitted_work(
+            effect.attempt_id, self.transactions.record_abort()
+        )
 
     def refetch_unread_records(self, partitions: Iterable[Partition]) -> None:
         """Refetch the records that arrived while these partitions had no reader.
@@ -527,11 +549,11 @@ class EpochDriver:
         fetching them.
         """
         committed, left = self.machine.committed_offsets, self.gate.closed_cursor_offsets
-        mine = frozenset(partitions) & committed.keys() & self.intake.progress.delivering
+        mine = frozenset(partitions) & committed.keys() & self.intake.progress.fetched_partitions
         self.intake.drop_queues(mine)
         self.intake.resume_fetching({p: Offset(max(committed[p], left.get(p, 0))) for p in mine})
 
     def _mark_stopped(self) -> None:
         self.inbox.stopped.set()
-        self.two_phase.log_unfinished_branches()
-        self.work.membership.finish_revokes(())
+        self.two_phase.log_in_doubt_transactions()
+        self.work.membership.unblock_handled_revocations(())

@@ -18,7 +18,7 @@ from onceflow.kafka.broker_probe import fetch_api_versions
 from onceflow.kafka.configuration import ClientHooks, build_consumer_config
 from onceflow.kafka.errors import OffsetOutOfRange
 from onceflow.kafka.membership import PartitionAssignment, check_consumer_protocol
-from onceflow.kafka.offsets import OffsetStability
+from onceflow.kafka.offsets import OffsetReadConsistency
 from onceflow.kafka.poll_thread import PollLimits, PollThread
 from onceflow.limits import (
     CLOSE_S_MAX,
@@ -36,7 +36,7 @@ from onceflow.settings import GroupProtocol
 if TYPE_CHECKING:
     from onceflow.engine.clients.context import WorkerContext
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.execution.epoch_inbox import EpochInbox
+    from onceflow.engine.execution.epoch_inbox import CommitEventInbox
     from onceflow.engine.failures.failure_handler import FailureHandler
     from onceflow.engine.intake.record_intake import RecordIntake
     from onceflow.engine.tasks.task_manager import TaskManager
@@ -45,9 +45,9 @@ log = EventLogger(__name__)
 
 _STATISTICS_MS = 1000
 _STATISTICS_OFTEN_MS = 100
-"""The librdkafka statistics interval if records wait for tables (``after=``).
+"""The librdkafka statistics interval if agents wait for tables (``after=``).
 
-It is short because the statistics show how far those tables have read.
+The statistics show how far those tables have read, so they are needed often.
 """
 
 _PARTITIONS_MANY = 500
@@ -59,19 +59,23 @@ or partitions would not count as fully read between two reports.
 """
 
 _OUTAGE_S = 15.0
-"""The worker reports itself not ready after Kafka has been unresponsive for this long. By default
-Kafka replaces a failed broker within 9 s.
+"""How long Kafka may be unresponsive before the worker reports that it is not ready.
+
+By default, Kafka replaces a failed broker within 9 s.
 """
 
 _RELEASE_SHARE = 0.5
-"""The extra time for releasing partitions, as a share of the revocation timeout.
+"""The extra time to release partitions, as a fraction of the revocation timeout.
 
 The poll thread waits for twice the revocation timeout.
 """
 
 
-class FaustHooks(NamedTuple):
-    """Calls from the engine into Faust, implemented and documented by `adapter.consumer`."""
+class FaustRebalanceCallbacks(NamedTuple):
+    """The callbacks through which the engine notifies Faust of rebalances and aborts.
+
+    `adapter.consumer` implements and documents them.
+    """
 
     assigned: Callable[[PartitionAssignment], None]
     assignments_applied: Callable[[], Awaitable[None]]
@@ -95,26 +99,26 @@ class GroupMembership:
 
     context: WorkerContext
     clients: KafkaClients
-    inbox: EpochInbox
+    inbox: CommitEventInbox
     intake: RecordIntake
     failures: FailureHandler
     tasks: TaskManager
 
     def __post_init__(self) -> None:
-        self.hooks: FaustHooks
+        self.hooks: FaustRebalanceCallbacks
         self.assigned: frozenset[Partition] = frozenset()
         self.incomplete: frozenset[Partition] = frozenset()
         self.is_member = False
         self._has_lost_session = False
         self._connected: PollThread | None = None
-        """The poll thread that `connect` started, until the first subscription takes it over."""
+        """The poll thread that `connect` started in advance for the first subscription."""
         self.group_metadata: dict[int, object] = {}
         self._assigned_s = 0.0
         """The time at which the current assignment arrived, or 0 once processing has resumed."""
         self._revokes: list[tuple[ev.RevokeRequested, asyncio.Event]] = []
 
     def connect(self) -> None:
-        """Create the consumer, so that it has found the coordinator when `subscribe` is called."""
+        """Create the Kafka consumer early, so that `subscribe` need not find the coordinator."""
         if self.intake.poll is None:
             self._connected = self._start_polling(_STATISTICS_MS)
 
@@ -196,8 +200,8 @@ class GroupMembership:
         the partition. By then the new owner may have deleted those records from an internal topic.
         """
         clients, partition = self.clients, error.partition
-        found = await clients.retry_transient(
-            lambda: clients.read_offsets([partition], OffsetStability.LATEST)
+        found = await clients.retry_transient_errors(
+            lambda: clients.read_offsets([partition], OffsetReadConsistency.LATEST)
         )
         offset, marker = found[partition].offset, found[partition].marker
         is_taken_over = marker is not None and marker.incarnation != self.context.incarnation
@@ -212,9 +216,10 @@ class GroupMembership:
     def _static_member_id(self) -> str | None:
         """The ``group.instance.id`` for static membership, or None.
 
-        Under KIP-848 only an explicit ``worker_id`` is used, not one stored in the data directory:
-        there the group rejects the id of a killed worker until its session expires, and holds the
-        partitions of a stopped worker for as long.
+        With the KIP-848 group protocol, only an explicitly set ``worker_id`` is used. An id that is
+        stored in the data directory is ignored, because static membership is costly there. The
+        group rejects the id of a killed worker until its session expires. It also reserves the
+        partitions of a stopped worker for the same time.
         """
         settings = self.context.settings
         is_classic = settings.group_protocol is GroupProtocol.CLASSIC
@@ -228,7 +233,10 @@ class GroupMembership:
         return "the consumer group session has expired" if self._has_lost_session else ""
 
     async def stop(self) -> None:
-        """Stop polling, and leave the group unless a restarted process will keep the assignment."""
+        """Stop polling, and leave the consumer group.
+
+        The worker stays in the group if a restarted process is meant to keep its partitions.
+        """
         intake = self.intake
         if self._connected is not None:
             await self._connected.stop()
@@ -257,7 +265,11 @@ class GroupMembership:
         return frozenset(each for each in partitions if each.number < counts[each.topic])
 
     def on_assigned(self, assignment: PartitionAssignment) -> None:
-        """Check co-partitioning, then start the takeover of complete tasks."""
+        """Check that the assigned topics are co-partitioned, then take over the partitions.
+
+        A group of co-partitioned partitions (a task) is taken over only once all of them are
+        assigned.
+        """
         if self.context.is_rescale_moving_state:
             assignment = assignment._replace(
                 partitions=self._omit_pending_rescale_partitions(assignment.partitions),
@@ -350,11 +362,14 @@ class GroupMembership:
         requested, revoked = ev.RevokeRequested(partitions), asyncio.Event()
         self._revokes.append((requested, revoked))
         inbox.post(requested)
-        with handover_timeouts(inbox, timeout_s):
+        with enforce_revocation_timeouts(inbox, timeout_s):
             await revoked.wait()
 
-    def finish_revokes(self, unhandled: Collection[object]) -> None:
-        """Let `revoke` calls return, except those whose event is still in ``unhandled``."""
+    def unblock_handled_revocations(self, unhandled: Collection[object]) -> None:
+        """Let the waiting `revoke` calls return if their revocation has been handled.
+
+        A call keeps waiting if its event is still in ``unhandled``.
+        """
         waiting = {id(event) for event in unhandled}
         for requested, revoked in self._revokes:
             if id(requested) not in waiting:
@@ -386,12 +401,14 @@ class GroupMembership:
         )
 
     def _remove_from_assignment(self, partitions: frozenset[Partition]) -> frozenset[Partition]:
-        """Remove partitions from `assigned`, and return all partitions that must no longer be read.
-        These are the removed partitions and the other partitions of their tasks.
+        """Remove partitions from `assigned`, and return the partitions to stop reading.
 
-        With KIP-848 a task may lose a single partition. Its other partitions are not read until the
-        task is complete again. Only the group changes `assigned`: the epochs may forget a partition
-        after it was assigned again.
+        The result has the removed partitions and all partitions that are co-partitioned with them.
+        With KIP-848, a task may lose a single partition. The task's other partitions are not read
+        until the task is complete again.
+
+        Only rebalance callbacks change `assigned`. The commit protocol must not, because it may
+        finish dropping a partition after the group has assigned that partition again.
         """
         self.assigned -= partitions
         self.is_member = bool(self.assigned)
@@ -412,11 +429,11 @@ def _filter_by_topics(
 
 
 @contextmanager
-def handover_timeouts(inbox: EpochInbox, timeout_s: float) -> Generator[None]:
-    """Run the two timeouts of a revocation or shutdown during the block.
+def enforce_revocation_timeouts(inbox: CommitEventInbox, timeout_s: float) -> Generator[None]:
+    """Enforce the timeouts of a revocation or a shutdown within a ``with`` block.
 
-    The first timeout aborts the open epoch. The second hands the partitions over without committing
-    a release.
+    After the first timeout, the open transaction is aborted. After the second timeout, the worker
+    drops its partitions without recording in Kafka that it released them.
     """
     loop = asyncio.get_running_loop()
     release_s = min(timeout_s * _RELEASE_SHARE, RELEASE_S_MAX)

@@ -1,4 +1,4 @@
-"""The open epoch: its table writes, sends and sink rows, which end together."""
+"""Commits or discards the table writes, sends and sink rows of an epoch as one unit."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from onceflow.engine.clients.context import WorkerContext
-from onceflow.engine.event_time.callbacks import CallbackRunner
+from onceflow.engine.event_time.callbacks import WindowAndTimerCallbackRunner
 from onceflow.engine.event_time.window_closing import (
     close_due_entries,
     get_wall_clock_timers,
     is_wall_clock_timer_due,
 )
-from onceflow.engine.output.sender import Sender
-from onceflow.engine.stores.epoch_seal import SealedEpoch, seal_epoch
-from onceflow.engine.stores.table_partition import trim_cell_caches
+from onceflow.engine.output.sender import OutputRecordSender
+from onceflow.engine.stores.epoch_seal import EpochStoreChanges, produce_epoch_changelogs
+from onceflow.engine.stores.table_partition import trim_partition_caches
 from onceflow.ids import AttemptId, Offset, Partition
 from onceflow.observe import catalogue
 from onceflow.observe.health import WorkerState
@@ -25,43 +25,47 @@ if TYPE_CHECKING:
     from onceflow.engine.commit.membership import GroupMembership
     from onceflow.engine.commit.upgrade_listener import StandbyEpochListener
     from onceflow.engine.delivery.participants import TwoPhaseSinkSet
-    from onceflow.engine.event_time.punctuation import Punctuator
+    from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
     from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
     from onceflow.engine.intake.record_intake import RecordIntake
     from onceflow.engine.stores.stored_table import StoredTable
     from onceflow.engine.tables.aggregate import WindowedAggregate
-    from onceflow.engine.tables.state_registry import StateRegistry
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager
 
 
 @dataclass(eq=False)
 class OpenEpoch:
-    """Seals, applies or drops the effects of one worker's open epoch.
+    """Manages the table writes, sends and sink rows of a worker's current transaction.
+
+    Before the commit, it produces the changelog records. After the commit, it writes the changes to
+    the state stores. After an abort, it discards the changes.
 
     Fields:
         listeners: the components to notify when the epoch ends, in this order.
-        sealed: changes of the epoch from its seal until they are applied or dropped.
+        sealed: the table changes that were sent to the changelogs, until they are applied or
+            discarded.
     """
 
     context: WorkerContext
-    state_registry: StateRegistry
+    state_registry: StatefulOperatorRegistry
     clients: KafkaClients
-    sender: Sender
+    sender: OutputRecordSender
     intake: RecordIntake
     tasks: TaskManager
     membership: GroupMembership
     participants: TwoPhaseSinkSet
-    punctuator: Punctuator
+    punctuator: DueCallbackPunctuator
     standby: StandbyEpochListener
     listeners: Sequence[EpochListener]
 
     def __post_init__(self) -> None:
         self.gate = self.sender.gate
-        self.sealed: SealedEpoch | None = None
+        self.sealed: EpochStoreChanges | None = None
 
     def on_gate_opened(self) -> None:
-        """Update states and metrics when the gate opens."""
-        has_begun = self.tasks.start_claimed_tasks()
+        """Update the worker's state and metrics when record processing starts or resumes."""
+        has_begun = self.tasks.mark_restored_tasks_running()
         if self.membership.hooks.end_rebalance() or has_begun:
             self.context.report_state(WorkerState.RUNNING)
         self.tasks.watermarks.opened()
@@ -79,21 +83,21 @@ class OpenEpoch:
                 get_wall_clock_timers(self.context, self.state_registry),
                 self.tasks.watermarks.wall_ms(),
             )
-            or any(s.is_dirty() for s in self._get_writable_sources())
+            or any(s.is_dirty() for s in self._get_writable_tables_and_aggregates())
             or self.standby.has_effects()
         )
 
-    def _get_writable_sources(self) -> list[StoredTable | WindowedAggregate]:
+    def _get_writable_tables_and_aggregates(self) -> list[StoredTable | WindowedAggregate]:
         """Return the tables and aggregates whose changes are committed.
 
-        See `WorkerContext.exclude_frozen_tables` for those that are left out.
+        See `WorkerContext.exclude_read_only_tables` for those that are left out.
         """
-        return self.context.exclude_frozen_tables(self.state_registry.list_state_sources())
+        return self.context.exclude_read_only_tables(self.state_registry.list_state_sources())
 
     def has_due_work(self) -> bool:
         """Return whether the last epoch left due windows, timers or join work unfinished."""
         context = self.context
-        if self.standby.has_backlog():
+        if self.standby.has_uncopied_changelog_records():
             return True
         return not context.is_event_time_frozen and (
             any(task.has_due_left for task in self.tasks.open.values())
@@ -112,7 +116,7 @@ class OpenEpoch:
         read_bytes = self.intake.size_bytes
         return self.sender.sent_bytes + rows_bytes + changed_bytes + given_bytes + read_bytes
 
-    def runs_callbacks(self) -> bool:
+    def may_run_user_callbacks(self) -> bool:
         """Return whether ending the epoch may run the app's window or timer callbacks."""
         return any(
             table.kind.time_source is not None and table.closes_windows()
@@ -124,7 +128,7 @@ class OpenEpoch:
 
         If a callback failed, the epoch has to be repeated without that callback.
         """
-        callbacks = CallbackRunner(
+        callbacks = WindowAndTimerCallbackRunner(
             self.context,
             self.state_registry,
             self.sender,
@@ -135,8 +139,11 @@ class OpenEpoch:
         return not callbacks.has_failed()
 
     async def seal(self) -> Collection[str]:
-        """Produce the per-commit results and changelog records. Return the changelog topics."""
-        update, unfrozen = self.context.metrics.update, self.context.exclude_frozen_tables
+        """Produce the changelog records, and the results of table joins and aggregates.
+
+        Return the changelog topics that were written.
+        """
+        update, unfrozen = self.context.metrics.update, self.context.exclude_read_only_tables
         for source in unfrozen([*self.state_registry.table_joins, *self.state_registry.aggregates]):
             produced = await source.emit(self.clients.transaction, self.tasks.watermarks)
             for topic, records in produced.items():
@@ -144,31 +151,34 @@ class OpenEpoch:
         for aggregate in self.state_registry.aggregates:
             update(catalogue.WINDOWS_CLOSED, aggregate.windows_closed, aggregate.name)
         copied = await self.standby.seal(self.clients.transaction)
-        self.sealed = await seal_epoch(
-            [*self._get_writable_sources(), *copied], self.clients.transaction
+        self.sealed = await produce_epoch_changelogs(
+            [*self._get_writable_tables_and_aggregates(), *copied], self.clients.transaction
         )
         by_name = {source.name: source for source in self.state_registry.list_state_sources()}
         for (name, number), change in self.sealed.changes.items():
             written = (store_key for store_key, row in change.rows if row is not None)
-            self.tasks.check_key_partitioning(by_name[name], number, written)
+            self.tasks.record_if_keys_misplaced(by_name[name], number, written)
         return self.sealed.records
 
     def apply(self, held: frozenset[Partition]) -> int:
         """Write the committed changes to the stores; return how many rows agents have changed."""
         sealed, self.sealed = self.sealed, None
         if sealed is not None:
-            sealed.attach_positions()
+            sealed.attach_changelog_offsets()
             self.tasks.apply(sealed, held)
             for topic, records in sealed.records.items():
                 self.context.metrics.update(catalogue.RECORDS_PRODUCED, records, topic)
-        self.standby.before_settle()
+        self.standby.before_table_changes_cleared()
         parts = [
             part for table in self.state_registry.list_tables() for part in table.parts.values()
         ]
         rows = sum(len(part.dirty) for part in parts)
-        for source in (*self._get_writable_sources(), *self.state_registry.table_joins):
+        for source in (
+            *self._get_writable_tables_and_aggregates(),
+            *self.state_registry.table_joins,
+        ):
             source.settle()
-        trim_cell_caches(parts, int(self.context.settings.state_memory_bytes) // 2)
+        trim_partition_caches(parts, int(self.context.settings.state_memory_bytes) // 2)
         return rows
 
     def notify_committed(self, ended: EpochEnded) -> None:
@@ -176,8 +186,11 @@ class OpenEpoch:
         for listener in self.listeners:
             listener.on_commit(ended)
 
-    async def drop_attempt(self, attempt_id: AttemptId, ended: EpochEnded) -> None:
-        """Drop all table writes, sends, sink rows and buffered records; start new actors."""
+    async def discard_uncommitted_work(self, attempt_id: AttemptId, ended: EpochEnded) -> None:
+        """Discard all table writes, sends, sink rows and buffered records after an abort.
+
+        New agent instances are then started.
+        """
         # No limits: those of the aborted epoch would let replayed records through before the next
         # transaction has begun.
         self.gate.close(())
@@ -196,7 +209,10 @@ class OpenEpoch:
     def rewind_cursors(
         self, offsets: Mapping[Partition, Offset], held: frozenset[Partition]
     ) -> dict[Partition, Offset]:
-        """Set the cursors to these offsets. Return the offsets of partitions not in ``held``."""
+        """Reset the read positions of all agents to these offsets.
+
+        Return the offsets to fetch from. The paused partitions in ``held`` are left out.
+        """
         for partition, offset in offsets.items():
             for cursor in self.intake.get_cursors(partition):
                 cursor.done[partition] = offset

@@ -43,14 +43,16 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.clients.topic_creation import TopicCreator
-    from onceflow.engine.tables.state_registry import StateRegistry
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager
 
 log = EventLogger(__name__)
 
 CHECKPOINT_INTERVAL_MS: Final = 30_000
-"""The interval between checkpoints. A replay starts at a checkpoint, and after a kill it may lack
-the epochs since the last one.
+"""The interval between replay checkpoints.
+
+A replay can only start at a checkpoint. If a worker is killed, the epochs after its last checkpoint
+may be missing from a replay.
 """
 
 _MOVES_MAX: Final = 20_000
@@ -66,7 +68,10 @@ COMPACTION_LAG_CONFIG: Final = "min.compaction.lag.ms"
 
 
 def plan_checkpoint_topic(keep_past_ms: int) -> TopicCreationPlan:
-    """Return the checkpoint topic's plan. Its retention is ``keep_past`` plus an hour."""
+    """Return the settings for creating the replay checkpoint topic.
+
+    The topic's retention is ``keep_past`` plus one hour.
+    """
     config = {
         "cleanup.policy": "delete",
         "message.timestamp.type": "LogAppendTime",
@@ -134,7 +139,7 @@ class ReplayCheckpointer(EpochListener):
     def __init__(
         self,
         context: WorkerContext,
-        state_registry: StateRegistry,
+        state_registry: StatefulOperatorRegistry,
         clients: KafkaClients,
         topic_creator: TopicCreator,
         offset_backup: OffsetBackup,
@@ -157,7 +162,9 @@ class ReplayCheckpointer(EpochListener):
         self._last_checkpoint: tuple[int, Mapping[Partition, int]] = (0, {})
         """The time and offsets of the last checkpoint."""
         self._taken: int | None = None
-        """The number of replay steps in the checkpoint that the open transaction writes, or None.
+        """The number of replay steps in the checkpoint that is being written.
+
+        The value is None if the open transaction writes no checkpoint.
         """
         self._oldest: tuple[float, Mapping[Partition, int]] = (float("-inf"), {})
 
@@ -204,9 +211,10 @@ class ReplayCheckpointer(EpochListener):
             await set_topic_configs(admin, wanted)
 
     def check_compaction_lags(self, configs: Mapping[str, Mapping[str, str]]) -> None:
-        """Warn if the changelogs' current configs no longer retain the state history.
+        """Warn if a changelog's compaction lag has become too short for the state history.
 
-        The setting is not raised again: a tool that manages the topics would revert it again.
+        The worker does not increase the lag again. A tool that manages the topics would only revert
+        the change.
         """
         if not self._is_enabled or env.monotonic() < self._raised_s + TOPICS_CHECK_INTERVAL_S:
             return  # The settings may be those from before this worker raised them.
@@ -222,11 +230,11 @@ class ReplayCheckpointer(EpochListener):
                 "topics, set it there",
             )
 
-    def take_checkpoint(self, *, is_last: bool) -> bytes | None:
+    def take_checkpoint_if_due(self, *, is_last: bool) -> bytes | None:
         """Return the encoded checkpoint of the last committed epoch, or None if none is due.
 
-        Runs off the event loop. ``is_last`` says whether partitions are handed over with the
-        transaction that writes it.
+        This method runs outside the event loop. ``is_last`` is true if the current transaction
+        hands partitions over to another worker. A checkpoint is then always due.
         """
         if not self._is_enabled:
             return None

@@ -1,4 +1,7 @@
-"""Takes over partitions: performs the effects that `decisions.commit.takeover` returns."""
+"""Takes over newly assigned partitions: fences old owners and restores state.
+
+`decisions.commit.takeover` decides the steps, and this module performs them.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +15,9 @@ from onceflow.decisions.commit import branch_recovery as bs
 from onceflow.decisions.commit import events as ev
 from onceflow.decisions.commit import takeover as td
 from onceflow.decisions.commit.crash_points import CrashPoint
-from onceflow.decisions.commit.effects import BeginTakeover
+from onceflow.decisions.commit.effects import BeginPartitionTakeover
 from onceflow.decisions.commit.marker import OffsetBackupRecord, offsets_expired_error
-from onceflow.decisions.topic_identity import KnownTopic, find_unsafe_topic_change
+from onceflow.decisions.topic_identity import RecordedTopicIdentity, find_unsafe_topic_change
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES
 from onceflow.engine.clients.context import WorkerContext
 from onceflow.engine.clients.kafka_clients import log_pending_offsets
@@ -23,7 +26,7 @@ from onceflow.engine.tables.global_table import list_non_global_changelogs
 from onceflow.engine.tasks.table_backfill import BACKFILL_RECORDS_MAX, BackfillRange
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Offset, Partition
-from onceflow.kafka.offsets import OffsetsPending, OffsetStability
+from onceflow.kafka.offsets import OffsetReadConsistency, OffsetsPending
 from onceflow.observe import catalogue
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -32,9 +35,9 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.commit.membership import GroupMembership
-    from onceflow.engine.delivery.branch_resolution import BranchResolver
+    from onceflow.engine.delivery.branch_resolution import InDoubtTransactionResolver
     from onceflow.engine.intake.topic_registry import TopicRegistry
-    from onceflow.engine.tables.state_registry import StateRegistry
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager
     from onceflow.kafka.admin import TopicDescription
 
@@ -42,24 +45,27 @@ log = EventLogger(__name__)
 
 
 @dataclass(eq=False)
-class TakeoverDriver:
-    """One takeover of newly assigned partitions; a rebalance may cancel it at any point."""
+class PartitionTakeoverDriver:
+    """Prepares newly assigned partitions for processing.
+
+    A rebalance may cancel this takeover at any point.
+    """
 
     context: WorkerContext
-    state_registry: StateRegistry
+    state_registry: StatefulOperatorRegistry
     topic_registry: TopicRegistry
     clients: KafkaClients
     membership: GroupMembership
     tasks: TaskManager
     offset_backup: OffsetBackup
-    branch_resolver: BranchResolver
+    branch_resolver: InDoubtTransactionResolver
     checks: Sequence[Callable[[], Awaitable[None]]]
-    effect: BeginTakeover
+    effect: BeginPartitionTakeover
 
     def __post_init__(self) -> None:
         self._fenced: list[str] = []
         self.task: asyncio.Task[Any] | None = None
-        """The task that executes `run`; `cancel` cancels it."""
+        """The asyncio task in which the takeover runs."""
 
     def _build_options(self) -> td.TakeoverOptions:
         upgrade = self.context.upgrade
@@ -86,7 +92,7 @@ class TakeoverDriver:
         try:
             while True:
                 try:
-                    return await self.clients.retry_transient(self._run_takeover_steps)
+                    return await self.clients.retry_transient_errors(self._run_takeover_steps)
                 except OffsetsPending as pending:
                     log_pending_offsets(self.context, pending)
         except asyncio.CancelledError:
@@ -98,8 +104,8 @@ class TakeoverDriver:
         self.tasks.report_takeover_started(self.effect.partitions)
         await asyncio.sleep(self.effect.after_s)
         for check in self.checks:
-            await self.clients.retry_transient(check)
-        steps = td.take_over(self.effect.partitions, self._build_options())
+            await self.clients.retry_transient_errors(check)
+        steps = td.take_over_partitions(self.effect.partitions, self._build_options())
         event = await self._perform_effect(next(steps))
         while event is not None:
             event = await self._perform_effect(steps.send(event))
@@ -114,12 +120,12 @@ class TakeoverDriver:
 
     async def _perform_effect(self, effect: td.TakeoverEffect) -> td.TakeoverEvent | None:
         match effect:
-            case td.ReadLastMarkers(partitions):
-                return td.LastMarkersRead(
-                    await self._read_offsets(partitions, OffsetStability.LATEST)
+            case td.ReadUnstableCommitMarkers(partitions):
+                return td.UnstableCommitMarkersRead(
+                    await self._read_offsets(partitions, OffsetReadConsistency.LATEST)
                 )
-            case td.ReadStableMarkers():
-                response = await self._read_stable_markers(effect)
+            case td.ReadStableCommitMarkers():
+                response = await self._read_stable_commit_markers(effect)
                 if isinstance(response, td.OffsetsStillPending):
                     log.error(
                         LogEvent.OFFSETS_PENDING,
@@ -133,30 +139,32 @@ class TakeoverDriver:
                 return response
             case td.ReadLogBounds(partitions):
                 return await self._read_log_bounds(partitions)
-            case td.RestoreTasks(partitions):
+            case td.RestoreStateStores(partitions):
                 self.tasks.log_takeover_done(partitions, self._fenced)
                 await self.tasks.restore(partitions)
-                return td.TasksRestored()
-            case td.ReadyToClaim() | td.TakeoverFailed():
-                await self._report_result(effect)
+                return td.StateStoresRestored()
+            case td.TakeoverReadyToCommit() | td.TakeoverFailed():
+                await self._complete_or_fail_takeover(effect)
             case (
                 bs.FenceIncarnations()
-                | bs.ListBranches()
-                | bs.ReadAllMarkers()
-                | bs.FinishBranches()
-                | bs.FenceMarkerRows()
-                | bs.ReadMarkerRows()
+                | bs.ListPreparedSinkTxns()
+                | bs.ReadAllCommitMarkers()
+                | bs.CommitOrRollBackSinkTxns()
+                | bs.FenceIncarnationsInSinks()
+                | bs.ReadLastSinkCommits()
             ):
                 return await self._perform_sink_recovery_step(effect)
             case _:
                 assert_never(effect)
         return None
 
-    async def _report_result(self, effect: td.ReadyToClaim | td.TakeoverFailed) -> None:
+    async def _complete_or_fail_takeover(
+        self, effect: td.TakeoverReadyToCommit | td.TakeoverFailed
+    ) -> None:
         match effect:
-            case td.ReadyToClaim(starts, settled):
+            case td.TakeoverReadyToCommit(starts, settled):
                 await self.membership.hooks.assignments_applied()
-                self.branch_resolver.reports.report_all_ended(settled)
+                self.branch_resolver.reports.report_all_worker_txns_ended(settled)
                 backups = await self._read_offset_backups(starts)
                 error = self._detect_topic_changes(starts) or await self._detect_offset_rewind(
                     starts, backups
@@ -169,8 +177,8 @@ class TakeoverDriver:
                     self.state_registry.table_joins, self.context.partition_counts, starts
                 )
                 self.tasks.liveness_files.register(self.context.incarnation)
-                self.context.hit_crash_point(CrashPoint.BEFORE_CLAIM)
-                self.membership.failures.policy.on_claimed(starts)
+                self.context.crash_if_configured(CrashPoint.BEFORE_CLAIM)
+                self.membership.failures.policy.on_partitions_taken_over(starts)
                 delays_ms = {each: at.delay_ms for each, at in backups.items()}
                 self.tasks.watermarks.restore_watermarks(starts, delays_ms)
                 self.offset_backup.first_offsets |= {
@@ -192,7 +200,7 @@ class TakeoverDriver:
                     self.context.fail(error)
 
     def _detect_topic_changes(
-        self, starts: Mapping[Partition, ev.StartPosition]
+        self, starts: Mapping[Partition, ev.PartitionStartPosition]
     ) -> DataAtRisk | None:
         """Return an error if topics were recreated or repartitioned since the application last ran.
 
@@ -213,10 +221,13 @@ class TakeoverDriver:
 
     async def _detect_offset_rewind(
         self,
-        starts: Mapping[Partition, ev.StartPosition],
+        starts: Mapping[Partition, ev.PartitionStartPosition],
         backups: Mapping[Partition, OffsetBackupRecord],
     ) -> DataAtRisk | None:
-        """Return an error if another tool rewound the offsets, so that tables would count twice."""
+        """Return an error if another tool has moved the committed offsets backwards.
+
+        Processing those records again would apply them to the tables twice.
+        """
         for partition, at in sorted(backups.items()):
             start = starts[partition]
             if (
@@ -225,7 +236,7 @@ class TakeoverDriver:
                 and start.offset < at.offset
                 and self.state_registry.list_state_sources()
             ):
-                now = await self._read_offsets(frozenset({partition}), OffsetStability.LATEST)
+                now = await self._read_offsets(frozenset({partition}), OffsetReadConsistency.LATEST)
                 if now[partition].marker is not None:
                     continue  # Another worker has claimed it since; Kafka will reject our claim.
                 name = f"{partition.topic}:{partition.number}"
@@ -241,7 +252,7 @@ class TakeoverDriver:
 
     async def _backfill_tables(
         self,
-        starts: Mapping[Partition, ev.StartPosition],
+        starts: Mapping[Partition, ev.PartitionStartPosition],
         backups: Mapping[Partition, OffsetBackupRecord],
     ) -> None:
         """Fill newly declared tables with records that the app has already consumed.
@@ -252,7 +263,7 @@ class TakeoverDriver:
             [each for each in starts if each.topic in self.state_registry.materialized_topics]
         )
         read = partial(self.clients.admin.fetch_watermarks, materialized)
-        marks = await self.clients.retry_transient(read) if materialized else {}
+        marks = await self.clients.retry_transient_errors(read) if materialized else {}
         passed = {
             each: starts[each] for each in materialized if starts[each].offset != marks[each].low
         }
@@ -282,12 +293,13 @@ class TakeoverDriver:
         await self.tasks.backfill.write_to_tables()
 
     async def _read_offset_backups(
-        self, starts: Mapping[Partition, ev.StartPosition]
+        self, starts: Mapping[Partition, ev.PartitionStartPosition]
     ) -> dict[Partition, OffsetBackupRecord]:
-        """Read the offset backups of partitions that are materialized or have a watermark.
+        """Read the backed-up offsets of the partitions that need them.
 
-        Partitions without a marker are included, because another program may have committed their
-        offsets. The first takeover always reads the backup topic, which also holds the metadata
+        A partition needs its backup if a table is materialized from it, or if it has a watermark. A
+        partition without a commit marker needs it too, because another program may have committed
+        its offset. The first takeover always reads the backup topic, which also holds the metadata
         records about topics.
         """
         partitions = frozenset(
@@ -299,7 +311,7 @@ class TakeoverDriver:
         )
         while partitions or not self.offset_backup.has_read_topic:
             try:
-                return await self.clients.retry_transient(
+                return await self.clients.retry_transient_errors(
                     lambda: self.offset_backup.read_last_positions(partitions)
                 )
             except (
@@ -314,29 +326,30 @@ class TakeoverDriver:
         if isinstance(effect, bs.FenceIncarnations):
             self.tasks.liveness_files.remove_files(effect.incarnations)
             self._fenced.extend(sorted(effect.incarnations))
-            self.context.hit_crash_point(CrashPoint.AFTER_FENCE)
-        elif isinstance(response, bs.BranchesListed) and response.branches:
-            self.context.hit_crash_point(CrashPoint.AFTER_LIST)
+            self.context.crash_if_configured(CrashPoint.AFTER_FENCE)
+        elif isinstance(response, bs.PreparedSinkTxnsListed) and response.branches:
+            self.context.crash_if_configured(CrashPoint.AFTER_LIST)
         return response
 
-    async def _read_stable_markers(
-        self, effect: td.ReadStableMarkers
-    ) -> td.StableMarkersRead | td.OffsetsStillPending:
+    async def _read_stable_commit_markers(
+        self, effect: td.ReadStableCommitMarkers
+    ) -> td.StableCommitMarkersRead | td.OffsetsStillPending:
         await asyncio.sleep(effect.after_s)
         try:
-            markers = await self._read_offsets(effect.partitions, OffsetStability.STABLE)
+            markers = await self._read_offsets(effect.partitions, OffsetReadConsistency.STABLE)
         except OffsetsPending as pending:
             self.context.transient_errors.record(pending)
             return td.OffsetsStillPending(pending.partitions)
         if any(at.offset is None and at.marker is None for at in markers.values()):
             await self._check_offsets_not_expired()
-        return td.StableMarkersRead(markers)
+        return td.StableCommitMarkersRead(markers)
 
     async def _check_offsets_not_expired(self) -> None:
         """Raise if the app has run before, but Kafka has expired its committed offsets.
 
-        An application that could not write an offset backup still has its changelogs. They
-        are read before the offsets, because a worker claims its partitions before it writes there.
+        Non-empty changelogs show that the app has run, even if it has no offset backup. The
+        changelogs are checked before the offsets. A worker commits an offset before it writes to a
+        changelog, so this order cannot mistake a starting worker for expired offsets.
         """
         context, clients = self.context, self.clients
         topics = {
@@ -349,7 +362,7 @@ class TakeoverDriver:
             return
         read = _list_partitions(await clients.admin.describe_topics(context.partition_counts))
         try:
-            found = await clients.read_offsets(read, OffsetStability.STABLE)
+            found = await clients.read_offsets(read, OffsetReadConsistency.STABLE)
         except OffsetsPending:
             return  # A worker has an open transaction.
         if not any(at.offset is not None or at.marker for at in found.values()):
@@ -361,13 +374,17 @@ class TakeoverDriver:
         return td.LogBoundsRead(bounds)
 
     async def _read_offsets(
-        self, partitions: frozenset[Partition], stability: OffsetStability
+        self, partitions: frozenset[Partition], stability: OffsetReadConsistency
     ) -> dict[Partition, Any]:
         clients = self.clients
-        return await clients.retry_transient(lambda: clients.read_offsets(partitions, stability))
+        return await clients.retry_transient_errors(
+            lambda: clients.read_offsets(partitions, stability)
+        )
 
 
-def _list_partitions(topics: Mapping[str, TopicDescription | KnownTopic]) -> frozenset[Partition]:
+def _list_partitions(
+    topics: Mapping[str, TopicDescription | RecordedTopicIdentity],
+) -> frozenset[Partition]:
     return frozenset(
         Partition(name, number)
         for name, topic in topics.items()

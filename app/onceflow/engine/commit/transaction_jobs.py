@@ -20,14 +20,14 @@ from typing import TYPE_CHECKING
 from onceflow.decisions.commit import effects as fx
 from onceflow.decisions.commit import events as ev
 from onceflow.decisions.commit.crash_points import CrashPoint
-from onceflow.decisions.commit.marker import ReleaseState
-from onceflow.decisions.commit.offset_tracking import EpochKind, PendingTransaction
+from onceflow.decisions.commit.marker import PartitionReleaseState
+from onceflow.decisions.commit.offset_tracking import PendingTransaction, TransactionPurpose
 from onceflow.engine.clients.context import wall_ms
 from onceflow.engine.clients.kafka_clients import log_pending_offsets
 from onceflow.engine.clients.offset_backup import WorkerEndpoint, encode_backup_record
 from onceflow.engine.clients.upgrade_metadata import build_manifest_record
 from onceflow.engine.clients.upgrade_role import build_version_info_record
-from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochInbox
+from onceflow.engine.execution.epoch_inbox import CommitEventInbox, EpochEnded
 from onceflow.engine.tables.global_table import list_non_global_changelogs
 from onceflow.environment import env
 from onceflow.errors import (
@@ -38,14 +38,14 @@ from onceflow.errors import (
     TransactionAborted,
 )
 from onceflow.ids import CommitEpoch, Partition
-from onceflow.kafka.offsets import OffsetsPending, OffsetStability
+from onceflow.kafka.offsets import OffsetReadConsistency, OffsetsPending
 from onceflow.kafka.producer import ProducerFull, TransactionalProducer, TxnEndOutcome, TxnEndResult
 from onceflow.kafka.threads import CallTimedOut
 from onceflow.limits import COMMIT_S_MAX, FLUSH_S_MAX, SEND_OFFSETS_S_MAX
 from onceflow.observe.catalogue import TransactionOutcome
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.observe.status_snapshot import EndedEpoch
+from onceflow.observe.status_snapshot import FinishedEpochSummary
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.context import WorkerContext
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from onceflow.engine.commit.membership import GroupMembership
     from onceflow.engine.commit.replay_checkpointer import ReplayCheckpointer
     from onceflow.engine.failures.txn_error_attribution import TransactionErrorHandler
-    from onceflow.engine.tables.state_registry import StateRegistry
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 
 log = EventLogger(__name__)
 
@@ -62,8 +62,10 @@ _COMMIT_S = SEND_OFFSETS_S_MAX + FLUSH_S_MAX + COMMIT_S_MAX
 
 
 @dataclass(slots=True)
-class CommitCallState:
-    """The state that the calls of one commit share on the transaction thread.
+class KafkaCommitCallState:
+    """Carries errors from one step of a Kafka commit to the next step.
+
+    All steps run on the transaction thread.
 
     Fields:
         unsent: the failure event of the offset send, or None if the send succeeded.
@@ -77,13 +79,13 @@ class CommitCallState:
 
 
 @dataclass(eq=False)
-class TransactionJobs:
-    """Begins, commits and aborts the transactions of epochs."""
+class KafkaTransactionRunner:
+    """Begins, commits and aborts the Kafka transaction of each epoch."""
 
     context: WorkerContext
-    state_registry: StateRegistry
+    state_registry: StatefulOperatorRegistry
     clients: KafkaClients
-    inbox: EpochInbox
+    inbox: CommitEventInbox
     membership: GroupMembership
     offset_backup: OffsetBackup
     checkpointer: ReplayCheckpointer
@@ -119,7 +121,7 @@ class TransactionJobs:
             self._is_reported = True
             self.context.metrics.record_epoch_end(outcome, phases, closed_s)
             self.context.status_board.record_epoch(
-                EndedEpoch(
+                FinishedEpochSummary(
                     number=self.begun,
                     outcome=outcome.value,
                     ended_unix_s=wall_ms() / 1000,
@@ -132,7 +134,10 @@ class TransactionJobs:
         return EpochEnded(self.begun, offsets, busy)
 
     def record_abort(self) -> EpochEnded:
-        """Report the epoch as aborted or fenced, once, and return its `EpochEnded`."""
+        """Report to the metrics and the status page that the epoch was aborted or fenced.
+
+        Only the first call for an epoch reports anything. Every call returns an `EpochEnded`.
+        """
         is_fenced = self.txn_errors.is_fenced
         return self.record_epoch_end(
             TransactionOutcome.FENCED if is_fenced else TransactionOutcome.ABORTED
@@ -142,8 +147,8 @@ class TransactionJobs:
         """Send the offsets, flush and commit; post the outcome."""
         before, after = _get_handover_crash_points(self.inbox.machine.pending_transaction)
         if before is not None:
-            self.context.hit_crash_point(before)
-        calls = CommitCallState(effect.commit_epoch, self.clients.transaction)
+            self.context.crash_if_configured(before)
+        calls = KafkaCommitCallState(effect.commit_epoch, self.clients.transaction)
         try:
             event = await self._commit_on_thread(calls, effect)
         except CallTimedOut as error:
@@ -155,15 +160,15 @@ class TransactionJobs:
                 event = self.report_producer_lost(effect.commit_epoch, error)
         else:
             if calls.rejection is not None:
-                event = await self.txn_errors.attribute_failure(
+                event = await self.txn_errors.attribute_failure_to_records(
                     effect.commit_epoch, calls.rejection
                 )
         if after is not None:
-            self.context.hit_crash_point(after)
+            self.context.crash_if_configured(after)
         self.inbox.post(event)
 
     async def _commit_on_thread(
-        self, calls: CommitCallState, effect: fx.CommitTransaction
+        self, calls: KafkaCommitCallState, effect: fx.CommitTransaction
     ) -> ev.EpochEvent:
         """Send the offsets, flush and commit on the transaction thread. Return the outcome.
 
@@ -186,19 +191,20 @@ class TransactionJobs:
         finally:
             decided.cancel()  # withdraws the call if this job is cancelled
 
-    def send_offsets(self, calls: CommitCallState, effect: fx.CommitTransaction) -> None:
-        """Send offsets and markers on the transaction thread. A failure is stored in ``calls``, for
-        `flush_and_commit` to return.
+    def send_offsets(self, calls: KafkaCommitCallState, effect: fx.CommitTransaction) -> None:
+        """Send the offsets and their metadata to the transaction, on the transaction thread.
+
+        A failure is not raised but stored in ``calls``. `flush_and_commit` returns it later.
         """
-        calls.unsent = ev.SendFailed(effect.commit_epoch, ev.SendFailure.FATAL)
+        calls.unsent = ev.SendFailed(effect.commit_epoch, ev.SendFailureKind.FATAL)
         calls.unsent = self._try_send_offsets(calls, effect)
 
     def _try_send_offsets(
-        self, calls: CommitCallState, effect: fx.CommitTransaction
+        self, calls: KafkaCommitCallState, effect: fx.CommitTransaction
     ) -> ev.EpochEvent | None:
         started_s = env.monotonic()
         try:
-            self.context.hit_crash_point(CrashPoint.BEFORE_SEND_OFFSETS)
+            self.context.crash_if_configured(CrashPoint.BEFORE_SEND_OFFSETS)
             self._produce_metadata(calls.transaction, effect)
         except OnceflowError as error:
             return self._build_failure_event(calls, error)
@@ -207,7 +213,7 @@ class TransactionJobs:
                 [(p, at.offset, at.metadata) for p, at in effect.offsets.items()],
                 self.membership.group_metadata[effect.membership],
             )
-            self.context.hit_crash_point(CrashPoint.AFTER_SEND_OFFSETS)
+            self.context.crash_if_configured(CrashPoint.AFTER_SEND_OFFSETS)
         except TransactionAborted as error:
             self.context.transient_errors.record(error)
             return ev.OffsetsRejected(effect.commit_epoch)
@@ -224,11 +230,13 @@ class TransactionJobs:
         due: list[tuple[str, bytes | None, bytes | None, int]] = [
             (backup.topic, record.value, record.key, 0)
             for record in backup.build_position_records(
-                effect.offsets, tasks.list_tables_without_gaps, tasks.watermarks.measured_delay_ms
+                effect.offsets,
+                tasks.list_tables_needing_no_backfill,
+                tasks.watermarks.measured_delay_ms,
             )
         ]
         pending = self.inbox.machine.pending_transaction
-        is_claim = pending is not None and pending.kind is EpochKind.CLAIM
+        is_claim = pending is not None and pending.kind is TransactionPurpose.CLAIM
         metadata = backup.build_metadata_records(
             tasks.scattered, self._describe_worker() if is_claim else None
         )
@@ -241,8 +249,8 @@ class TransactionJobs:
             ):
                 record = encode_backup_record(*entry)
                 due.append((backup.topic, record.value, record.key, 0))
-        is_release = pending is not None and pending.kind is EpochKind.RELEASE
-        if (checkpoint := self.checkpointer.take_checkpoint(is_last=is_release)) is not None:
+        is_release = pending is not None and pending.kind is TransactionPurpose.RELEASE
+        if (checkpoint := self.checkpointer.take_checkpoint_if_due(is_last=is_release)) is not None:
             due.append((self.checkpointer.topic, checkpoint, None, 0))
         if is_claim:
             due += [
@@ -263,11 +271,11 @@ class TransactionJobs:
         tables = (*sorted(list_non_global_changelogs(self.state_registry)),)
         return WorkerEndpoint(name, context.incarnation, context.http_url, web_url, tables)
 
-    def flush_and_commit(self, calls: CommitCallState) -> ev.EpochEvent:
+    def flush_and_commit(self, calls: KafkaCommitCallState) -> ev.EpochEvent:
         """Flush and commit on the transaction thread. Return the outcome or a send failure."""
         if calls.unsent is not None:
             return calls.unsent
-        transaction, crash = calls.transaction, self.context.hit_crash_point
+        transaction, crash = calls.transaction, self.context.crash_if_configured
         started_s = env.monotonic()
         try:
             crash(CrashPoint.BEFORE_FLUSH)
@@ -278,7 +286,7 @@ class TransactionJobs:
         self.phases["flush"] = env.monotonic() - started_s
         crash(CrashPoint.BEFORE_COMMIT)
         if self.context.ended is not None:
-            return ev.SendFailed(calls.commit_epoch, ev.SendFailure.FATAL)
+            return ev.SendFailed(calls.commit_epoch, ev.SendFailureKind.FATAL)
         started_s = env.monotonic()
         result = transaction.commit_transaction(COMMIT_S_MAX)
         crash(CrashPoint.AFTER_COMMIT)
@@ -288,7 +296,7 @@ class TransactionJobs:
         return self._build_outcome_event(calls, result)
 
     def _build_outcome_event(
-        self, calls: CommitCallState, result: TxnEndResult
+        self, calls: KafkaCommitCallState, result: TxnEndResult
     ) -> ev.TransactionEnded:
         """Return the event for a commit's result, and log a fenced or unknown outcome."""
         commit_epoch = calls.commit_epoch
@@ -308,12 +316,14 @@ class TransactionJobs:
             commit_epoch, _to_commit_outcome(result), result.is_producer_unusable
         )
 
-    def _build_failure_event(self, calls: CommitCallState, error: OnceflowError) -> ev.SendFailed:
+    def _build_failure_event(
+        self, calls: KafkaCommitCallState, error: OnceflowError
+    ) -> ev.SendFailed:
         self.context.transient_errors.record(error)
         if isinstance(error, (TransactionAborted, SerializationError, ConfigError)):
             # The delivery reports name the rejected sends.
             calls.rejection = calls.transaction.diagnose_failure()
-            return ev.SendFailed(calls.commit_epoch, ev.SendFailure.ABORTABLE)
+            return ev.SendFailed(calls.commit_epoch, ev.SendFailureKind.ABORTABLE)
         return self.report_producer_lost(calls.commit_epoch, error)
 
     def report_producer_lost(
@@ -326,9 +336,9 @@ class TransactionJobs:
             LogEvent.EPOCH_ABORTED,
             commit_epoch=commit_epoch,
             error=str(error),
-            kind=ev.SendFailure.FATAL.value,
+            kind=ev.SendFailureKind.FATAL.value,
         )
-        return ev.SendFailed(commit_epoch, ev.SendFailure.FATAL)
+        return ev.SendFailed(commit_epoch, ev.SendFailureKind.FATAL)
 
     async def abort(self, effect: fx.AbortTransaction) -> None:
         """Abort the open transaction, then post ``AbortCompleted``."""
@@ -345,20 +355,27 @@ class TransactionJobs:
         await self.clients.replace_unusable_producer()
         self.inbox.post(ev.ProducerReady())
 
-    async def read_markers(self, partitions: frozenset[Partition]) -> None:
-        """Read stable markers; post ``MarkersRead`` or ``MarkersPending``."""
-        read = partial(self.clients.read_offsets, partitions, OffsetStability.STABLE)
+    async def read_commit_markers(self, partitions: frozenset[Partition]) -> None:
+        """Read the committed offsets and their metadata (commit markers) from Kafka.
+
+        Post ``CommitMarkersRead`` with the result, or ``CommitMarkerReadBlocked`` if an open
+        transaction blocks the read.
+        """
+        read = partial(self.clients.read_offsets, partitions, OffsetReadConsistency.STABLE)
         try:
-            markers = await self.clients.retry_transient(read)
+            markers = await self.clients.retry_transient_errors(read)
         except OffsetsPending as pending:
             log_pending_offsets(self.context, pending)
-            self.inbox.post(ev.MarkersPending())
+            self.inbox.post(ev.CommitMarkerReadBlocked())
         else:
-            self.inbox.post(ev.MarkersRead(markers))
+            self.inbox.post(ev.CommitMarkersRead(markers))
 
 
 async def abort_transaction(clients: KafkaClients) -> TxnEndResult:
-    """Abort the open transaction; a call that does not return has an unknown outcome."""
+    """Abort the open Kafka transaction.
+
+    If the call does not return in time, the outcome of the transaction is unknown.
+    """
     abort, timeout_s = clients.transaction.abort_transaction, COMMIT_S_MAX * 2
     try:
         return await clients.transaction_thread.run(abort, COMMIT_S_MAX, timeout_s=timeout_s)
@@ -369,12 +386,15 @@ async def abort_transaction(clients: KafkaClients) -> TxnEndResult:
 def _get_handover_crash_points(
     pending: PendingTransaction | None,
 ) -> tuple[CrashPoint | None, CrashPoint | None]:
-    """Return the fault-test crash points before and after a commit that changes ownership."""
+    """Return the crash test points for a commit that acquires or releases partitions.
+
+    One point is before the commit, and the other is after it.
+    """
     if pending is None:
         return None, None
-    if pending.kind is EpochKind.CLAIM:
+    if pending.kind is TransactionPurpose.CLAIM:
         return None, CrashPoint.AFTER_CLAIM
-    if any(at.released is not ReleaseState.HELD for at in pending.positions.values()):
+    if any(at.released is not PartitionReleaseState.HELD for at in pending.positions.values()):
         return CrashPoint.BEFORE_RELEASE, CrashPoint.AFTER_RELEASE
     return None, None
 

@@ -1,4 +1,4 @@
-"""Commits sends of timers, tasks and views while the worker has no partitions.
+"""Commits the sends of timers, tasks and web views while no partition is assigned.
 
 These transactions have no offsets and are not part of the commit protocol. `epoch_driver` runs them
 between two events, so that no epoch can begin meanwhile.
@@ -21,22 +21,22 @@ from onceflow.observe.logs import EventLogger
 if TYPE_CHECKING:
     from onceflow.engine.clients.context import WorkerContext
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.execution.epoch_inbox import EpochInbox
+    from onceflow.engine.execution.epoch_inbox import CommitEventInbox
     from onceflow.engine.failures.txn_error_attribution import TransactionErrorHandler
-    from onceflow.engine.output.sender import Sender
+    from onceflow.engine.output.sender import OutputRecordSender
 
 log = EventLogger(__name__)
 
 
 class UnassignedSendCommitter:
-    """Commits sends that have no input record while the worker owns no partitions."""
+    """Commits records that are sent outside agents while the worker has no partitions."""
 
     def __init__(
         self,
         context: WorkerContext,
         clients: KafkaClients,
-        inbox: EpochInbox,
-        sender: Sender,
+        inbox: CommitEventInbox,
+        sender: OutputRecordSender,
         txn_errors: TransactionErrorHandler,
     ) -> None:
         self.context = context

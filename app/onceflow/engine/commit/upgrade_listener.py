@@ -24,32 +24,35 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.delivery.participants import TwoPhaseSinkSet
     from onceflow.engine.intake.record_intake import RecordIntake
-    from onceflow.engine.output.sender import Sender
-    from onceflow.engine.tables.state_registry import StateRegistry
+    from onceflow.engine.output.sender import OutputRecordSender
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager
-    from onceflow.engine.tasks.upgrade_table_copies import CopiedTable, TableCopier
+    from onceflow.engine.tasks.upgrade_table_copies import (
+        CopiedChangelogRecords,
+        UpgradeTableCopier,
+    )
     from onceflow.kafka.producer import TransactionalProducer
 
 
 @dataclass(eq=False)
 class StandbyEpochListener(EpochListener):
-    """The listener through which an upgrade takes part in the epochs of a worker.
+    """Adds the work of a blue/green upgrade to a worker's transactions.
 
-    It adds the copies of carried tables, the offsets of skipped input and the worker's progress
-    report to epochs.
+    The work consists of table entries copied from the active version, the offsets of input that the
+    standby version skips, and the worker's progress report.
 
     Attributes:
-        requires_commit: whether the drained epoch must be committed to publish a progress report.
+        requires_commit: whether the current epoch must be committed to publish a progress report.
     """
 
     context: WorkerContext
-    state_registry: StateRegistry
+    state_registry: StatefulOperatorRegistry
     offset_backup: OffsetBackup
-    sender: Sender
+    sender: OutputRecordSender
     participants: TwoPhaseSinkSet
     intake: RecordIntake
     tasks: TaskManager
-    copier: TableCopier
+    copier: UpgradeTableCopier
 
     def __post_init__(self) -> None:
         self._upgrade = self.context.upgrade
@@ -57,11 +60,11 @@ class StandbyEpochListener(EpochListener):
         self._published: list[MetadataRecord] = []
         self._publishing: list[MetadataRecord] = []
         self._encoded: tuple[StandbyPlan, MetadataRecord] | None = None
-        self._copied: list[CopiedTable] = []
+        self._copied: list[CopiedChangelogRecords] = []
         self._has_adopted_watermarks = False
         self.requires_commit = self._is_reporting = False
         self._report: WorkerUpgradeReport | None = None
-        """The progress report that the sealed epoch publishes for the other version."""
+        """The progress report that the current commit publishes for the other version."""
 
     @property
     def frozen(self) -> frozenset[str]:
@@ -83,10 +86,10 @@ class StandbyEpochListener(EpochListener):
                     await table.call_recover_callbacks()
 
     def take_rewind_request(self) -> bool:
-        """Return whether the new epoch must be aborted to drop its buffered input. The request is
-        cleared.
+        """Return whether a cutover needs the buffered input dropped, and clear that flag.
 
-        A cutover requests this, so that it need not wait until that input is processed.
+        If so, the new epoch must be aborted. The cutover then need not wait until that input is
+        processed.
         """
         is_requested, self._upgrade.must_return_input = self._upgrade.must_return_input, False
         return is_requested
@@ -148,7 +151,7 @@ class StandbyEpochListener(EpochListener):
         self.requires_commit = self._is_reporting = upgrade.is_report_due(is_done=is_done)
 
     def request_progress_report(self) -> None:
-        """Add a progress report to the drained epoch, if the application has windows to report."""
+        """Make the next commit include a progress report, if the app uses event time."""
         self._is_reporting = self._is_reporting or self.context.has_event_time
 
     def list_cutover_blockers(self) -> list[str]:
@@ -163,7 +166,7 @@ class StandbyEpochListener(EpochListener):
         found = [f"records of agent {name}" for name in sorted(busy)]
         continuing = self.state_registry.list_state_with_pending_work(upgrade.frozen)
         found += [f"changes of table {name}" for name in continuing]
-        if any(task.has_due_left for task in self.tasks.watermarks.pending_tasks()):
+        if any(task.has_due_left for task in self.tasks.watermarks.tasks_with_pending_watermarks()):
             found.append("windows or timers that are due")
         if stage is UpgradeStage.DRAINING and (self._has_output() or not upgrade.is_delivered):
             found.append("the delivery of output to topics and sinks")
@@ -180,7 +183,7 @@ class StandbyEpochListener(EpochListener):
 
     def build_progress_report(self) -> WorkerUpgradeReport:
         """Build this worker's progress report for the other version."""
-        upgrade, closed = self._upgrade, self.tasks.watermarks.closing_progress()
+        upgrade, closed = self._upgrade, self.tasks.watermarks.get_window_closing_progress()
         between = sorted(self.context.repartition_topics | upgrade.intermediate_topics)
         upgrade.waiting_for = self.list_cutover_blockers()
         number, is_done = upgrade.role.number, not upgrade.waiting_for
@@ -188,12 +191,12 @@ class StandbyEpochListener(EpochListener):
             self.context.incarnation, number, is_done, tuple(between), closed
         )
 
-    def has_backlog(self) -> bool:
+    def has_uncopied_changelog_records(self) -> bool:
         """Return whether a standby has fetched changelog records that it has not copied yet."""
         return self._upgrade.is_shadow and self.copier.has_backlog()
 
     def has_effects(self) -> bool:
-        """Return whether the drained epoch has standby changes that must be committed."""
+        """Return whether the standby version has changes to commit in the current epoch."""
         return (
             self._has_adopted_watermarks or self._is_plan_unpublished() or self.copier.has_effects()
         )
@@ -220,12 +223,16 @@ class StandbyEpochListener(EpochListener):
             self._encoded = plan, build_standby_plan_record(plan)
         return [self._encoded[1], *self._upgrade.lineage.build_records()]
 
-    async def seal(self, transaction: TransactionalProducer) -> list[CopiedTable]:
-        """Produce the standby's metadata records, and return the copied tables for sealing."""
+    async def seal(self, transaction: TransactionalProducer) -> list[CopiedChangelogRecords]:
+        """Produce the standby version's metadata records.
+
+        Return the tables that were copied in this epoch, so that the caller can write their
+        changelogs.
+        """
         self._copied, self._publishing = [], []
         if not self._upgrade.is_shadow:
             return []
-        self._copied, records = self.copier.take_epoch_records()
+        self._copied, records = self.copier.collect_records_to_commit()
         if self._is_plan_unpublished():
             self._publishing = self._build_plan_records()
             records += self._publishing
@@ -235,8 +242,8 @@ class StandbyEpochListener(EpochListener):
             )
         return self._copied
 
-    def after_seal(self) -> None:
-        """Add the progress report to the sealed epoch's transaction, if one is due."""
+    def add_progress_report_if_due(self) -> None:
+        """Add the upgrade progress report to the current transaction, if a report is due."""
         if self._is_reporting:
             self._report = self.build_progress_report()
             name = self.context.settings.worker_id or self.context.incarnation
@@ -244,7 +251,7 @@ class StandbyEpochListener(EpochListener):
                 *build_report_record(name, self._report)
             )
 
-    def before_settle(self) -> None:
+    def before_table_changes_cleared(self) -> None:
         """Do the upgrade's bookkeeping after a commit, before the table changes are cleared.
 
         During a cutover, count the epoch if it had output. Discard writes to tables that this

@@ -1,4 +1,4 @@
-"""Performs the steps that resolve branches in two-phase sinks.
+"""Commits or rolls back the prepared transactions (branches) left in two-phase sinks.
 
 The decisions come from takeovers and the scan, both in `decisions.commit.branch_recovery`. The scan
 runs once a minute and cleans up branches, and entries of the coordinator's transaction log, that no
@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, assert_never
 
 from onceflow.decisions.commit import branch_recovery as bs
-from onceflow.decisions.commit.branch_recovery import find_unreleased_owners
+from onceflow.decisions.commit.branch_recovery import find_owners_that_may_still_write
 from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.decisions.commit.marker import NO_COMMIT_EPOCH, CommittedOffset, explain_lost_offsets
 from onceflow.engine.clients.kafka_clients import (
@@ -36,7 +36,7 @@ from onceflow.kafka.producer import fence_transactional_id
 from onceflow.kafka.threads import BlockingCallThread
 from onceflow.limits import FENCE_S_MAX, SCAN_INTERVAL_S
 from onceflow.observe import catalogue
-from onceflow.observe.catalogue import BranchResolution
+from onceflow.observe.catalogue import PreparedTransactionResolution
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.context import WorkerContext
     from onceflow.engine.delivery.coordinator_reports import CoordinatorEpochReporter
     from onceflow.engine.delivery.participants import TwoPhaseSinkSet
-    from onceflow.engine.execution.epoch_inbox import EpochInbox
+    from onceflow.engine.execution.epoch_inbox import CommitEventInbox
 
 log = EventLogger(__name__)
 
@@ -52,12 +52,12 @@ _STUCK_S = FENCE_S_MAX * 4
 
 
 @dataclass(eq=False)
-class BranchResolver:
+class InDoubtTransactionResolver:
     """Resolves leftover prepared sink transactions by calling Kafka and the sinks."""
 
     context: WorkerContext
     clients: KafkaClients
-    inbox: EpochInbox
+    inbox: CommitEventInbox
     participants: TwoPhaseSinkSet
     reports: CoordinatorEpochReporter
 
@@ -65,25 +65,25 @@ class BranchResolver:
         self._early_fencing: asyncio.Future[None] | None = None
 
     async def perform(self, effect: bs.BranchEffect) -> bs.BranchEvent:
-        """Perform one effect and return the resulting event."""
+        """Perform one step of transaction recovery, and return its result as an event."""
         match effect:
             case bs.FenceIncarnations(incarnations):
                 await self.fence(incarnations)
                 return bs.IncarnationsFenced()
-            case bs.ListBranches(incarnations, after_s):
+            case bs.ListPreparedSinkTxns(incarnations, after_s):
                 await asyncio.sleep(after_s)
-                branches = await self.participants.list_branches(incarnations)
+                branches = await self.participants.list_prepared_transactions(incarnations)
                 own = self.inbox.machine.branch
-                return bs.BranchesListed(branches, own.dropped, own.last_committed)
-            case bs.ReadAllMarkers():
-                return bs.AllMarkersRead(await self.read_all_commit_markers())
-            case bs.FinishBranches():
-                return await self._finish_branches(effect)
-            case bs.FenceMarkerRows(incarnations):
+                return bs.PreparedSinkTxnsListed(branches, own.dropped, own.last_committed)
+            case bs.ReadAllCommitMarkers():
+                return bs.AllCommitMarkersRead(await self.read_all_commit_markers())
+            case bs.CommitOrRollBackSinkTxns():
+                return await self._commit_or_roll_back_prepared(effect)
+            case bs.FenceIncarnationsInSinks(incarnations):
                 return await self._fence_in_sinks(incarnations)
-            case bs.ReadMarkerRows(incarnations):
+            case bs.ReadLastSinkCommits(incarnations):
                 rows = await self.participants.read_marker_rows(incarnations)
-                return bs.MarkerRowsRead(
+                return bs.LastSinkCommitsRead(
                     {
                         at: NO_COMMIT_EPOCH if row is None else row.commit_epoch
                         for at, row in rows.items()
@@ -102,7 +102,7 @@ class BranchResolver:
         fencing.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
 
     async def fence(self, incarnations: Iterable[Incarnation]) -> None:
-        """Fence both transactional ids of each incarnation."""
+        """Fence both Kafka transactional ids of each of these worker instances."""
         if self._early_fencing is not None:
             await asyncio.wait({self._early_fencing})
         for incarnation in sorted(incarnations):
@@ -112,9 +112,9 @@ class BranchResolver:
     async def _fence_transactional_ids(self, incarnations: Iterable[Incarnation]) -> None:
         app = self.context.app.conf.id
         ids = [each for incarnation in incarnations for each in transactional_ids(app, incarnation)]
-        await asyncio.gather(*map(self._fence_id, ids))
+        await asyncio.gather(*map(self._fence_transactional_id, ids))
 
-    async def _fence_id(self, transactional_id: str) -> None:
+    async def _fence_transactional_id(self, transactional_id: str) -> None:
         async def try_fence() -> None:
             thread = BlockingCallThread(
                 "onceflow-fence"
@@ -133,22 +133,24 @@ class BranchResolver:
             finally:
                 thread.stop()
 
-        await self.clients.retry_transient(try_fence)
+        await self.clients.retry_transient_errors(try_fence)
 
     async def read_all_commit_markers(self) -> dict[Partition, CommittedOffset]:
-        """Read the commit markers of all the group's committed partitions, with stable reads.
+        """Read the metadata (commit marker) of every offset that the group has committed.
 
-        Includes topics that this version of the app no longer reads: a marker there may prove an
-        epoch, which would otherwise be rolled back.
+        The reads are stable: they wait for open transactions. Topics that this version of the app
+        no longer reads are included. A marker there may be the only evidence that an epoch
+        committed, and without it the epoch would be rolled back in the sinks.
 
-        Partitions of different owners are read at different times. That is safe: a marker that
-        proves an epoch stays on each of its partitions until the epoch's branches are finished, and
-        an owner that could commit meanwhile is fenced, or named by the marker of its claim.
+        The partitions of different owners are read at different times, which is safe for two
+        reasons. The marker of a committed epoch stays on each of its partitions until all sinks
+        have finished that epoch. And an owner that could commit meanwhile is either fenced, or
+        named in the marker that it wrote when it took the partition.
         """
         # A broker may not yet know about newly created topics.
         ours, clients = self.context.subscribed_partitions, self.clients
         markers = await read_offsets_by_owner(
-            clients, ours | await clients.retry_transient(clients.admin.list_partitions)
+            clients, ours | await clients.retry_transient_errors(clients.admin.list_partitions)
         )
         message = explain_lost_offsets(
             {partition: markers[partition] for partition in ours & markers.keys()}
@@ -157,16 +159,18 @@ class BranchResolver:
             raise DataAtRisk(message)
         return markers
 
-    async def _finish_branches(self, effect: bs.FinishBranches) -> bs.BranchesFinished:
+    async def _commit_or_roll_back_prepared(
+        self, effect: bs.CommitOrRollBackSinkTxns
+    ) -> bs.SinkTxnsCommittedOrRolledBack:
         commits = {branch for _, branch in effect.commits}
         aborts = {branch for _, branch in effect.roll_backs}
         self.reports.report_commits_and_aborts(sorted(commits), sorted(aborts))
-        missing = await self.participants.commit_branches(effect.commits)
-        await self.participants.roll_back_branches(effect.roll_backs)
+        missing = await self.participants.commit_prepared_transactions(effect.commits)
+        await self.participants.roll_back_prepared_transactions(effect.roll_backs)
         self.reports.report_ended(sorted((commits | aborts) - {branch for _, branch in missing}))
         resolutions = {
-            BranchResolution.COMMITTED: effect.commits - missing,
-            BranchResolution.ROLLED_BACK: effect.roll_backs,
+            PreparedTransactionResolution.COMMITTED: effect.commits - missing,
+            PreparedTransactionResolution.ROLLED_BACK: effect.roll_backs,
         }
         for resolution, branches in resolutions.items():
             self.context.metrics.update(catalogue.BRANCHES_RESOLVED, len(branches), resolution)
@@ -180,11 +184,11 @@ class BranchResolver:
                 if (at := sorted(found))
             },
         )
-        return bs.BranchesFinished(frozenset(missing))
+        return bs.SinkTxnsCommittedOrRolledBack(frozenset(missing))
 
     async def _fence_in_sinks(
         self, incarnations: frozenset[Incarnation]
-    ) -> bs.MarkerRowsFenced | bs.MarkerFenceRejected:
+    ) -> bs.IncarnationsFencedInSinks | bs.SinkFenceRejected:
         try:
             await self.participants.fence_in_sinks(incarnations)
         except ParticipantUnavailable as error:
@@ -195,32 +199,37 @@ class BranchResolver:
                 meaning="fencing the previous owner in the sink failed; the worker checks the "
                 "sink for prepared transactions and then retries",
             )
-            return bs.MarkerFenceRejected()
-        self.context.hit_crash_point(CrashPoint.AFTER_RAISE)
-        return bs.MarkerRowsFenced()
+            return bs.SinkFenceRejected()
+        self.context.crash_if_configured(CrashPoint.AFTER_RAISE)
+        return bs.IncarnationsFencedInSinks()
 
 
-async def scan_branches(resolver: BranchResolver) -> int:
+async def resolve_orphaned_sink_txns(resolver: InDoubtTransactionResolver) -> int:
     """Scan all sinks once for leftover prepared transactions. Return the number of transactions
     that were rolled back.
     """
-    scan = bs.scan_branches(resolver.context.incarnation)
+    scan = bs.resolve_orphaned_sink_txns(resolver.context.incarnation)
     effect = next(scan)
-    while not isinstance(effect, bs.OrphanScanFinished):
+    while not isinstance(effect, bs.OrphanedSinkTxnScanFinished):
         effect = scan.send(await resolver.perform(effect))
     return effect.rolled_back
 
 
-async def close_abandoned_transactions(resolver: BranchResolver) -> frozenset[Incarnation]:
-    """Close transaction log entries whose owner is gone, and return those owners.
+async def close_abandoned_transactions(
+    resolver: InDoubtTransactionResolver,
+) -> frozenset[Incarnation]:
+    """Close the coordinator's log entries for transactions whose worker is gone.
 
-    A takeover reports their end, unless its worker dies first or the coordinator has no majority.
-    As in the scan, owners are fenced, then their branches listed, then markers read. Owners with
-    prepared branches are left to the next scan. Transactions with sinks that this app does not have
-    stay open, because their branches cannot be listed here.
+    Return the ids of those worker instances. Normally the next owner of the partitions closes the
+    entries. It cannot if it dies first, or if the coordinator has no majority.
 
-    Closes only transactions that are open now: an owner that is merely cut off may report more
-    later.
+    The steps are those of the periodic scan: fence the workers, list their prepared sink
+    transactions, then read the commit markers. A worker that still has prepared transactions is
+    left to the next scan. An entry stays open if it involves a sink that this app does not have,
+    because that sink cannot be queried here.
+
+    Only entries that are open now are closed. A worker that is merely disconnected may report more
+    transactions later.
     """
     reports = resolver.reports
     if reports.reporter is None:
@@ -232,15 +241,16 @@ async def close_abandoned_transactions(resolver: BranchResolver) -> frozenset[In
     listable = frozenset(resolver.participants.names)
     abandoned = frozenset(owner for owner, rows in found.items() if rows.participants <= listable)
     if abandoned:
-        abandoned -= find_unreleased_owners(await resolver.read_all_commit_markers())
+        abandoned -= find_owners_that_may_still_write(await resolver.read_all_commit_markers())
     if not abandoned:
         return abandoned
     await resolver.fence(abandoned)
     abandoned -= {
-        branch.incarnation for _, branch in await resolver.participants.list_branches(abandoned)
+        branch.incarnation
+        for _, branch in await resolver.participants.list_prepared_transactions(abandoned)
     }
     markers = await resolver.read_all_commit_markers()
-    abandoned -= find_unreleased_owners(markers)
+    abandoned -= find_owners_that_may_still_write(markers)
     named = bs.collect_committed_epochs(markers)
     for owner in abandoned:
         last = BranchId(owner, max(named.get(owner, {NO_COMMIT_EPOCH})))
@@ -251,7 +261,7 @@ async def close_abandoned_transactions(resolver: BranchResolver) -> frozenset[In
     return abandoned
 
 
-async def scan_branches_periodically(resolver: BranchResolver) -> None:
+async def resolve_orphaned_txns_periodically(resolver: InDoubtTransactionResolver) -> None:
     """Clean up leftover sink transactions about once a minute, until cancelled.
 
     Abandoned entries of the transaction log are also closed at once. They block ``rescale`` and
@@ -261,5 +271,5 @@ async def scan_branches_periodically(resolver: BranchResolver) -> None:
     while True:
         # Random, so that workers that start together do not scan at the same moment.
         await asyncio.sleep(SCAN_INTERVAL_S * env.uniform(0.75, 1.25))
-        await scan_branches(resolver)
+        await resolve_orphaned_sink_txns(resolver)
         await close_abandoned_transactions(resolver)

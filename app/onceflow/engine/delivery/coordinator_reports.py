@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from onceflow.coordinator.connection_options import options_from_settings
 from onceflow.coordinator.messages import Finding
-from onceflow.decisions.commit.branch_recovery import HeuristicOutcomeFound, SinkMismatch
+from onceflow.decisions.commit.branch_recovery import SinkKafkaMismatchFound, SinkKafkaMismatchKind
 from onceflow.decisions.commit.marker import CommitMarker
 from onceflow.engine.clients.context import WorkerContext, wall_ms
 from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
@@ -25,7 +25,10 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
 
 
-_FINDINGS = {SinkMismatch.BEHIND: Finding.ROW_BEHIND, SinkMismatch.AHEAD: Finding.ROW_AHEAD}
+_FINDINGS = {
+    SinkKafkaMismatchKind.BEHIND: Finding.ROW_BEHIND,
+    SinkKafkaMismatchKind.AHEAD: Finding.ROW_AHEAD,
+}
 
 
 class CoordinatorEpochReporter(EpochListener):
@@ -73,7 +76,7 @@ class CoordinatorEpochReporter(EpochListener):
             )
 
     def report_begun(self, branch: BranchId, partitions: Iterable[Partition]) -> None:
-        """Report that an epoch is about to be prepared."""
+        """Report that the sinks are about to prepare an epoch's transaction."""
         if self.reporter is not None:
             self.reporter.report_begun(branch, partitions, self.sink_names)
 
@@ -96,17 +99,20 @@ class CoordinatorEpochReporter(EpochListener):
                 self.reporter.report_aborted(branch)
 
     def report_ended(self, branches: Iterable[BranchId]) -> None:
-        """Report that no sink has a prepared transaction of these epochs any more."""
+        """Report that every sink has committed or rolled back these transactions."""
         if self.reporter is not None:
             for branch in branches:
                 self.reporter.report_ended(branch)
 
-    def report_all_ended(self, owners: Mapping[Incarnation, CommitEpoch]) -> None:
-        """Report that all epochs of these owners ended, given each one's last committed epoch.
+    def report_all_worker_txns_ended(self, owners: Mapping[Incarnation, CommitEpoch]) -> None:
+        """Report that all transactions of these worker instances have ended.
 
-        For takeovers, which have fenced the owners in the sinks. Covers epochs that the owners
-        report late, and those that were begun but never prepared, which no sink lists. A scan does
-        not fence the sinks and uses `report_ended`.
+        ``owners`` maps each instance to its last committed epoch. The report also covers epochs
+        that an instance reports later, and epochs that were begun but never prepared, which no sink
+        lists.
+
+        Call this only after the instances were fenced in the sinks, as a partition takeover does.
+        The periodic scan does not fence them there, so it uses `report_ended`.
         """
         if self.reporter is not None:
             for incarnation, commit_epoch in owners.items():
@@ -121,8 +127,11 @@ class CoordinatorEpochReporter(EpochListener):
                 self.reporter.report_heuristic(branch, name, Finding.BRANCH_MISSING, message)
             await self.reporter.flush(COORDINATOR_STOP_S)
 
-    async def report_contradiction(self, found: HeuristicOutcomeFound) -> None:
-        """Report that a sink contradicts Kafka, before the worker exits."""
+    async def report_contradiction(self, found: SinkKafkaMismatchFound) -> None:
+        """Report that a sink and Kafka disagree about the outcome of a transaction.
+
+        Call this before the worker exits.
+        """
         if self.reporter is not None:
             finding = _FINDINGS[found.contradiction]
             self.reporter.report_heuristic(found.branch, found.participant, finding, found.message)

@@ -65,8 +65,8 @@ from onceflow.sinks.sql_outbox import outbox_message_to_json
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.execution.epoch_inbox import EpochInbox
-    from onceflow.engine.output.sender import Sender
+    from onceflow.engine.execution.epoch_inbox import CommitEventInbox
+    from onceflow.engine.output.sender import OutputRecordSender
 
 log = EventLogger(__name__)
 
@@ -116,7 +116,7 @@ class OutboxState:
         return [Partition(self.topic, number) for number in sorted(self.partition_numbers)]
 
     @property
-    def failing_s(self) -> float:
+    def sink_failure_duration_s(self) -> float:
         """The number of seconds for which the target has been failing."""
         since_s = self.failing_since_s
         return 0.0 if since_s is None else env.monotonic() - since_s
@@ -124,34 +124,40 @@ class OutboxState:
     def time_lag_s(self) -> float:
         """Return the age of the oldest message that is not applied, in seconds."""
         if self.pending_ms is None:
-            return self.failing_s
-        return max(self.failing_s, (wall_ms() - self.pending_ms) / 1000, 0.0)
+            return self.sink_failure_duration_s
+        return max(self.sink_failure_duration_s, (wall_ms() - self.pending_ms) / 1000, 0.0)
 
 
-class OutboxDeadLetters:
-    """Copies the messages that a target rejected to the dead-letter topic.
+class OutboxDeadLetterSender:
+    """Sends the messages that a sink's database rejected to the dead-letter topic.
 
-    The target's table ``onceflow_refused`` has each of them exactly once. The copy is sent with the
-    next epoch and recorded in the table afterwards, so a crash in between may send it twice; its
-    headers identify the message. Key and value are unchanged: sent to the topic and partition in
-    the headers, the message is applied again.
+    The database stores each rejected message exactly once, in the table ``onceflow_refused``. A
+    copy is sent with the next epoch, and is then marked as sent in that table. A crash between
+    these two steps may send the copy twice; its headers identify the message.
+
+    The copy has the original key and value. To apply the message again, send the copy to the topic
+    and partition that its headers name.
 
     Each copy is remembered until its commit is known, so that it is not sent again while commits
-    are stalled. Nothing here waits for a commit, because the applier has other work.
+    are stalled. This class never waits for a commit, because the applier has other work.
     """
 
-    def __init__(self, context: WorkerContext, sender: Sender, outbox: OutboxState) -> None:
+    def __init__(
+        self, context: WorkerContext, sender: OutputRecordSender, outbox: OutboxState
+    ) -> None:
         self.context = context
         self.sender = sender
         self.outbox = outbox
         self._needs_rescan = False
         self._sent: dict[tuple[str, int, int], tuple[RefusedMessage, asyncio.Future[Any]]] = {}
-        """Sent copies whose commit is not yet known, by message position; at most
-        ``OUTBOX_UNTOLD_MAX``.
+        """The dead letters that were sent but are not yet known to be committed.
+
+        The key is the position of the outbox message. There are at most ``OUTBOX_UNTOLD_MAX``
+        entries.
         """
 
     def request_rescan(self) -> None:
-        """Make the next `copy_rejected_messages` query the target's table again."""
+        """Make the next `copy_rejected_messages` call look for rejected messages again."""
         self._needs_rescan = True
 
     async def copy_rejected_messages(self) -> None:
@@ -283,15 +289,15 @@ class OutboxMonitor:
         await self.clients.features.delete_records(done)
 
 
-class OutboxApplier(OutboxState):
+class OutboxSinkWriter(OutboxState):
     """Writes the messages of one outbox topic to its sink."""
 
     def __init__(
         self,
         context: WorkerContext,
         clients: KafkaClients,
-        inbox: EpochInbox,
-        sender: Sender,
+        inbox: CommitEventInbox,
+        sender: OutputRecordSender,
         sink: OutboxSink,
         topic: str,
     ) -> None:
@@ -302,7 +308,7 @@ class OutboxApplier(OutboxState):
         self.partition_count = 0
         self._source = ""
         self._reader: ChangelogReader | None = None
-        self._dead_letters = OutboxDeadLetters(context, sender, self)
+        self._dead_letters = OutboxDeadLetterSender(context, sender, self)
         self._monitor = OutboxMonitor(context, clients, self)
         self._tasks: list[asyncio.Task[None]] = []
         self._wait_s = PARTICIPANT_RETRY_S
@@ -400,7 +406,7 @@ class OutboxApplier(OutboxState):
             LogEvent.PARTICIPANT_UNAVAILABLE,
             participant=self.sink.name,
             operation="apply",
-            since_s=round(self.failing_s, 1),
+            since_s=round(self.sink_failure_duration_s, 1),
             error=str(error),
             meaning="processing continues, and the rows wait in the outbox topic; the worker "
             "retries until the sink is available",
@@ -409,12 +415,14 @@ class OutboxApplier(OutboxState):
     async def _poll_and_apply(self) -> None:
         numbers = self._owned_partition_numbers()
         if numbers != self.partition_numbers or (numbers and self._reader is None):
-            await self._seek_to_progress(numbers)
+            await self._seek_to_sink_offsets(numbers)
         reader = self._reader
         if reader is None:
             await asyncio.sleep(OUTBOX_POLL_S)
             return
-        await self._apply_runs(self._merge_runs_by_partition(await self._poll_outbox(reader)))
+        await self._write_batches_to_sink(
+            self._group_messages_by_partition(await self._poll_outbox(reader))
+        )
         self.pending_ms = None
         self._wait_s, self.failing_since_s = PARTICIPANT_RETRY_S, None
         for partition in self.partitions:
@@ -445,8 +453,8 @@ class OutboxApplier(OutboxState):
         if reader is not None:
             await self.thread.run(reader.close, timeout_s=ADMIN_S_MAX)
 
-    async def _seek_to_progress(self, numbers: frozenset[int]) -> None:
-        """Start reading at the target's progress.
+    async def _seek_to_sink_offsets(self, numbers: frozenset[int]) -> None:
+        """Start reading the outbox topic at the offsets that the sink has stored.
 
         Raises:
             ParticipantUnavailable, Unreachable: try again.
@@ -502,8 +510,8 @@ class OutboxApplier(OutboxState):
                 return f"in partition {partition.number}, {problem}"
         return None
 
-    def _merge_runs_by_partition(self, runs: list[RecordRun]) -> list[OutboxRun]:
-        """Merge the polled messages into one run per partition."""
+    def _group_messages_by_partition(self, runs: list[RecordRun]) -> list[OutboxRun]:
+        """Merge the polled messages into one batch per partition."""
         joined: dict[int, tuple[list[int], list[bytes]]] = {}
         for run in runs:
             offsets, messages = joined.setdefault(run.number, ([], []))
@@ -530,16 +538,19 @@ class OutboxApplier(OutboxState):
             )
         return collected
 
-    async def _apply_runs(self, runs: list[OutboxRun]) -> None:
-        """Apply all runs in one transaction, or separately if a row is rejected."""
+    async def _write_batches_to_sink(self, runs: list[OutboxRun]) -> None:
+        """Write all batches of messages to the sink in one transaction.
+
+        If the sink rejects a row, the batches are written separately to isolate that row.
+        """
         if not runs:
             return
         try:
             await self._apply_in_transaction(runs)
         except RowsRefused:
-            await self._apply_isolating_rejects(runs)
+            await self._write_skipping_rejected_rows(runs)
 
-    async def _apply_isolating_rejects(self, runs: Iterable[OutboxRun]) -> None:
+    async def _write_skipping_rejected_rows(self, runs: Iterable[OutboxRun]) -> None:
         """Write all messages to the sink, except for the messages that it rejects.
 
         A rejected batch is split and retried until the rejected message is alone. That message is
@@ -579,11 +590,11 @@ class OutboxApplier(OutboxState):
         started_s = env.monotonic()
 
         def apply() -> None:
-            self.context.hit_crash_point(CrashPoint.BEFORE_OUTBOX_APPLY)
+            self.context.crash_if_configured(CrashPoint.BEFORE_OUTBOX_APPLY)
             self.sink.write(runs)
-            self.context.hit_crash_point(CrashPoint.DURING_OUTBOX_APPLY)
+            self.context.crash_if_configured(CrashPoint.DURING_OUTBOX_APPLY)
             self.sink.commit()
-            self.context.hit_crash_point(CrashPoint.AFTER_OUTBOX_APPLY)
+            self.context.crash_if_configured(CrashPoint.AFTER_OUTBOX_APPLY)
 
         await self.call_sink(apply)
         for run in runs:

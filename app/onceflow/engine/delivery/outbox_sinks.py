@@ -2,7 +2,7 @@
 
 A yield becomes messages in the epoch's Kafka transaction, in the partition with the same number as
 the input record's. So they commit or abort with the record and keep its order. After the commit, an
-`OutboxApplier` per sink writes them into the target.
+`OutboxSinkWriter` per sink writes them into the target.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from onceflow.engine.clients.topic_creation import (
     TopicCreationPlan,
     outbox_topic_name,
 )
-from onceflow.engine.delivery.outbox_applier import OutboxApplier
+from onceflow.engine.delivery.outbox_applier import OutboxSinkWriter
 from onceflow.engine.delivery.participants import (
     collect_sinks,
     encode_for_sink,
@@ -32,14 +32,17 @@ from onceflow.sinks.outbox import OnRefused, OutboxSink
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.execution.epoch_inbox import EpochInbox
-    from onceflow.engine.output.sender import Sender
+    from onceflow.engine.execution.epoch_inbox import CommitEventInbox
+    from onceflow.engine.output.sender import OutputRecordSender
 
 log = EventLogger(__name__)
 
 
-class _SourceTopic(NamedTuple):
-    """The topic whose partitions decide which worker applies which partition of an outbox."""
+class _OutboxAssignmentTopic(NamedTuple):
+    """The input topic that determines which worker handles each outbox partition.
+
+    The worker that owns partition N of this topic writes outbox partition N to the sink.
+    """
 
     topic: str
     partition_count: int
@@ -49,13 +52,17 @@ class OutboxSinks:
     """All outbox sinks of this worker, each with its own applier."""
 
     def __init__(
-        self, context: WorkerContext, clients: KafkaClients, inbox: EpochInbox, sender: Sender
+        self,
+        context: WorkerContext,
+        clients: KafkaClients,
+        inbox: CommitEventInbox,
+        sender: OutputRecordSender,
     ) -> None:
         self.context = context
         self.clients = clients
         self.inbox = inbox
         self.sender = sender
-        self.appliers: dict[str, OutboxApplier] = {}
+        self.appliers: dict[str, OutboxSinkWriter] = {}
         self._topics: dict[str, set[str]] = {}
 
     async def open(self) -> None:
@@ -66,7 +73,7 @@ class OutboxSinks:
         app_id = self.context.app.conf.id
         scope = Scope.of(await self.clients.admin.fetch_cluster_id(), app_id)
         self.appliers = {
-            name: OutboxApplier(
+            name: OutboxSinkWriter(
                 self.context,
                 self.clients,
                 self.inbox,
@@ -105,11 +112,13 @@ class OutboxSinks:
                 check_outbox_topic_config(name, config)
         return names
 
-    def _choose_source_topic(self, name: str) -> _SourceTopic:
+    def _choose_source_topic(self, name: str) -> _OutboxAssignmentTopic:
         """Return the topic with the most partitions among those that feed a sink."""
         counts = self.context.partition_counts
         known = [
-            _SourceTopic(topic, counts[topic]) for topic in self._topics[name] if topic in counts
+            _OutboxAssignmentTopic(topic, counts[topic])
+            for topic in self._topics[name]
+            if topic in counts
         ]
         if not known:
             raise ConfigError(
@@ -130,7 +139,10 @@ class OutboxSinks:
             applier.start()
 
     async def stop(self) -> None:
-        """Apply committed messages until a timeout, then close. The next owner does the rest."""
+        """Write the committed messages to the sinks until a timeout, then close the sinks.
+
+        The next owner of the partitions writes any remaining messages.
+        """
         stopping = [applier.stop(OUTBOX_STOP_S) for applier in self.appliers.values()]
         await asyncio.gather(*stopping)
 

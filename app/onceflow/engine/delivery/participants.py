@@ -17,14 +17,14 @@ from faust.types import AppT, TopicT
 
 from onceflow.decisions.commit.branch_recovery import TwoPhaseSinkPresence as Configured
 from onceflow.decisions.commit.crash_points import CrashPoint
-from onceflow.engine.execution.effect_admission import SINK_ROWS, admit_effect
+from onceflow.engine.execution.effect_admission import SINK_ROWS, admit_send_or_write
 from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
 from onceflow.engine.execution.stream_reader import (
     DeliveredRecords,
     FailureOffsetRange,
-    FailureSuspects,
     InFlightBatch,
     StreamReader,
+    SuspectedFailureRecords,
 )
 from onceflow.environment import env
 from onceflow.errors import (
@@ -56,14 +56,17 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.upgrade_role import UpgradeState
     from onceflow.engine.delivery.coordinator_reports import CoordinatorEpochReporter
     from onceflow.engine.execution.event import RecordEvent
-    from onceflow.engine.execution.gate import Gate
+    from onceflow.engine.execution.gate import RecordDeliveryGate
     from onceflow.sinks.outbox import OutboxSink
 
 log = EventLogger(__name__)
 
 T = TypeVar("T")
 STUCK_FACTOR = 3
-"""A call that exceeds its timeout by this factor counts as stuck, and the worker exits."""
+"""A sink call counts as stuck once it has run for this multiple of its timeout.
+
+The worker then exits.
+"""
 
 S = TypeVar("S", "Participant", "OutboxSink")
 
@@ -78,13 +81,15 @@ class BufferedRows(NamedTuple):
     record: RecordEvent | None = None
 
     @property
-    def suspected(self) -> FailureSuspects:
-        """The agent and records to which a rejection of these rows is attributed."""
-        return FailureSuspects(self.agent, self.batch.attempt_id, self.culprits)
+    def failure_suspects(self) -> SuspectedFailureRecords:
+        """The agent and input records that count as failed if the sink rejects these rows."""
+        return SuspectedFailureRecords(self.agent, self.batch.attempt_id, self.culprits)
 
 
 class EpochRowBuffer(EpochListener):
-    """Buffers the open epoch's rows per participant, with the records that produced them.
+    """Buffers the current transaction's rows for each two-phase sink.
+
+    Each row is stored with the input records that produced it.
 
     Yielded values are encoded immediately, so that an error can be attributed to a record. They are
     kept until the epoch is prepared or aborted.
@@ -94,7 +99,7 @@ class EpochRowBuffer(EpochListener):
         size_bytes: the total size of the rows. The epoch ends early when it grows large.
     """
 
-    def __init__(self, gate: Gate, upgrade: UpgradeState) -> None:
+    def __init__(self, gate: RecordDeliveryGate, upgrade: UpgradeState) -> None:
         self.opened: dict[str, Participant] = {}
         self.size_bytes = 0
         self._gate = gate
@@ -138,12 +143,12 @@ class EpochRowBuffer(EpochListener):
         )
 
     def get_rows(self, name: str) -> list[BufferedRows]:
-        """Return the rows for a participant, in the order of the yields."""
+        """Return the buffered rows for one sink, in the order in which they were yielded."""
         rows, excluded = self._rows.get(name, []), self._gate.excluded_records
         return [each for each in rows if each.record not in excluded] if excluded else rows
 
     def has_rows(self) -> bool:
-        """Return whether any participant has rows."""
+        """Return whether any sink has buffered rows."""
         return bool(self._rows)
 
     def on_commit(self, ended: EpochEnded) -> None:
@@ -168,7 +173,9 @@ def encode_for_sink(sink: Participant | OutboxSink, value: object) -> EncodedRow
         raise
 
 
-def require_in_flight_record(reader: StreamReader, sink: str, gate: Gate) -> DeliveredRecords:
+def require_in_flight_record(
+    reader: StreamReader, sink: str, gate: RecordDeliveryGate
+) -> DeliveredRecords:
     """Return the records that an agent is processing when it yields rows to a sink.
 
     Also register the yield as a side effect of these records.
@@ -180,7 +187,7 @@ def require_in_flight_record(reader: StreamReader, sink: str, gate: Gate) -> Del
             "after event.ack(). The rows were discarded, because the record may already be "
             "committed. Yield them before the record is finished."
         )
-    admit_effect(gate, in_flight.record, SINK_ROWS, sink)
+    admit_send_or_write(gate, in_flight.record, SINK_ROWS, sink)
     return in_flight
 
 
@@ -212,8 +219,11 @@ def collect_sinks(
     return found, topics
 
 
-class ParticipantHandle:
-    """A two-phase sink and its thread. The thread runs every call to the sink except ``encode``."""
+class TwoPhaseSinkCaller:
+    """Calls one two-phase sink on a dedicated thread.
+
+    Every call to the sink runs on that thread, except ``encode``.
+    """
 
     def __init__(self, participant: Participant, on_unavailable: Callable[[str], None]) -> None:
         self.participant = participant
@@ -226,7 +236,7 @@ class ParticipantHandle:
         return self.participant.name
 
     async def call(self, operation: Callable[..., T], *arguments: object, timeout_s: float) -> T:
-        """Call the participant once, propagating any error.
+        """Call the sink once, propagating any error.
 
         Raises:
             OutcomeUnknown: the call is stuck; the worker must exit.
@@ -235,7 +245,7 @@ class ParticipantHandle:
             return await self._thread.run(operation, *arguments, timeout_s=timeout_s * STUCK_FACTOR)
 
     async def call_with_retries(self, operation: Callable[..., T], *arguments: object) -> T:
-        """Call the participant, retrying with backoff for as long as it is unavailable."""
+        """Call the sink, retrying with backoff for as long as it is unavailable."""
         wait_s, since_s = PARTICIPANT_RETRY_S, env.monotonic()
         while True:
             try:
@@ -264,20 +274,20 @@ class ParticipantHandle:
 
 
 class TwoPhaseSinkSet:
-    """All two-phase sinks of this worker, and the rows of the open epoch for them."""
+    """Manages a worker's two-phase sinks, and the rows that are buffered for them."""
 
     def __init__(
         self,
         context: WorkerContext,
         clients: KafkaClients,
-        gate: Gate,
+        gate: RecordDeliveryGate,
         reports: CoordinatorEpochReporter,
     ) -> None:
         self.context = context
         self.clients = clients
         self.reports = reports
         self.rows = EpochRowBuffer(gate, context.upgrade)
-        self.handles: dict[str, ParticipantHandle] = {}
+        self.handles: dict[str, TwoPhaseSinkCaller] = {}
 
     @property
     def configured(self) -> Configured:
@@ -290,14 +300,14 @@ class TwoPhaseSinkSet:
 
     async def start(self) -> None:
         """Open the two-phase sinks of all agents."""
-        found = self._collect_participants()
+        found = self._collect_two_phase_sinks()
         if not found:
             return
         cluster_id = await self.clients.admin.fetch_cluster_id()
         scope = Scope.of(cluster_id, self.context.app.conf.id)
         self.reports.check_configured()
         self.handles = {
-            name: ParticipantHandle(each, self._on_unavailable) for name, each in found.items()
+            name: TwoPhaseSinkCaller(each, self._on_unavailable) for name, each in found.items()
         }
         opened = [
             handle.call(handle.participant.open, scope, timeout_s=FINISH_S_MAX) for handle in self
@@ -309,7 +319,7 @@ class TwoPhaseSinkSet:
         self.reports.scope, self.reports.sink_names = scope, self.names
         log.info(LogEvent.PARTICIPANTS_OPENED, participants=sorted(found), scope=scope.scope)
 
-    def _collect_participants(self) -> dict[str, Participant]:
+    def _collect_two_phase_sinks(self) -> dict[str, Participant]:
         found, _ = collect_sinks(self.context.app, lambda agent: agent.participants)
         if len(found) > PARTICIPANTS_MAX:
             raise ConfigError(
@@ -325,19 +335,22 @@ class TwoPhaseSinkSet:
             ParticipantUnavailable(f"the sink {name} is unavailable")
         )
 
-    def __iter__(self) -> Iterator[ParticipantHandle]:
+    def __iter__(self) -> Iterator[TwoPhaseSinkCaller]:
         return iter(self.handles.values())
 
     async def stop(self) -> None:
         """Close all sinks; the next owner finishes the prepared transactions."""
         await asyncio.gather(*(handle.stop() for handle in self))
 
-    async def list_branches(
+    async def list_prepared_transactions(
         self, incarnations: frozenset[Incarnation] | None
     ) -> frozenset[tuple[str, BranchId]]:
-        """List the prepared sink transactions of these incarnations, or of all if None."""
+        """List the prepared transactions in all sinks.
 
-        async def list_in_sink(handle: ParticipantHandle) -> list[tuple[str, BranchId]]:
+        If ``incarnations`` is not None, list only the transactions of these worker instances.
+        """
+
+        async def list_in_sink(handle: TwoPhaseSinkCaller) -> list[tuple[str, BranchId]]:
             found = await handle.call_with_retries(handle.participant.branches)
             return [(handle.name, branch) for branch in found]
 
@@ -349,7 +362,7 @@ class TwoPhaseSinkSet:
             if incarnations is None or branch.incarnation in incarnations
         )
 
-    async def commit_branches(
+    async def commit_prepared_transactions(
         self, branches: Iterable[tuple[str, BranchId]]
     ) -> set[tuple[str, BranchId]]:
         """Commit prepared sink transactions. Return those that are missing from their sink."""
@@ -357,12 +370,12 @@ class TwoPhaseSinkSet:
         async def commit_in_sink(name: str, branch: BranchId) -> FinishOutcome:
             handle, started_s = self.handles[name], env.monotonic()
 
-            def commit_branch() -> FinishOutcome:
+            def commit_transaction() -> FinishOutcome:
                 outcome = handle.participant.commit(branch)
-                self.context.hit_crash_point(CrashPoint.DURING_FINISH)
+                self.context.crash_if_configured(CrashPoint.DURING_FINISH)
                 return outcome
 
-            outcome = await handle.call_with_retries(commit_branch)
+            outcome = await handle.call_with_retries(commit_transaction)
             self.context.metrics.update(
                 catalogue.BRANCH_COMMIT_DURATION, env.monotonic() - started_s, name
             )
@@ -376,7 +389,9 @@ class TwoPhaseSinkSet:
             if outcome is FinishOutcome.MISSING
         }
 
-    async def roll_back_branches(self, branches: Iterable[tuple[str, BranchId]]) -> None:
+    async def roll_back_prepared_transactions(
+        self, branches: Iterable[tuple[str, BranchId]]
+    ) -> None:
         await asyncio.gather(
             *(
                 self.handles[name].call_with_retries(
@@ -387,10 +402,13 @@ class TwoPhaseSinkSet:
         )
 
     async def fence_in_sinks(self, incarnations: Iterable[Incarnation]) -> None:
-        """Fence these incarnations in every sink, so their later PREPAREs fail. Does not retry.
+        """Fence these worker instances in every sink, so that their later PREPAREs fail.
+
+        Failed calls are not retried.
 
         Raises:
-            ParticipantUnavailable: a sink did not answer; list its branches before you try again.
+            ParticipantUnavailable: a sink did not respond. List its prepared transactions before
+                you try again.
         """
         calls = [
             handle.call(handle.participant.raise_marker, incarnation, timeout_s=FINISH_S_MAX)
@@ -404,9 +422,14 @@ class TwoPhaseSinkSet:
     async def read_marker_rows(
         self, incarnations: Iterable[Incarnation]
     ) -> dict[tuple[str, Incarnation], MarkerRow | None]:
-        """Read the marker rows of these incarnations in every sink."""
+        """Read the marker row of each of these worker instances from every sink.
 
-        async def read_row(handle: ParticipantHandle, incarnation: Incarnation) -> MarkerRow | None:
+        A marker row stores the last epoch that the instance committed in the sink.
+        """
+
+        async def read_row(
+            handle: TwoPhaseSinkCaller, incarnation: Incarnation
+        ) -> MarkerRow | None:
             return await handle.call_with_retries(handle.participant.marker_row, incarnation)
 
         wanted = [

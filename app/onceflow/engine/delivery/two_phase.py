@@ -1,4 +1,4 @@
-"""Performs the steps of this worker's own epochs in two-phase sinks.
+"""Prepares, commits and rolls back this worker's own transactions in two-phase sinks.
 
 All sinks prepare concurrently, before Kafka decides. Commits and roll-backs run concurrently with
 later epochs and are retried until they succeed. Results are posted as events to the commit
@@ -26,11 +26,11 @@ from typing import TYPE_CHECKING
 
 from onceflow.decisions.commit import effects as fx
 from onceflow.decisions.commit import events as ev
-from onceflow.decisions.commit.branch_recovery import HeuristicOutcomeFound, SinkMismatch
+from onceflow.decisions.commit.branch_recovery import SinkKafkaMismatchFound, SinkKafkaMismatchKind
 from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.decisions.commit.epoch_states import EpochState
 from onceflow.decisions.error_policy import PERMANENT_AFTER_FAILURES
-from onceflow.engine.failures.skip_without_abort import AgentFault
+from onceflow.engine.failures.skip_without_abort import AgentRecordFailure
 from onceflow.environment import env
 from onceflow.errors import DataAtRisk, ParticipantUnavailable, RowsRefused, Superseded
 from onceflow.ids import BranchId, CommitEpoch, Offset, Partition
@@ -51,22 +51,25 @@ if TYPE_CHECKING:
     from onceflow.engine.delivery.coordinator_reports import CoordinatorEpochReporter
     from onceflow.engine.delivery.participants import (
         BufferedRows,
-        ParticipantHandle,
+        TwoPhaseSinkCaller,
         TwoPhaseSinkSet,
     )
-    from onceflow.engine.execution.epoch_inbox import EpochInbox
+    from onceflow.engine.execution.epoch_inbox import CommitEventInbox
     from onceflow.engine.execution.input_partition import InputPartitions
     from onceflow.engine.failures.failure_handler import FailureHandler
-    from onceflow.engine.tables.state_registry import StateRegistry
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 
 log = EventLogger(__name__)
 
-_PREPARE_FAILURE_KINDS: tuple[tuple[type[BaseException], ev.PrepareFailure], ...] = (
-    (Superseded, ev.PrepareFailure.SUPERSEDED),
-    (RowsRefused, ev.PrepareFailure.ROWS),
-    (ParticipantUnavailable, ev.PrepareFailure.UNAVAILABLE),
+_PREPARE_FAILURE_KINDS: tuple[tuple[type[BaseException], ev.SinkPrepareFailureKind], ...] = (
+    (Superseded, ev.SinkPrepareFailureKind.SUPERSEDED),
+    (RowsRefused, ev.SinkPrepareFailureKind.ROWS),
+    (ParticipantUnavailable, ev.SinkPrepareFailureKind.UNAVAILABLE),
 )
-"""The PREPARE failure kind of each error type. If several sinks fail, the first match wins."""
+"""Maps each error that a sink's PREPARE can raise to a kind of failure.
+
+The list is in order of priority, which decides if several sinks fail.
+"""
 
 
 class SinkPausedPartitions:
@@ -90,7 +93,10 @@ class SinkPausedPartitions:
 
     @property
     def partitions(self) -> frozenset[Partition]:
-        """The partitions that stay paused after a rewind, until `release` resumes them all."""
+        """The paused partitions.
+
+        They are not fetched again after an abort, until `release` resumes them.
+        """
         return frozenset([each for each, at in self._inputs.items() if at.is_held_by_sink])
 
     def _mark_paused(self, partitions: frozenset[Partition]) -> None:
@@ -98,9 +104,10 @@ class SinkPausedPartitions:
             self._inputs[each].is_held_by_sink = True
 
     def pause_until_available(self, partitions: frozenset[Partition]) -> None:
-        """Pause partitions from the next rewind until the sinks respond.
+        """Pause partitions until the sinks respond again. The pause begins at the next abort.
 
-        Only for an epoch that is about to be aborted: its records must be dropped first.
+        Call this only if the epoch is about to be aborted, because its records must be dropped
+        first.
         """
         if not partitions:
             return
@@ -146,7 +153,10 @@ class SinkPausedPartitions:
         self._on_due()
 
     def release(self, committed: Mapping[Partition, Offset]) -> dict[Partition, Offset]:
-        """Unpause all partitions, and return the committed offsets of those still claimed."""
+        """Resume all paused partitions.
+
+        Return the committed offsets of the resumed partitions that this worker still owns.
+        """
         held, self.is_due = self.partitions, False
         for each in held:
             self._inputs[each].is_held_by_sink = False
@@ -164,8 +174,8 @@ class TwoPhaseCommitter:
     """
 
     context: WorkerContext
-    state_registry: StateRegistry
-    inbox: EpochInbox
+    state_registry: StatefulOperatorRegistry
+    inbox: CommitEventInbox
     participants: TwoPhaseSinkSet
     reports: CoordinatorEpochReporter
     failures: FailureHandler
@@ -187,23 +197,26 @@ class TwoPhaseCommitter:
             else ev.SinkRowPresence.NONE
         )
 
-    def _branch_id(self, commit_epoch: CommitEpoch) -> BranchId:
+    def _build_sink_transaction_id(self, commit_epoch: CommitEpoch) -> BranchId:
         return BranchId(self.context.incarnation, commit_epoch)
 
-    def _pending_partitions(self) -> frozenset[Partition]:
-        """Return the partitions of the epoch that is being decided."""
+    def _get_partitions_being_committed(self) -> frozenset[Partition]:
+        """Return the input partitions of the transaction that is being committed."""
         pending = self.inbox.machine.pending_transaction
         return frozenset(pending.positions) if pending is not None else frozenset()
 
-    async def prepare(self, effect: fx.PrepareBranch) -> None:
-        """Prepare the epoch in every sink, then post ``BranchPrepared`` or ``PrepareFailed``."""
+    async def prepare(self, effect: fx.PrepareSinkTxn) -> None:
+        """Prepare in every sink, then post ``SinkTxnPrepared`` or ``SinkPrepareFailed``."""
         started_s = self.in_doubt[effect.commit_epoch] = env.monotonic()
         participants = self.participants
         rows = {
             handle.name: list(participants.rows.get_rows(handle.name)) for handle in participants
         }
-        self.context.hit_crash_point(CrashPoint.BEFORE_PREPARE)
-        branch, partitions = self._branch_id(effect.commit_epoch), self._pending_partitions()
+        self.context.crash_if_configured(CrashPoint.BEFORE_PREPARE)
+        branch, partitions = (
+            self._build_sink_transaction_id(effect.commit_epoch),
+            self._get_partitions_being_committed(),
+        )
         self.reports.report_begun(branch, partitions)
         errors = await asyncio.gather(
             *(self._prepare_in_sink(handle, branch, rows[handle.name]) for handle in participants),
@@ -215,29 +228,31 @@ class TwoPhaseCommitter:
             if error is not None
         }
         if not failed:
-            self.context.hit_crash_point(CrashPoint.AFTER_PREPARE)
+            self.context.crash_if_configured(CrashPoint.AFTER_PREPARE)
             self.phases["prepare"] = env.monotonic() - started_s
             self.paused.reset_backoff()
             self.reports.report_prepared(branch, partitions)
-            self.inbox.post(ev.BranchPrepared(effect.commit_epoch))
+            self.inbox.post(ev.SinkTxnPrepared(effect.commit_epoch))
             return
         self._report_prepare_failure(effect.commit_epoch, failed, rows)
 
     async def _prepare_in_sink(
-        self, handle: ParticipantHandle, branch: BranchId, rows: list[BufferedRows]
+        self, handle: TwoPhaseSinkCaller, branch: BranchId, rows: list[BufferedRows]
     ) -> None:
         started_s = env.monotonic()
         sink = handle.participant
         last = BranchId(branch.incarnation, self.inbox.machine.branch.last_committed)
 
         def prepare() -> bool:
-            """Prepare the branch, or return False if the sink lacks our last epoch. Both steps
-            share one thread call, because agents are waiting.
+            """Prepare the transaction. Return False instead if the sink lacks the previous commit.
+
+            The check and the PREPARE share one call on the sink's thread, because agents are
+            waiting.
             """
             if last.commit_epoch and _read_marker_epoch(sink, last) < last.commit_epoch:
                 return False
             sink.prepare(branch, [each.encoded for each in rows])
-            self.context.hit_crash_point(CrashPoint.DURING_PREPARE)
+            self.context.crash_if_configured(CrashPoint.DURING_PREPARE)
             return True
 
         excluded: list[tuple[BufferedRows, RowsRefused]] = []
@@ -264,15 +279,17 @@ class TwoPhaseCommitter:
         )
 
     async def _find_rejected_agent_rows(
-        self, handle: ParticipantHandle, branch: BranchId, rows: list[BufferedRows]
+        self, handle: TwoPhaseSinkCaller, branch: BranchId, rows: list[BufferedRows]
     ) -> BufferedRows | None:
-        """Find the responsible agent when a sink rejects several agents' rows for one record.
+        """Find out which agent produced the rows that a sink rejected.
 
-        The sink has named no row, so it is offered the rows of fewer and fewer agents. It may be
-        left with a prepared part of the epoch, which the abort rolls back.
+        This is needed if several agents yielded rows for the same record, and the sink did not
+        identify the bad row. The PREPARE is repeated with one agent fewer each time, until it
+        succeeds. That may leave a prepared transaction in the sink, which the abort rolls back.
 
         Returns:
-            Rows of that agent; None if the rows come from one agent or from several records.
+            Rows of the responsible agent. None if the rows come from a single agent or from several
+            records.
         """
         by_agent = {each.agent: each for each in rows}
         if len(by_agent) < 2 or any(each.culprits != rows[0].culprits for each in rows):  # noqa: PLR2004
@@ -302,21 +319,24 @@ class TwoPhaseCommitter:
         if any(each.record in records for each in other_sink_rows):
             return False
         # If a record has several rejected rows, the last one is used.
-        faults = {row.record: AgentFault(row.suspected, row.record, why) for row, why in rejected}
+        faults = {
+            row.record: AgentRecordFailure(row.failure_suspects, row.record, why)
+            for row, why in rejected
+        }
         if not self.failures.try_skip_rejected_rows([*faults.values()]):
             return False
         rows[:] = [each for each in rows if each.record not in records]
         return True
 
-    async def _recommit_last_epoch(self, handle: ParticipantHandle, last: BranchId) -> None:
-        """Commit our last epoch again in a sink whose marker row does not show it.
+    async def _recommit_last_epoch(self, handle: TwoPhaseSinkCaller, last: BranchId) -> None:
+        """Commit this worker's previous transaction again, in a sink that does not show it.
 
-        A sink that was restored to an earlier time would otherwise accept the next epoch, and
-        silently lack the rows in between.
+        The sink may have been restored from a backup. Without this step, the sink would accept the
+        next transaction and silently lack the rows in between.
         """
         sink = handle.participant
         if last in await handle.call(sink.branches, timeout_s=PREPARE_S_MAX):
-            await self.participants.commit_branches([(handle.name, last)])
+            await self.participants.commit_prepared_transactions([(handle.name, last)])
         sink_epoch = await handle.call(_read_marker_epoch, sink, last, timeout_s=PREPARE_S_MAX)
         if last.commit_epoch <= sink_epoch:
             return
@@ -329,7 +349,7 @@ class TwoPhaseCommitter:
         )
         self.context.metrics.update(catalogue.HEURISTIC_OUTCOMES, 1)
         await self.reports.report_contradiction(
-            HeuristicOutcomeFound(message, handle.name, last, SinkMismatch.BEHIND)
+            SinkKafkaMismatchFound(message, handle.name, last, SinkKafkaMismatchKind.BEHIND)
         )
         raise DataAtRisk(message)
 
@@ -356,28 +376,29 @@ class TwoPhaseCommitter:
                     )
                     if isinstance(error, RowsRefused):
                         self._attribute_rejections_to_records(name, rows[name], error)
-                    elif failure is ev.PrepareFailure.UNAVAILABLE:
+                    elif failure is ev.SinkPrepareFailureKind.UNAVAILABLE:
                         self.context.metrics.update(catalogue.PARTICIPANT_FAILURES, 1, name)
                         self.context.transient_errors.record(error)
                         self._pause_epoch_partitions(commit_epoch, EpochState.PREPARING)
-                    self.inbox.post(ev.PrepareFailed(commit_epoch, failure, str(error)))
+                    self.inbox.post(ev.SinkPrepareFailed(commit_epoch, failure, str(error)))
                     return
 
     def _attribute_rejections_to_records(
         self, name: str, rows: list[BufferedRows], error: RowsRefused
     ) -> None:
-        """Determine which records caused the rows that a sink rejected. The partitions of these
-        records then back off for longer than the failed attempt took.
+        """Determine which input records caused the rows that a sink rejected.
 
-        A row may be rejected because of state that an earlier rejected record wrote, which only the
-        abort undoes. So only the first record of each task counts as a culprit, and some of the
-        others are retried alone. If the sink keeps rejecting every row, all the records count as
-        culprits.
+        The partitions of these records then back off for longer than the failed attempt took.
+
+        A valid record's row may be rejected because an earlier bad record wrote to a table. Only
+        the abort undoes that write. So only the first rejected record of each task counts as
+        failed, and some of the other records are retried individually. If the sink keeps rejecting
+        every row, all the records count as failed.
         """
         rejected = error.rejected if isinstance(error, _RejectedRowsError) else []
         if not (rejected and all(each.culprits.records == 1 for each, _ in rejected)):
             known = [each for each, _ in rejected] or rows
-            self.failures.bisect_suspect_records([each.suspected for each in known], error)
+            self.failures.bisect_suspect_records([each.failure_suspects for each in known], error)
             return
         rejects_all = {*map(id, rows)} <= {id(each) for each, _ in rejected}
         is_sure = (
@@ -388,9 +409,9 @@ class TwoPhaseCommitter:
             task = each.culprits.partition.number
             if is_sure or task not in tasks:
                 self._rejection_counts[name] += 1
-                self.failures.on_row_rejected(each.suspected, why)
+                self.failures.on_row_rejected(each.failure_suspects, why)
             else:
-                self.failures.isolate_rejected_row_record(each.suspected, why)
+                self.failures.isolate_rejected_row_record(each.failure_suspects, why)
             tasks.add(task)
 
     def _pause_epoch_partitions(self, commit_epoch: CommitEpoch, state: EpochState) -> None:
@@ -404,9 +425,9 @@ class TwoPhaseCommitter:
             frozenset(each.batch.partition for name in names for each in rows.get_rows(name))
         )
 
-    async def await_branches(self, effect: fx.AwaitBranches) -> None:
+    async def wait_for_earlier_transactions(self, effect: fx.AwaitEarlierSinkTxns) -> None:
         """Wait a limited time for earlier prepared sink transactions to finish. Then post
-        ``BranchesTimedOut``.
+        ``EarlierSinkTxnsTimedOut``.
         """
         await asyncio.sleep(AWAIT_BRANCHES_S_MAX)
         if effect.branches & self.in_doubt.keys():
@@ -418,21 +439,24 @@ class TwoPhaseCommitter:
                 "new one can be prepared; records are retried until the sinks are available",
             )
             self._pause_epoch_partitions(effect.commit_epoch, EpochState.AWAITING_BRANCH)
-        self.inbox.post(ev.BranchesTimedOut(effect.commit_epoch))
+        self.inbox.post(ev.EarlierSinkTxnsTimedOut(effect.commit_epoch))
 
-    async def commit_branch(self, effect: fx.FinishBranch) -> None:
+    async def commit_branch(self, effect: fx.CommitSinkTxn) -> None:
         """Commit an epoch's prepared transaction in every sink.
 
-        Post ``BranchFinished``, or ``BranchMissing`` if a sink has lost the transaction.
+        Post ``SinkTxnCommitted``, or ``PreparedSinkTxnMissing`` if a sink has lost the transaction.
         """
-        self.context.hit_crash_point(CrashPoint.BEFORE_FINISH)
-        branch, participants = self._branch_id(effect.commit_epoch), self.participants
+        self.context.crash_if_configured(CrashPoint.BEFORE_FINISH)
+        branch, participants = (
+            self._build_sink_transaction_id(effect.commit_epoch),
+            self.participants,
+        )
         self.reports.report_commits_and_aborts([branch], [])
-        missing = await participants.commit_branches(
+        missing = await participants.commit_prepared_transactions(
             [(handle.name, branch) for handle in participants]
         )
-        self.context.hit_crash_point(CrashPoint.AFTER_FINISH)
-        self._on_branch_ended(effect.commit_epoch)
+        self.context.crash_if_configured(CrashPoint.AFTER_FINISH)
+        self._on_sink_transaction_ended(effect.commit_epoch)
         if missing:
             names = ", ".join(sorted(name for name, _ in missing))
             message = (
@@ -447,34 +471,38 @@ class TwoPhaseCommitter:
                 participants=names,
                 error=message,
             )
-            self.inbox.post(ev.BranchMissing(effect.commit_epoch, message))
+            self.inbox.post(ev.PreparedSinkTxnMissing(effect.commit_epoch, message))
             return
         self.reports.report_ended([branch])
-        self.inbox.post(ev.BranchFinished(effect.commit_epoch))
+        self.inbox.post(ev.SinkTxnCommitted(effect.commit_epoch))
 
-    async def roll_back(self, effect: fx.RollBackBranch) -> None:
+    async def roll_back(self, effect: fx.RollBackSinkTxn) -> None:
         """Roll back an epoch's prepared transaction in every sink.
 
         Also roll back the transactions that aborted attempts left behind. Then post
-        ``BranchRolledBack``.
+        ``SinkTxnRolledBack``.
         """
         own, participants = self.context.incarnation, self.participants
-        branch = self._branch_id(effect.commit_epoch)
+        branch = self._build_sink_transaction_id(effect.commit_epoch)
         self.reports.report_commits_and_aborts([], [branch])
-        await participants.roll_back_branches([(handle.name, branch) for handle in participants])
+        await participants.roll_back_prepared_transactions(
+            [(handle.name, branch) for handle in participants]
+        )
         ours = self.inbox.machine.branch
         while True:
-            listed = await participants.list_branches(frozenset({own}))
+            listed = await participants.list_prepared_transactions(frozenset({own}))
             left = [each for each in listed if each[1].commit_epoch in ours.dropped]
             # A sink that fell back to an earlier state has our last committed branch prepared
             # again. Its locks block further PREPAREs until it is committed.
             again = [each for each in listed if each[1].commit_epoch == ours.last_committed]
-            await participants.commit_branches(again)
+            await participants.commit_prepared_transactions(again)
             if not left:
                 break
-            await participants.roll_back_branches(left)
+            await participants.roll_back_prepared_transactions(left)
             self.context.metrics.update(
-                catalogue.BRANCHES_RESOLVED, len(left), catalogue.BranchResolution.ROLLED_BACK
+                catalogue.BRANCHES_RESOLVED,
+                len(left),
+                catalogue.PreparedTransactionResolution.ROLLED_BACK,
             )
             log.info(
                 LogEvent.BRANCHES_RESOLVED,
@@ -482,16 +510,16 @@ class TwoPhaseCommitter:
                 meaning="a PREPARE of an aborted transaction reached the sink late and was rolled "
                 "back",
             )
-        self._on_branch_ended(effect.commit_epoch)
+        self._on_sink_transaction_ended(effect.commit_epoch)
         self.reports.report_ended([branch])
-        self.inbox.post(ev.BranchRolledBack(effect.commit_epoch))
+        self.inbox.post(ev.SinkTxnRolledBack(effect.commit_epoch))
 
-    def _on_branch_ended(self, commit_epoch: CommitEpoch) -> None:
+    def _on_sink_transaction_ended(self, commit_epoch: CommitEpoch) -> None:
         del self.in_doubt[commit_epoch]
         if not self.in_doubt:
             self.paused.start_backoff()
 
-    def log_unfinished_branches(self) -> None:
+    def log_in_doubt_transactions(self) -> None:
         """Log the sink transactions that are still prepared when this worker exits. In that case
         the worker does not release its partitions.
         """
@@ -536,6 +564,9 @@ def _find_rejected_rows(
 
 
 def _read_marker_epoch(sink: Participant, last: BranchId) -> int:
-    """Return the last epoch in a sink's marker row for an incarnation, or 0 if there is no row."""
+    """Return the last epoch that a worker instance committed in a sink.
+
+    The epoch is read from the instance's marker row. Return 0 if there is no such row.
+    """
     row = sink.marker_row(last.incarnation)
     return 0 if row is None else row.commit_epoch

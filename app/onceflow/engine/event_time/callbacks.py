@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from onceflow.engine.clients.context import WorkerContext
 from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
-from onceflow.engine.execution.event import RecordEvent, RecordRef, current_event_ref
+from onceflow.engine.execution.event import CurrentRecordWeakRef, RecordEvent, current_event_ref
 from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.engine.execution.user_errors import reraise_interruption
 from onceflow.engine.stores.stored_table import StoredTable
@@ -35,14 +35,14 @@ from onceflow.settings import OnError
 
 if TYPE_CHECKING:
     from onceflow.engine.event_time.state_view import EventTimeStateView
-    from onceflow.engine.output.sender import Sender
+    from onceflow.engine.output.sender import OutputRecordSender
     from onceflow.engine.stores.task import OpenTasks
 
 
 log = EventLogger(__name__)
 
 
-class CallbackTarget(NamedTuple):
+class WindowOrTimerId(NamedTuple):
     """Identifies the window or timer for which a callback runs."""
 
     table: str
@@ -51,9 +51,11 @@ class CallbackTarget(NamedTuple):
     timestamp_ms: int = 0
 
 
-class CallbackArguments(NamedTuple):
-    """The arguments of a window or timer callback, both decoded and encoded. The encoded forms make
-    up the synthetic record with which the callback runs.
+class WindowOrTimerCallbackArgs(NamedTuple):
+    """The arguments of a window or timer callback, in decoded and in encoded form.
+
+    A callback runs as if it were processing a record. That synthetic record is built from the
+    encoded arguments.
     """
 
     key: Any
@@ -65,8 +67,9 @@ class CallbackArguments(NamedTuple):
 
 
 class _CallbackBatch(InFlightBatch):
-    """A batch with one synthetic record, which is the current record of a callback. The record has
-    no offset that could identify it.
+    """A batch of one synthetic record, which stands in for the input of a callback.
+
+    The record has no real offset that could identify it.
     """
 
     __slots__ = ("_arguments", "_table")
@@ -76,7 +79,7 @@ class _CallbackBatch(InFlightBatch):
         run: RecordRun,
         attempt_id: AttemptId,
         table: StoredTable,
-        arguments: CallbackArguments,
+        arguments: WindowOrTimerCallbackArgs,
     ) -> None:
         super().__init__(run, attempt_id, 1)
         self._table = table
@@ -91,7 +94,7 @@ class _CallbackBatch(InFlightBatch):
         )
 
 
-class SkippedCallbacks(EpochListener):
+class FailedCallbackTracker(EpochListener):
     """Tracks the windows and timers whose callbacks failed under ``on_error="skip"``.
 
     If a callback fails after it has sent or written something, the epoch is repeated without it.
@@ -107,20 +110,20 @@ class SkippedCallbacks(EpochListener):
     def __init__(self) -> None:
         self.has_new_failure = False
         self.ran_out_of_time = False
-        self._failed: set[CallbackTarget] = set()
-        self._skipped: set[CallbackTarget] = set()
+        self._failed: set[WindowOrTimerId] = set()
+        self._skipped: set[WindowOrTimerId] = set()
 
-    def add(self, target: CallbackTarget) -> None:
+    def add(self, target: WindowOrTimerId) -> None:
         self.has_new_failure = True
         self._failed.add(target)
 
     @property
-    def has_skipped(self) -> bool:
-        """Whether this attempt has skipped a callback that failed in an earlier attempt."""
+    def has_skipped_callbacks(self) -> bool:
+        """Whether the current retry of the epoch has skipped a previously failed callback."""
         return bool(self._skipped)
 
-    def try_skip(self, target: CallbackTarget) -> bool:
-        """Skip a callback that failed in an earlier attempt, and return whether it did."""
+    def skip_if_failed_before(self, target: WindowOrTimerId) -> bool:
+        """Skip a callback that failed in an earlier attempt. Return True if it is skipped."""
         if target not in self._failed:
             return False
         self._skipped.add(target)
@@ -140,12 +143,12 @@ class SkippedCallbacks(EpochListener):
         self._skipped.clear()
 
 
-class CallbackRunner:
+class WindowAndTimerCallbackRunner:
     """Runs the window and timer callbacks of one epoch, within a time budget.
 
     Fields:
         context: the worker's context.
-        gate: provides the current attempt id.
+        gate: identifies the current attempt to process the epoch.
         tasks: the open tasks.
         skipped: the entries whose callbacks are skipped.
         call_count: the number of callbacks so far. The first always runs, so that every epoch makes
@@ -156,9 +159,9 @@ class CallbackRunner:
         self,
         context: WorkerContext,
         state: EventTimeStateView,
-        sender: Sender,
+        sender: OutputRecordSender,
         tasks: OpenTasks,
-        skipped: SkippedCallbacks,
+        skipped: FailedCallbackTracker,
     ) -> None:
         self.context = context
         self.state = state
@@ -208,7 +211,7 @@ class CallbackRunner:
         self,
         table: StoredTable,
         part: TablePartition,
-        arguments: CallbackArguments,
+        arguments: WindowOrTimerCallbackArgs,
         timestamp_ms: int,
     ) -> None:
         """Run a table's callback, subject to the processing timeout.
@@ -217,15 +220,15 @@ class CallbackRunner:
         epoch.
         """
         self.call_count += 1
-        target = CallbackTarget(table.name, part.number, arguments.text, arguments.set_ms)
-        if self.skipped.try_skip(target):
+        target = WindowOrTimerId(table.name, part.number, arguments.text, arguments.set_ms)
+        if self.skipped.skip_if_failed_before(target):
             return
         partition, topic = self._choose_partition_for_callback(table, part)
         run = RecordRun(
             partition, [0], [arguments.text], [arguments.row], [timestamp_ms], None, 0, 0
         )
         event = RecordEvent(topic, _CallbackBatch(run, self.attempt_id, table, arguments), 0, None)
-        token = current_event_ref.set(RecordRef(event))
+        token = current_event_ref.set(CurrentRecordWeakRef(event))
         try:
             failure = await self._invoke_callback(table, arguments)
         finally:
@@ -248,11 +251,11 @@ class CallbackRunner:
             "not retried",
             exc_info=failure,
         )
-        if not event.is_untouched:
+        if not event.has_no_sends_or_writes:
             self.skipped.add(target)
 
     async def _invoke_callback(
-        self, table: StoredTable, arguments: CallbackArguments
+        self, table: StoredTable, arguments: WindowOrTimerCallbackArgs
     ) -> BaseException | None:
         """Run the callback, and return its exception, or None if it succeeded."""
         failure: BaseException | None = None

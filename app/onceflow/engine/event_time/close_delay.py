@@ -1,29 +1,32 @@
-"""The delay between a window's end and its closing, for any kind of table."""
+"""Determines how long after its end a window closes, for any kind of table."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from onceflow.decisions.event_time.grace_period import GraceWindows
+from onceflow.decisions.event_time.grace_period import WindowsWithGracePeriod
 from onceflow.decisions.upgrade.cutover import Windows
 from onceflow.engine.stores.stored_table import StoredTable
-from onceflow.engine.stores.window_type import RowFormat
+from onceflow.engine.stores.window_type import WindowRowFormat
 
 
 def has_sessions(table: Any) -> bool:
     """Return whether a table or columnar aggregate uses session windows."""
     if not isinstance(table, StoredTable):
         return bool(table.spec.gap_ms)
-    return table.kind.window_type.row_format is RowFormat.SESSIONS
+    return table.kind.window_type.row_format is WindowRowFormat.SESSIONS
 
 
 def get_window_timing(table: Any) -> Windows:
-    """Return the closing delay and step of the windows of a table or columnar aggregate."""
+    """Return the timing of the windows of a table or columnar aggregate.
+
+    The timing consists of the delay until a window closes, and the step between windows.
+    """
     if not isinstance(table, StoredTable):
         spec = table.spec
         return Windows((spec.grace_ms or 0) + (spec.gap_ms or 0), spec.step_ms)
     match table.grace:
-        case GraceWindows(windows, grace_ms):
+        case WindowsWithGracePeriod(windows, grace_ms):
             return Windows(grace_ms, int(windows.step_s) * 1000)
         case _:
             return Windows(table.kind.window_type.gap_ms + table.callback_delay_ms)

@@ -12,15 +12,15 @@ from heapq import heappop, heappush
 from itertools import islice
 from typing import TYPE_CHECKING, Final, cast
 
-from onceflow.engine.event_time.due_rows import build_window_arguments
+from onceflow.engine.event_time.due_rows import build_window_close_arguments
 from onceflow.engine.event_time.timer_partition import TimerOrSessionPartition
-from onceflow.engine.stores.table_cell import TableCell
+from onceflow.engine.stores.table_cell import TableCacheEntry
 from onceflow.engine.stores.table_partition import TablePartition
-from onceflow.state.keys import decode_seconds
+from onceflow.state.keys import decode_sortable_seconds
 from onceflow.state.timer_rows import split_timer_index_key
 
 if TYPE_CHECKING:
-    from onceflow.engine.event_time.callbacks import CallbackArguments
+    from onceflow.engine.event_time.callbacks import WindowOrTimerCallbackArgs
 
 _SCAN_KEYS: Final = 256
 """The maximum number of stored entries that one scan reads."""
@@ -33,8 +33,10 @@ traffic does not scan all cancelled timers.
 """
 
 
-class DueQueue(ABC):
-    """The entries of one table partition, ordered by due time and key.
+class DueTimeQueue(ABC):
+    """A priority queue of one table partition's timers, sessions or windows.
+
+    The entries are ordered by the time at which they fire or close, and then by key.
 
     The heap may hold outdated items. Each entry has at least one item at or before its due time,
     and an item is checked against the table when it reaches the top.
@@ -45,7 +47,10 @@ class DueQueue(ABC):
         self._heap: list[tuple[int, bytes]] = []
         self._scan_from = part.expiry.floor
         self._scanned_to: tuple[float, bytes] = (float("-inf"), b"")
-        """All stored entries that sort before this item are in the heap."""
+        """The position up to which the store has been scanned, as (due time, key).
+
+        All stored entries before this position are in the heap.
+        """
         self._lookahead_ms = _LOOKAHEAD_MS
 
     def first_due_ms(self, watermark_ms: int) -> int | None:
@@ -66,7 +71,7 @@ class DueQueue(ABC):
             else:
                 self._load_stored_entries(watermark_ms)
 
-    def pop(self) -> CallbackArguments:
+    def pop(self) -> WindowOrTimerCallbackArgs:
         """Delete the entry that `first_due_ms` found, and return its callback's arguments."""
         return self._delete_entry(heappop(self._heap)[1])
 
@@ -102,12 +107,12 @@ class DueQueue(ABC):
         """Return an entry's due time, or None if the entry does not exist."""
 
     @abstractmethod
-    def _delete_entry(self, key: bytes) -> CallbackArguments:
+    def _delete_entry(self, key: bytes) -> WindowOrTimerCallbackArgs:
         """Delete an entry, and return the arguments of its callback."""
 
 
-class TimerQueue(DueQueue):
-    """The due queue of a partition of timers or sessions."""
+class TimerQueue(DueTimeQueue):
+    """A priority queue of the timers or sessions of one partition, ordered by due time."""
 
     part: TimerOrSessionPartition
 
@@ -125,22 +130,25 @@ class TimerQueue(DueQueue):
     def _get_due_ms(self, key: bytes) -> int | None:
         return self.part.get_due_ms(key)
 
-    def _delete_entry(self, key: bytes) -> CallbackArguments:
-        cell = self.part.find_cell_by_store_key(key)
-        span = self.part.pop_first_span(cell)
-        return self.part.build_arguments(self.part.codec.decode_key(key, cell.mark), span)
+    def _delete_entry(self, key: bytes) -> WindowOrTimerCallbackArgs:
+        cell = self.part.find_cache_entry_by_store_key(key)
+        span = self.part.pop_first_timer_or_session(cell)
+        return self.part.build_callback_arguments(self.part.codec.decode_key(key, cell.mark), span)
 
 
-class WindowQueue(DueQueue):
-    """The due queue of a partition of tumbling or hopping windows with a grace period."""
+class WindowQueue(DueTimeQueue):
+    """A priority queue of the windows of one partition, ordered by closing time.
+
+    It is used for tumbling and hopping windows that have a grace period.
+    """
 
     def __init__(self, part: TablePartition) -> None:
         super().__init__(part)
         self._seen = 0
-        """The number of the partition's changed cells that were already pushed onto the heap."""
+        """How many of the entries changed in this epoch have been pushed onto the heap."""
 
     def _to_heap_item(self, store_key: bytes) -> tuple[int, bytes]:
-        return self.part.grace.due_ms(decode_seconds(store_key[:8])), store_key
+        return self.part.grace.due_ms(decode_sortable_seconds(store_key[:8])), store_key
 
     def _push_written_entries(self) -> None:
         dirty = self.part.dirty
@@ -153,15 +161,15 @@ class WindowQueue(DueQueue):
     def _get_due_ms(self, key: bytes) -> int | None:
         return self._to_heap_item(key)[0] if self.part.has_store_key(key) else None
 
-    def _delete_entry(self, key: bytes) -> CallbackArguments:
+    def _delete_entry(self, key: bytes) -> WindowOrTimerCallbackArgs:
         part = self.part
-        cell = cast("TableCell", part.find_cell_by_store_key(key))
+        cell = cast("TableCacheEntry", part.find_cache_entry_by_store_key(key))
         value = cell.value if cell.fresh else part.decode_cell(cell)
-        arguments = build_window_arguments(part, key, cell.row or cell.mark, value)
+        arguments = build_window_close_arguments(part, key, cell.row or cell.mark, value)
         part.delete(cell)
         return arguments
 
 
-def create_due_queue(part: TablePartition) -> DueQueue:
+def create_due_queue(part: TablePartition) -> DueTimeQueue:
     """Return a queue for a partition of timers, sessions or windows."""
     return TimerQueue(part) if isinstance(part, TimerOrSessionPartition) else WindowQueue(part)

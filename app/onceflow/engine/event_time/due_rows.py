@@ -1,4 +1,4 @@
-"""Finds and removes the due entries of one table partition at the end of an epoch.
+"""Finds and removes the windows, timers and sessions that are due when an epoch ends.
 
 `window_closing` takes the entries in event-time order. Entries that callbacks write meanwhile are
 queued too if they are due.
@@ -10,12 +10,12 @@ from abc import abstractmethod
 from bisect import insort
 from collections.abc import Iterable, Iterator
 
-from onceflow.decisions.event_time.firing_order import DueEntryQueue
-from onceflow.engine.event_time.callbacks import CallbackArguments
+from onceflow.decisions.event_time.firing_order import DueWindowOrTimerQueue
+from onceflow.engine.event_time.callbacks import WindowOrTimerCallbackArgs
 from onceflow.engine.stores.stored_table import StoredTable
 from onceflow.engine.stores.table_cell import ABSENT
 from onceflow.engine.stores.table_partition import TablePartition
-from onceflow.state.keys import decode_seconds
+from onceflow.state.keys import decode_sortable_seconds
 
 MORE_DUE_KEY = b"\xff"
 """A sentinel key that means that the store has more due entries than this epoch read.
@@ -24,14 +24,16 @@ The sentinel sorts after all real keys, so entries with the same due time come f
 """
 
 
-class DueRows:
-    """The due entries of one table partition in one epoch.
+class DueEntryCollector:
+    """Finds and removes the windows, timers or sessions that a watermark has reached.
+
+    An instance handles one table partition during one epoch.
 
     Fields:
         watermark_ms: the watermark up to which entries are due.
         index_entries: the due timer index entries as (time, row key), up to the per-epoch limit.
         entries: the queue that `FiringQueue` merges with those of other tables.
-        closed_count: the number of rows or spans taken so far.
+        closed_count: the number of due entries that were removed so far.
         horizon: the store key below which index entries are due.
         stored: the stored rows below ``horizon``, up to the per-epoch limit.
     """
@@ -47,17 +49,22 @@ class DueRows:
         if part.expiry.backlog:
             self._read_to_ms = self.parse_index_key(next(reversed(self.stored)))[0]
             insort(self.index_entries, (self._read_to_ms, MORE_DUE_KEY))
-        self.entries = DueEntryQueue(self.iter_index_entries(), self._get_due_ms, watermark_ms)
+        self.entries = DueWindowOrTimerQueue(
+            self.iter_index_entries(), self._get_due_ms, watermark_ms
+        )
 
     def read_due_rows(self) -> dict[bytes, bytes]:
-        """Return the stored rows below the horizon, up to the per-epoch limit."""
+        """Return the stored rows that are due at the watermark, up to the per-epoch limit."""
         return dict(self.part.expiry.scan_expired(self.horizon))
 
     def _get_due_ms(self, row_key: bytes) -> int | None:
         return self._read_to_ms if row_key == MORE_DUE_KEY else self.get_due_ms(row_key)
 
     def iter_index_entries(self) -> Iterator[tuple[int, bytes]]:
-        """Iterate over the due index entries. The epoch consumes only those it has time for."""
+        """Iterate over the timer index entries that are due.
+
+        The caller may stop early if the epoch runs out of time.
+        """
         return iter(self.index_entries)
 
     @abstractmethod
@@ -66,14 +73,17 @@ class DueRows:
 
     @abstractmethod
     def due_index_keys(self) -> Iterable[bytes]:
-        """Return the index entry keys below the horizon, including this epoch's changes."""
+        """Return the keys of the timer index entries that are due at the watermark.
+
+        The result reflects the changes that this epoch has made.
+        """
 
     @abstractmethod
     def get_due_ms(self, row_key: bytes) -> int | None:
         """Return a row's due time, or None if the row does not exist."""
 
     @abstractmethod
-    def pop_due(self, row_key: bytes) -> CallbackArguments | None:
+    def pop_due(self, row_key: bytes) -> WindowOrTimerCallbackArgs | None:
         """Delete a row's due window, timer or session. Return the arguments for the table's
         callback, or None if there is no callback.
         """
@@ -89,20 +99,21 @@ class DueRows:
     def finish(self, *, is_left: bool) -> None:
         """Schedule the deletion of the handled rows. Leave the other due rows to the next epoch."""
 
-    def callback_time_ms(self, arguments: CallbackArguments) -> int:
+    def callback_time_ms(self, arguments: WindowOrTimerCallbackArgs) -> int:
         """Return the event time at which the callback runs."""
         return arguments.timestamp_ms
 
 
-class DueWindows(DueRows):
-    """The windows of one table partition that a watermark has closed."""
+class ClosedWindowCollector(DueEntryCollector):
+    """Finds and removes the windows of one table partition that a watermark has closed."""
 
     def __init__(self, table: StoredTable, part: TablePartition, watermark_ms: int) -> None:
         self._due_ms_by_start: dict[bytes, int] = {}
         self._seen = len(part.dirty)
         self._removed_keys: list[bytes] = []
-        """The keys of rows deleted without a dirty cell. All stored rows before the last key are
-        deleted as well.
+        """The keys of closed windows that were deleted without being marked as changed.
+
+        All stored rows that sort before the last of these keys are deleted too.
         """
         super().__init__(table, part, watermark_ms)
 
@@ -110,7 +121,9 @@ class DueWindows(DueRows):
         start = store_key[:8]  # Many windows begin together.
         due_ms = self._due_ms_by_start.get(start)
         if due_ms is None:
-            due_ms = self._due_ms_by_start[start] = self.part.grace.due_ms(decode_seconds(start))
+            due_ms = self._due_ms_by_start[start] = self.part.grace.due_ms(
+                decode_sortable_seconds(start)
+            )
         return due_ms, store_key
 
     def due_index_keys(self) -> Iterable[bytes]:
@@ -130,7 +143,7 @@ class DueWindows(DueRows):
             exists = not (cell.fresh and cell.value is ABSENT)
         return self.parse_index_key(row_key)[0] if exists else None
 
-    def pop_due(self, row_key: bytes) -> CallbackArguments | None:
+    def pop_due(self, row_key: bytes) -> WindowOrTimerCallbackArgs | None:
         """Delete a window. Return the callback's arguments if the table has a callback."""
         arguments = self._build_arguments(row_key) if self.table.closes_windows() else None
         self.closed_count += 1
@@ -147,14 +160,14 @@ class DueWindows(DueRows):
         part.expired.stop = row_key + b"\x00"  # hides the row from callbacks
         return arguments
 
-    def _build_arguments(self, store_key: bytes) -> CallbackArguments:
+    def _build_arguments(self, store_key: bytes) -> WindowOrTimerCallbackArgs:
         part = self.part
         cell = part.by_store_key.get(store_key)
         if cell is None:
             row = self.stored[store_key]
-            return build_window_arguments(part, store_key, row, part.codec.decode_value(row))
+            return build_window_close_arguments(part, store_key, row, part.codec.decode_value(row))
         value = cell.value if cell.fresh else part.decode_cell(cell)
-        return build_window_arguments(part, store_key, cell.row or cell.mark, value)
+        return build_window_close_arguments(part, store_key, cell.row or cell.mark, value)
 
     def requeue_written_rows(self, watermark_ms: int) -> None:
         """Queue the windows that a callback wrote and that are due after this watermark."""
@@ -178,15 +191,20 @@ class DueWindows(DueRows):
             if self.get_due_ms(key) is not None
         ]
         if left:
-            part.expiry.resume_at(min(left))
+            part.expiry.resume_next_scan_at(min(left))
         cells = part.by_store_key
         part.expired.keys = [k for k in self._removed_keys if k not in cells or not cells[k].dirty]
 
 
-def build_window_arguments(
+def build_window_close_arguments(
     part: TablePartition, store_key: bytes, row: bytes, value: object
-) -> CallbackArguments:
-    """Return the arguments of ``on_window_close``. ``row`` may contain only the key's type hint."""
+) -> WindowOrTimerCallbackArgs:
+    """Return the arguments for the ``on_window_close`` callback.
+
+    ``row`` is only used to decode the key, so it need not contain more than the key's type hint.
+    """
     codec = part.codec
     key, text = codec.decode_key(store_key, row), codec.changelog_key(store_key)
-    return CallbackArguments(key, value, int(key[1][1] * 1000), text, codec.encode_value(value))
+    return WindowOrTimerCallbackArgs(
+        key, value, int(key[1][1] * 1000), text, codec.encode_value(value)
+    )

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, cast
 
 from onceflow.decisions.event_time.grace_period import (
     NOTHING_LATE,
-    GraceWindows,
     LatenessCutoffs,
+    WindowsWithGracePeriod,
     build_late_headers,
-    split_by_lateness,
+    split_open_and_missed_windows,
 )
 from onceflow.decisions.event_time.versioned_values import HistoryRetention
 from onceflow.decisions.joins.stream_join import JoinInterval
@@ -25,11 +25,11 @@ from onceflow.engine.event_time.windowed_table import (
     WindowSet,
     WindowWrapper,
 )
-from onceflow.engine.execution.effect_admission import LATE_RECORD, admit_effect
-from onceflow.engine.execution.engine_loop import WrongThread, from_any_thread
+from onceflow.engine.execution.effect_admission import LATE_RECORD, admit_send_or_write
+from onceflow.engine.execution.engine_loop import WrongThreadError, callable_from_any_thread
 from onceflow.engine.execution.event import RecordEvent, current_record, get_inherited_send_args
 from onceflow.engine.execution.stream_reader import InFlightBatch
-from onceflow.engine.stores.expiry import ClosedWindowsRecord
+from onceflow.engine.stores.expiry import WindowCloseTimeStore
 from onceflow.engine.stores.stored_table import StoredTable, parse_duration_ms
 from onceflow.engine.stores.table_cell import ABSENT
 from onceflow.engine.stores.table_partition import TablePartition
@@ -44,7 +44,10 @@ if TYPE_CHECKING:
 def configure_grace_period(
     table: StoredTable, grace: Any, *, has_key_index: bool
 ) -> GraceWindowWrapper:
-    """Make a table's windows close permanently ``grace`` after their end; return its wrapper."""
+    """Make a table's windows close permanently once the grace period has passed.
+
+    Return the window wrapper through which the program accesses the table.
+    """
     is_plain = table.WindowWrapper is WindowWrapper and not table.is_global
     if table.expires or has_key_index or not is_plain:
         raise ConfigError(
@@ -57,7 +60,7 @@ def configure_grace_period(
         parse_duration_ms(table.name, grace=grace),
     )
     try:
-        closing = GraceWindows(windows, grace_ms)
+        closing = WindowsWithGracePeriod(windows, grace_ms)
     except ConfigError as error:
         raise ConfigError(f"Table {table.name}: {error}") from error
     table.set_kind(
@@ -79,7 +82,7 @@ class GraceWindowPartition(TablePartition, is_undoable=True):
 
     def __init__(
         self,
-        grace: GraceWindows | SlidingWindows | JoinInterval | HistoryRetention,
+        grace: WindowsWithGracePeriod | SlidingWindows | JoinInterval | HistoryRetention,
         codec: Any,
         number: int,
         store: Any,
@@ -89,7 +92,7 @@ class GraceWindowPartition(TablePartition, is_undoable=True):
         self.late = NOTHING_LATE
         self.checked_batch: InFlightBatch | None = None
         self.late_records: set[tuple[InFlightBatch, int]] = set()
-        self.closed = ClosedWindowsRecord(store, codec.name, GRACE_KEY, grace.grace_ms)
+        self.closed = WindowCloseTimeStore(store, codec.name, GRACE_KEY, grace.grace_ms)
 
     def set_watermark(self, watermark_ms: int | None) -> None:
         """Treat records as late for the windows that are closed at this watermark."""
@@ -109,7 +112,7 @@ class GraceWindowSet(WindowSet):
         wrapper: Any = self.wrapper
         try:
             part: TablePartition = table.part_for_write()
-        except WrongThread as wrong:
+        except WrongThreadError as wrong:
             return wrong.loop.call(self.apply, op, value, event)
         for window_range in wrapper.select_open_windows(part, event or self.event):
             cell = part.cell_to_write((self.key, window_range))
@@ -121,11 +124,14 @@ class GraceWindowSet(WindowSet):
 
 
 class MergedWindowSet(WindowSet):
-    """A session or sliding table's window set, whose value merges several stored values.
+    """Gives access to one key of a table with session or sliding windows.
 
-    It delegates to two methods of the wrapper. ``at`` returns the value at a time, or ABSENT.
-    ``change`` replaces a record's value with the result of a function, which receives a getter for
-    the current value.
+    The key's value is merged from several stored values. This class delegates to two methods of the
+    table's wrapper:
+
+    - ``at`` returns the value at a given time, or ABSENT.
+    - ``change`` updates the value for a record. It calls a function to compute the new value, and
+      passes that function a getter for the current value.
     """
 
     def apply(self, op: Callable[[Any, Any], Any], value: Any, event: Any = None) -> Any:
@@ -134,7 +140,7 @@ class MergedWindowSet(WindowSet):
         wrapper.change(self.key, event or self.event, lambda present: op(present(), value))
         return self
 
-    def _value_at(self, timestamp: float) -> Any:
+    def _get_value_at_time(self, timestamp: float) -> Any:
         wrapper: Any = self.wrapper
         value = wrapper.at(self.key, timestamp)
         return cast("StoredTable", self.table).__missing__(self.key) if value is ABSENT else value
@@ -150,16 +156,16 @@ class GraceWindowWrapper(WindowWrapper):
         also report the record as late.
         """
         timestamp = self.get_timestamp(event)
-        ranges, late = self.find_windows(timestamp), self.get_late_bounds(part, event)
+        ranges, late = self.find_windows(timestamp), self.get_lateness_cutoffs(part, event)
         if timestamp >= late.late_before_s:
             return ranges
-        found = split_by_lateness(ranges, late)
+        found = split_open_and_missed_windows(ranges, late)
         if found.missed:
             divert_late_record(cast("StoredTable", self.table), part, event, found.missed)
         return found.open
 
-    def get_late_bounds(self, part: TablePartition, event: Any) -> LatenessCutoffs:
-        """Return the bounds that decide whether a record's writes are late."""
+    def get_lateness_cutoffs(self, part: TablePartition, event: Any) -> LatenessCutoffs:
+        """Return the cutoff times that decide whether a record's writes are late."""
         if event.__class__ is not RecordEvent or not isinstance(part, GraceWindowPartition):
             return NOTHING_LATE  # an agent under test has no watermark
         if event.batch is not part.checked_batch:
@@ -167,7 +173,7 @@ class GraceWindowWrapper(WindowWrapper):
             part.checked_batch = event.batch
         return part.late
 
-    @from_any_thread
+    @callable_from_any_thread
     def __setitem__(self, key: Any, value: Any) -> None:
         if isinstance(value, WindowSet):
             return
@@ -175,7 +181,7 @@ class GraceWindowWrapper(WindowWrapper):
         for window_range in self.select_open_windows(part, current_record()):
             part.write(part.cell_to_write((key, window_range)), value)
 
-    @from_any_thread
+    @callable_from_any_thread
     def __delitem__(self, key: Any) -> None:
         table = cast("StoredTable", self.table)
         part = cast("GraceWindowPartition", table.part_for_write())
@@ -200,7 +206,7 @@ def divert_late_record(
     where = event.batch, event.index
     if where in part.late_records:
         return
-    admit_effect(table.gate, event, LATE_RECORD, table.name)
+    admit_send_or_write(table.gate, event, LATE_RECORD, table.name)
     part.late_records.add(where)
     table.context.count_late_records(table.name, 1)
     if table.late is not None:

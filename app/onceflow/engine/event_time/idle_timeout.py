@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from mode.utils.times import want_seconds
 
-from onceflow.decisions.event_time.watermarks import IdleTimeout
+from onceflow.decisions.event_time.watermarks import PartitionIdleTimeout
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 def set_idle_timeout(context: WorkerContext, topics: Iterable[str], idle_after: Any) -> None:
     """Validate and record the idle timeout that the application sets for these topics."""
     try:
-        idle_timeout = IdleTimeout(round(want_seconds(idle_after) * 1000), is_exact=True)
+        idle_timeout = PartitionIdleTimeout(round(want_seconds(idle_after) * 1000), is_exact=True)
     except (TypeError, ValueError, OverflowError):
-        idle_timeout = IdleTimeout(-1)
+        idle_timeout = PartitionIdleTimeout(-1)
     if idle_timeout.idle_after_ms < 0:
         raise ConfigError(
             f"idle_after={idle_after!r} is not a valid duration. No records were processed. Pass "

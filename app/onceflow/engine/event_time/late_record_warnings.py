@@ -32,7 +32,7 @@ class LateRecordWarner:
         self, watermarks: Iterable[WatermarkState], feeds: Callable[[Any], FeedingTopics]
     ) -> None:
         """Consume the epoch's late record counts, and warn if an idle partition caused them."""
-        late = self._context.take_late_counts()
+        late = self._context.pop_late_record_counts()
         for source in self._state.list_state_sources() if late else ():
             if source.name not in late or source.name in self._warned:
                 continue
@@ -41,7 +41,7 @@ class LateRecordWarner:
                 partition.topic
                 for watermark_state in watermarks
                 for partition, at in watermark_state.inputs.items()
-                if partition.topic in topics and at.is_idle_advancing
+                if partition.topic in topics and at.has_advanced_while_idle
             }
             if idle_topics:
                 self._warned.add(source.name)

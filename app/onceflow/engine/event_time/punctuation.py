@@ -2,13 +2,13 @@
 
 If callbacks ran only at the end of an epoch (`window_closing`), results would depend on where
 commits fall: in a backlog, a payment would cancel a timer that was due long before it. So a reader
-checks with the `Punctuator` before each record. If something is due, all readers of the worker
-pause between two records, and the callbacks run in the open transaction. The outcome is that of a
-commit after every record, without the commits. Kafka Streams calls this punctuation.
+checks with the `DueCallbackPunctuator` before each record. If something is due, all readers of the
+worker pause between two records, and the callbacks run in the open transaction. The results are the
+same as if the worker committed after every record. Kafka Streams calls this punctuation.
 
-Only tasks in which the order can be observed pay for it: those with event-time timers, or with a
-window callback that uses another table. In other tasks a window's result is the same
-whenever it closes.
+The check costs time, so it runs only in tasks whose results depend on the order of callbacks and
+records. These tasks have event-time timers, or a window callback that uses another table. In other
+tasks a window's result is the same whenever it closes.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.commit import events as ev
-from onceflow.engine.event_time.callbacks import CallbackRunner, SkippedCallbacks
-from onceflow.engine.event_time.due_queues import DueQueue, create_due_queue
+from onceflow.engine.event_time.callbacks import FailedCallbackTracker, WindowAndTimerCallbackRunner
+from onceflow.engine.event_time.due_queues import DueTimeQueue, create_due_queue
 from onceflow.engine.event_time.reader_watermarks import (
     UNKNOWN_MS,
     ReaderWatermark,
@@ -45,10 +45,10 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.context import WorkerContext
     from onceflow.engine.event_time.state_view import EventTimeStateView
     from onceflow.engine.event_time.task_watermarks import TaskWatermarks
-    from onceflow.engine.execution.gate import Cursor, Gate
+    from onceflow.engine.execution.gate import RecordDeliveryGate, SubscriptionCursor
     from onceflow.engine.execution.stream_reader import InFlightBatch
     from onceflow.engine.failures.failure_handler import FailureHandler
-    from onceflow.engine.output.sender import Sender
+    from onceflow.engine.output.sender import OutputRecordSender
     from onceflow.engine.stores.table_partition import TablePartition
     from onceflow.engine.stores.task import Task
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
@@ -73,8 +73,8 @@ time, because an update inspects every instance of the agent.
 
 
 @dataclass(slots=True, eq=False)
-class _ScheduledTable:
-    """A table partition whose entries become due by the watermark of their task.
+class _TableCallbackSchedule:
+    """The timers or windows of one table partition, and the watermark that fires them.
 
     Fields:
         queue: the due queue; None if the table has no application callback.
@@ -84,7 +84,7 @@ class _ScheduledTable:
 
     table: StoredTable
     part: TablePartition
-    queue: DueQueue | None
+    queue: DueTimeQueue | None
     readers: Sequence[ReaderWatermark]
     watermark_ms: int
 
@@ -94,16 +94,21 @@ class _ScheduledTable:
 
 @dataclass(slots=True, eq=False)
 class _TaskCallbackSchedule:
-    """A task's readers and tables for one epoch. The tables are in firing order, see
-    `decisions.event_time.firing_order`.
+    """Determines which timer or window callback of a task runs next in this epoch.
+
+    It holds the task's stream readers and tables. The tables are sorted in the order in which their
+    callbacks run; see `decisions.event_time.firing_order`.
     """
 
     task: Task
-    tables: Sequence[_ScheduledTable]
+    tables: Sequence[_TableCallbackSchedule]
     readers: Sequence[ReaderWatermark]
 
     def find_first_due_entry(self) -> tuple[int, int] | None:
-        """Return the due time of the next entry and the index of its table, if one is due."""
+        """Find the timer or window that fires next.
+
+        Return its due time and the index of its table, or None if nothing is due.
+        """
         first = None
         for rank, each in enumerate(self.tables):
             due_ms = None if each.queue is None else each.queue.first_due_ms(each.watermark_ms)
@@ -111,8 +116,8 @@ class _TaskCallbackSchedule:
                 first = due_ms, rank
         return first
 
-    def waits_for_other_reader(self, cursor: Cursor, partition: Partition) -> bool:
-        """Return whether an entry will be due once the partition's other readers catch up."""
+    def waits_for_other_reader(self, cursor: SubscriptionCursor, partition: Partition) -> bool:
+        """Return whether only slower readers of the partition keep a callback from being due."""
         for each in self.tables:
             rest = [
                 reader
@@ -130,11 +135,11 @@ class _TaskCallbackSchedule:
 
 
 @dataclass(eq=False)
-class Punctuator:
-    """Runs the callbacks that become due between the records of an epoch.
+class DueCallbackPunctuator:
+    """Pauses processing between two records to run due timer and window callbacks.
 
-    A reader calls `should_pause` before it takes a record. If that returns True, it awaits
-    `fire_callbacks_or_wait` and starts over, because anything may have happened meanwhile.
+    A reader calls `should_pause_for_callbacks` before it takes a record. If that returns True, it
+    awaits `fire_callbacks_or_wait` and starts over, because anything may have happened meanwhile.
 
     Fields:
         cursors: returns the cursors that read a partition.
@@ -143,28 +148,29 @@ class Punctuator:
 
     context: WorkerContext
     state: EventTimeStateView
-    gate: Gate
-    sender: Sender
+    gate: RecordDeliveryGate
+    sender: OutputRecordSender
     failures: FailureHandler
     graph: DataflowGraph
     watermarks: TaskWatermarks
-    cursors: Callable[[Partition], list[Cursor]]
+    cursors: Callable[[Partition], list[SubscriptionCursor]]
 
     def __post_init__(self) -> None:
-        self.skipped = SkippedCallbacks()
+        self.skipped = FailedCallbackTracker()
         self._schedules: dict[Partition, _TaskCallbackSchedule | None] = {}
-        self._callbacks: CallbackRunner | None = None
+        self._callbacks: WindowAndTimerCallbackRunner | None = None
         self._fired = asyncio.Event()
         self._delaying_since_s: float | None = None
-        """The time when paused readers began to delay the closing gate."""
+        """The time at which paused readers began to delay a requested commit."""
         self._due: _TaskCallbackSchedule | None = None
         """The task whose due callbacks keep the readers paused."""
         self._paused: tuple[Partition, float] | None = None
         """The partition whose reader paused first, and when."""
-        self._priority: tuple[Sequence[Cursor], float] | None = None
-        """The readers that had to wait for a slow agent, and the time until which other readers
-        yield to them. Otherwise they would process only one record per slow call while they have
-        timers to fire.
+        self._priority: tuple[Sequence[SubscriptionCursor], float] | None = None
+        """The readers that have priority, and the time at which their priority ends.
+
+        A reader gets priority after it had to wait for a slow agent. Without priority, a reader
+        with timers to fire would process only one record per slow call.
         """
         self._awaits_end = False
         """Whether a commit or abort was requested. No more callbacks run until it happens."""
@@ -183,17 +189,20 @@ class Punctuator:
             table
             for table in self.state.list_tables()
             if _has_event_time_callback(table)
-            and (_is_timer_table(table) or self.graph.find_callback_tables(table))
+            and (_is_timer_table(table) or self.graph.find_tables_used_by_callback(table))
         ]
 
     @property
     def is_needed(self) -> bool:
-        """Whether the readers of this application have to call `should_pause`."""
+        """Whether the readers of this application have to call `should_pause_for_callbacks`."""
         return bool(self._order_sensitive_tables)
 
-    def should_pause(self, cursor: Cursor, batch: InFlightBatch, index: int) -> bool:
-        """Return whether a reader must await `fire_callbacks_or_wait` before it takes a record of a
-        batch.
+    def should_pause_for_callbacks(
+        self, cursor: SubscriptionCursor, batch: InFlightBatch, index: int
+    ) -> bool:
+        """Return whether a reader must pause before it takes its next record.
+
+        If so, the reader must await `fire_callbacks_or_wait`.
         """
         gate = self.gate
         if gate.is_punctuating or (self._awaits_end and not gate.closed):
@@ -208,7 +217,7 @@ class Punctuator:
         return is_due and not self._must_skip_pause(batch)
 
     def _is_callback_due_before_record(
-        self, cursor: Cursor, partition: Partition, offset: int, index: int
+        self, cursor: SubscriptionCursor, partition: Partition, offset: int, index: int
     ) -> bool:
         """Advance the watermarks; return whether callbacks have to run before a record."""
         schedule = self._get_task_schedule(partition)
@@ -226,7 +235,8 @@ class Punctuator:
     async def fire_callbacks_or_wait(self) -> None:
         """Run due callbacks if no record is in flight; otherwise wait briefly.
 
-        Must follow `should_pause` without a suspension in between.
+        Call this directly after `should_pause_for_callbacks`, with no ``await`` between the two
+        calls.
         """
         gate, schedule = self.gate, self._due
         is_idle = not (gate.is_punctuating or any(each.in_progress for each in gate.cursors))
@@ -240,7 +250,7 @@ class Punctuator:
                 await self._fired.wait()
 
     def _must_skip_pause(self, batch: InFlightBatch) -> bool:
-        """Return whether a reader takes its next record even if entries are due."""
+        """Return whether a reader must take its next record although callbacks are due."""
         gate, record, since_s = self.gate, current_record(), self._delaying_since_s
         delay_s_max = self.context.settings.record_bound_s * _COMMIT_DELAY_SHARE
         return (
@@ -256,7 +266,7 @@ class Punctuator:
             or (since_s is not None and env.monotonic() - since_s > delay_s_max)
         )
 
-    def _should_yield_to_priority_readers(self, cursor: Cursor) -> bool:
+    def _should_yield_to_priority_readers(self, cursor: SubscriptionCursor) -> bool:
         """Return whether a reader must yield to readers that have priority."""
         if self._priority is None:
             return False
@@ -268,7 +278,11 @@ class Punctuator:
         return cursor not in first
 
     def _advance_watermarks(
-        self, schedule: _TaskCallbackSchedule, cursor: Cursor, partition: Partition, offset: int
+        self,
+        schedule: _TaskCallbackSchedule,
+        cursor: SubscriptionCursor,
+        partition: Partition,
+        offset: int,
     ) -> None:
         """Advance a task's watermarks before ``cursor`` takes the record at ``offset``."""
         is_simple = not (cursor.in_progress or cursor.collected)
@@ -289,8 +303,9 @@ class Punctuator:
                     each.set_watermark(bounded_ms)
 
     async def _fire_due_entries(self, schedule: _TaskCallbackSchedule) -> None:
-        """Run a task's due callbacks for one time slice. A commit that is requested meanwhile
-        waits.
+        """Run the due callbacks of a task for at most one time slice.
+
+        If a commit is requested during that time, the commit waits.
         """
         gate, attempt_id, now_s = self.gate, self.gate.attempt_id, env.monotonic()
         if self._paused is not None and (waited_s := now_s - self._paused[1]) > _TURN_S:
@@ -301,7 +316,7 @@ class Punctuator:
             while (
                 first := schedule.find_first_due_entry()
             ) is not None and env.monotonic() < now_s + _TURN_S:
-                await self._fire_entry(schedule, *first)
+                await self._fire_first_due_callback(schedule, *first)
                 if self._end_epoch_if_callback_skipped():
                     break
         except (StaleAttempt, ProcessingError, asyncio.CancelledError) as error:
@@ -312,14 +327,16 @@ class Punctuator:
             return
         finally:
             if gate.attempt_id is attempt_id:
-                self._resume_records(schedule)
+                self._resume_record_processing(schedule)
         if first is None:
             self._due = None
         else:
             await asyncio.sleep(0)
 
-    async def _fire_entry(self, schedule: _TaskCallbackSchedule, due_ms: int, rank: int) -> None:
-        """Delete the first due entry of a task, and run its callback."""
+    async def _fire_first_due_callback(
+        self, schedule: _TaskCallbackSchedule, due_ms: int, rank: int
+    ) -> None:
+        """Delete the task's first due timer or window, and run its callback."""
         for other_rank, other in enumerate(schedule.tables):
             # As at the end of an epoch: windows whose turn comes later are still open.
             other.set_watermark(min(due_ms - (other_rank > rank), other.watermark_ms))
@@ -332,7 +349,7 @@ class Punctuator:
         due.part.record_closed(due_ms)
         context.metrics.update(catalogue.WINDOWS_CLOSED, 1, due.table.name)
         if self._callbacks is None:
-            self._callbacks = CallbackRunner(
+            self._callbacks = WindowAndTimerCallbackRunner(
                 context, self.state, self.sender, self.watermarks.tasks, self.skipped
             )
         await self._callbacks.run_callback(due.table, due.part, arguments, arguments.timestamp_ms)
@@ -347,7 +364,7 @@ class Punctuator:
         if self.skipped.has_new_failure:
             self._awaits_end = True
             self.failures.inbox.post(ev.RecordFailed(self.gate.attempt_id))
-        elif self.skipped.has_skipped and not self._awaits_end:
+        elif self.skipped.has_skipped_callbacks and not self._awaits_end:
             self._awaits_end = True
             self.failures.inbox.post(ev.CommitDue(ev.CommitReason.ISOLATION))
         return self._awaits_end
@@ -357,11 +374,11 @@ class Punctuator:
         mark_attempt_uncommittable(self.gate, StaleAttempt(f"A callback did not finish. {error}"))
         self._awaits_end = True
         if isinstance(error, ProcessingError):
-            self.failures.on_seal_failed(error)  # It is retried as at the end of an epoch.
+            self.failures.on_epoch_results_failed(error)  # It is retried as at the end of an epoch.
         if self.gate.rejected is not None:
             self.failures.inbox.on_send_rejected(self.gate.rejected)
 
-    def _resume_records(self, schedule: _TaskCallbackSchedule) -> None:
+    def _resume_record_processing(self, schedule: _TaskCallbackSchedule) -> None:
         """Resume record processing at the watermarks with which the callbacks ran."""
         for each in schedule.tables:
             each.set_watermark(each.watermark_ms)
@@ -393,10 +410,10 @@ class Punctuator:
     def _build_task_schedule(self, task: Task) -> _TaskCallbackSchedule:
         watermarks, context = self.watermarks, self.context
         limit_ms = watermarks.wall_ms() + context.settings.clock_ahead_ms
-        times: dict[tuple[Partition, Cursor], ReaderWatermark] = {}
+        times: dict[tuple[Partition, SubscriptionCursor], ReaderWatermark] = {}
 
-        def get_reader_time(
-            partition: Partition, cursor: Cursor, holding: set[Partition]
+        def get_reader_watermark(
+            partition: Partition, cursor: SubscriptionCursor, holding: set[Partition]
         ) -> ReaderWatermark:
             at, start_ms = (
                 watermarks.progress.inputs[partition],
@@ -404,7 +421,7 @@ class Punctuator:
             )
             latest = (
                 MaxEventTimeScanner(at.event_times, limit_ms)
-                if watermarks.is_record_driven(at)
+                if watermarks.is_watermark_record_driven(at)
                 else None
             )
             start_ms = UNKNOWN_MS if start_ms is None else start_ms
@@ -413,7 +430,7 @@ class Punctuator:
             reader.is_idle &= partition not in holding
             return reader
 
-        tables: list[_ScheduledTable] = []
+        tables: list[_TableCallbackSchedule] = []
         # A record must be late for both writers of a window or for neither, so its watermark moves
         # only at commits. The same holds for all other windows, which its callback may write.
         has_shared = any(
@@ -431,13 +448,13 @@ class Punctuator:
                 and (_is_timer_table(table) or not has_shared)
             ):
                 holding = watermarks.find_blocking_partitions(task, feeds)
-                readers = [get_reader_time(p, each, holding) for p in read for each in read[p]]
+                readers = [get_reader_watermark(p, each, holding) for p in read for each in read[p]]
             start_ms = watermarks.limit_to_active_version(
                 table, task, task.watermarks.table_watermark_ms(feeds)
             )
             queue = create_due_queue(part) if _has_event_time_callback(table) else None
             start_ms = UNKNOWN_MS if start_ms is None else start_ms
-            tables.append(_ScheduledTable(table, part, queue, readers, start_ms))
+            tables.append(_TableCallbackSchedule(table, part, queue, readers, start_ms))
         return _TaskCallbackSchedule(task, tables, [*times.values()])
 
     @cached_property

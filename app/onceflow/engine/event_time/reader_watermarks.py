@@ -1,9 +1,11 @@
-"""The watermark of a table between two records of an epoch, for `punctuation`.
+"""Computes the watermark of a table between two records of an epoch.
 
-It is the watermark that a commit at this point would compute (`decisions.event_time.watermarks`),
-as far as the records alone determine it. Two inputs need a request to Kafka and so change only when
-an epoch ends: which partitions are idle, and the progress of the sources of the application's own
-topics.
+`punctuation` uses this watermark. It equals the watermark that a commit at this point would compute
+(`decisions.event_time.watermarks`), as far as the records alone determine it.
+
+Two inputs of the computation need a request to Kafka, so they change only when an epoch ends. The
+first is the set of idle partitions. The second is the progress of the sources that feed the
+application's own topics.
 """
 
 from __future__ import annotations
@@ -15,25 +17,29 @@ from typing import TYPE_CHECKING
 from onceflow.engine.execution.uncommitted_records import MaxEventTimeScanner
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.gate import Cursor
+    from onceflow.engine.execution.gate import SubscriptionCursor
     from onceflow.engine.execution.input_partition import InputPartition
     from onceflow.ids import Partition
 
 UNKNOWN_MS = -1
-"""The event time of a partition before its first record; no entry is due at it."""
+"""The event time of a partition that has had no record yet. No timer or window is due at this time.
+"""
 
 
 @dataclass(slots=True, eq=False)
 class ReaderWatermark:
-    """One reader's watermark in one partition, based on the records that it has finished.
+    """The watermark of one stream reader in one partition.
+
+    Only the records that the reader has finished count.
 
     Fields:
-        latest: follows the reader's position; None if records do not move the partition's time.
-        is_idle: whether the partition held no table back when the epoch began.
+        latest: finds the highest event time before the reader's position. None if records do not
+            advance the partition's watermark.
+        is_idle: True if, when the epoch began, no table's watermark was waiting for this partition.
     """
 
     input: InputPartition
-    cursor: Cursor
+    cursor: SubscriptionCursor
     latest: MaxEventTimeScanner | None
     time_ms: int
     is_idle: bool
@@ -44,12 +50,12 @@ class ReaderWatermark:
             self.time_ms = self.latest.advance(position, self.time_ms)
 
     @property
-    def holds_back(self) -> bool:
-        """Whether this reader holds back the watermark of the tables that it feeds."""
+    def limits_table_watermark(self) -> bool:
+        """Whether the watermarks of the tables that this reader feeds must wait for it."""
         return not self.is_idle or bool(self.input.unfinished)
 
 
-def get_finished_offset(cursor: Cursor, partition: Partition) -> int | None:
+def get_finished_offset(cursor: SubscriptionCursor, partition: Partition) -> int | None:
     """Return the offset below which a cursor has finished all records, or None if unknown."""
     position = cursor.get_position(partition)
     if not cursor.in_progress or position is None:
@@ -63,7 +69,9 @@ def get_finished_offset(cursor: Cursor, partition: Partition) -> int | None:
 
 
 def min_reader_watermark_ms(readers: Sequence[ReaderWatermark]) -> int:
-    """Return the lowest watermark of the readers that hold their tables back."""
+    """Return the lowest watermark among the readers that the table must wait for."""
     if len(readers) == 1:
         return readers[0].time_ms
-    return min([each.time_ms for each in readers if each.holds_back], default=UNKNOWN_MS)
+    return min(
+        [each.time_ms for each in readers if each.limits_table_watermark], default=UNKNOWN_MS
+    )

@@ -16,13 +16,17 @@ from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 from faust.tables.wrappers import WindowWrapper as FaustWindowWrapper
 
-from onceflow.decisions.event_time.session_windows import HEAD_PAGE, SessionPages, SessionWindows
+from onceflow.decisions.event_time.session_windows import (
+    HEAD_PAGE,
+    PagedSessionRows,
+    SessionWindows,
+)
 from onceflow.decisions.event_time.timer_index import (
     TimerOrSession,
     TimerOrSessionRow,
     total_value_bytes,
 )
-from onceflow.engine.event_time.callbacks import CallbackArguments
+from onceflow.engine.event_time.callbacks import WindowOrTimerCallbackArgs
 from onceflow.engine.event_time.grace_window_table import (
     MergedWindowSet,
     check_write_has_single_record,
@@ -34,21 +38,21 @@ from onceflow.engine.event_time.timer_partition import (
     timed_table_kind,
 )
 from onceflow.engine.event_time.windowed_table import WindowSet, WindowWrapper
-from onceflow.engine.execution.engine_loop import WrongThread, from_any_thread
+from onceflow.engine.execution.engine_loop import WrongThreadError, callable_from_any_thread
 from onceflow.engine.execution.event import RecordEvent, current_record
 from onceflow.engine.execution.stream_reader import InFlightBatch
-from onceflow.engine.stores.expiry import ClosedWindowsRecord
-from onceflow.engine.stores.query_lookup import WrapperLookupMixin
+from onceflow.engine.stores.expiry import WindowCloseTimeStore
+from onceflow.engine.stores.query_lookup import WindowWrapperLookupMixin
 from onceflow.engine.stores.stored_table import (
     StoredTable,
     check_merge_is_callable,
     parse_duration_ms,
 )
-from onceflow.engine.stores.table_cell import ABSENT, TableCell
-from onceflow.engine.stores.window_type import LatenessPolicy, RowFormat, WindowType
+from onceflow.engine.stores.table_cell import ABSENT, TableCacheEntry
+from onceflow.engine.stores.window_type import LatenessPolicy, WindowRowFormat, WindowType
 from onceflow.errors import ConfigError
 from onceflow.state.keys import GRACE_KEY
-from onceflow.state.timer_rows import session_page_key, unpack_timed_row
+from onceflow.state.timer_rows import session_page_key, unpack_timer_or_session_row
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.fixed_windows import WindowRange
@@ -71,7 +75,7 @@ def configure_sessions(
         windows = SessionWindows(gap_ms, grace_ms)
     except ConfigError as error:
         raise ConfigError(f"Table {table.name}: {error}") from error
-    kind = timed_table_kind(partial(SessionPartition, windows, merge), windows)
+    kind = timed_table_kind(partial(SessionTablePartition, windows, merge), windows)
     table.set_kind(kind._replace(window_type=SessionWindowType(windows)))
     return SessionWindowWrapper(table)
 
@@ -83,7 +87,7 @@ class SessionWindowType(WindowType):
     windows: SessionWindows
 
     name = "sessions"
-    row_format = RowFormat.SESSIONS
+    row_format = WindowRowFormat.SESSIONS
 
     @property
     def gap_ms(self) -> int:
@@ -95,7 +99,10 @@ class SessionWindowType(WindowType):
         return {"gap": f"{self.gap_ms} ms"}
 
     def late_before_ms(self, policy: LatenessPolicy, watermark_ms: int) -> float:
-        """Return the event time before which a record is late unless it joins an open session."""
+        """Return the event time before which records are late.
+
+        A record that joins an open session is never late.
+        """
         del policy
         return self.windows.closed_until_ms(watermark_ms) + 1
 
@@ -109,14 +116,14 @@ the key's main row.
 """
 
 
-class SessionPartition(TimerOrSessionPartition):
+class SessionTablePartition(TimerOrSessionPartition):
     """One partition of a table with sessions.
 
     Fields:
         windows: gap and grace of the sessions.
         merge: combines the values of two sessions.
         closed_until_ms: sessions whose last record is at this time or earlier are closed.
-        checked_batch: the batch of the last write; its reader was checked.
+        checked_batch: the last batch that passed `check_write_has_single_record`.
         late_records: records that were diverted as late in this epoch.
     """
 
@@ -148,7 +155,7 @@ class SessionPartition(TimerOrSessionPartition):
         self.closed_until_ms = windows.closed_until_ms(None)
         self.checked_batch: InFlightBatch | None = None
         self.late_records: set[tuple[InFlightBatch, int]] = set()
-        self.closed = ClosedWindowsRecord(store, codec.name, GRACE_KEY, windows.grace_ms)
+        self.closed = WindowCloseTimeStore(store, codec.name, GRACE_KEY, windows.grace_ms)
 
     def set_watermark(self, watermark_ms: int | None) -> None:
         super().set_watermark(watermark_ms)
@@ -162,8 +169,11 @@ class SessionPartition(TimerOrSessionPartition):
 
     # -- the sessions of a key --
 
-    def find_touched_sessions(self, cell: TableCell, at_ms: int) -> TouchedSessions:
-        """Return the open sessions that a record extends, given the cell of its key."""
+    def find_touched_sessions(self, cell: TableCacheEntry, at_ms: int) -> TouchedSessions:
+        """Return the open sessions that a record at ``at_ms`` extends.
+
+        ``cell`` is the cache entry of the record's key.
+        """
         timed = cell.value if cell.fresh else self.decode_cell(cell)
         return (
             []
@@ -187,18 +197,18 @@ class SessionPartition(TimerOrSessionPartition):
         begin, end = self.windows.find_touched_sessions(timed.spans, at_ms, self.closed_until_ms)
         return [(HEAD_PAGE, span) for span in timed.spans[begin:end]]
 
-    def read_all_spans(self, cell: TableCell) -> tuple[TimerOrSession, ...]:
+    def read_all_timers_or_sessions(self, cell: TableCacheEntry) -> tuple[TimerOrSession, ...]:
         return self._build_session_pages(
             self._read_page(cell, HEAD_PAGE), partial(self._read_page, cell)
         ).read_all_sessions()
 
-    def read_committed_spans(self, key: Any) -> tuple[TimerOrSession, ...]:
+    def read_committed_timers_or_sessions(self, key: Any) -> tuple[TimerOrSession, ...]:
         """Return all sessions of a key, as of the last commit."""
         read = partial(self._read_committed_page, self.find_committed_key(key))
         return self._build_session_pages(read(HEAD_PAGE), read).read_all_sessions()
 
     def replace_sessions(
-        self, cell: TableCell, removed: TouchedSessions, added: TimerOrSession | None
+        self, cell: TableCacheEntry, removed: TouchedSessions, added: TimerOrSession | None
     ) -> None:
         """Replace the ``removed`` sessions with ``added``, or just delete them if it is None."""
         timed = self._read_page(cell, HEAD_PAGE)
@@ -213,7 +223,9 @@ class SessionPartition(TimerOrSessionPartition):
             self.store_timers_or_sessions(self._get_page_cell(cell, end_ms), tuple(spans))
         if ends_ms != pages.ends_ms:
             self.store_timers_or_sessions(
-                cell, self.read_spans(cell) if first is None else tuple(first), ends_ms
+                cell,
+                self.read_row_timers_or_sessions(cell) if first is None else tuple(first),
+                ends_ms,
             )
         elif first is not None:
             grown_bytes = total_value_bytes(() if added is None else (added,)) - total_value_bytes(
@@ -223,21 +235,22 @@ class SessionPartition(TimerOrSessionPartition):
 
     def _build_session_pages(
         self, timed: TimerOrSessionRow | None, read: PageReader
-    ) -> SessionPages:
-        return SessionPages(self.windows, () if timed is None else timed.pages, read)
+    ) -> PagedSessionRows:
+        return PagedSessionRows(self.windows, () if timed is None else timed.pages, read)
 
-    def _get_page_cell(self, cell: TableCell, end_ms: int) -> TableCell:
-        """Return the cached cell of one of a key's session rows. ``cell`` is the cell of the key's
-        main row.
+    def _get_page_cell(self, cell: TableCacheEntry, end_ms: int) -> TableCacheEntry:
+        """Return the cache entry of one of the rows that store a key's sessions.
+
+        ``cell`` is the cache entry of the key's main row.
         """
         if end_ms == HEAD_PAGE:
             return cell
-        page = self.find_cell_by_store_key(session_page_key(cell.store_key, end_ms))
+        page = self.find_cache_entry_by_store_key(session_page_key(cell.store_key, end_ms))
         page.mark = cell.mark
         self.by_store_key[page.store_key] = page
         return page
 
-    def _read_page(self, cell: TableCell, end_ms: int) -> TimerOrSessionRow | None:
+    def _read_page(self, cell: TableCacheEntry, end_ms: int) -> TimerOrSessionRow | None:
         page = self._get_page_cell(cell, end_ms)
         timed = page.value if page.fresh else self.decode_cell(page)
         return None if timed is ABSENT else timed
@@ -246,7 +259,7 @@ class SessionPartition(TimerOrSessionPartition):
         if end_ms != HEAD_PAGE:
             store_key = session_page_key(store_key, end_ms)
         row = self.store.get(self.codec.name, store_key)
-        return None if row is None else unpack_timed_row(row)
+        return None if row is None else unpack_timer_or_session_row(row)
 
     def session_window(self, first_ms: int, last_ms: int) -> WindowRange:
         """Return a session's (start, end) in seconds, as used in window keys."""
@@ -267,24 +280,27 @@ class SessionPartition(TimerOrSessionPartition):
         """Return the key without its window."""
         return key[0]
 
-    def span_to_item(self, key: Any, span: TimerOrSession) -> tuple[Any, Any]:
+    def to_table_item(self, key: Any, span: TimerOrSession) -> tuple[Any, Any]:
         """Convert a session to a table item: ((key, window), value)."""
         return (key, self.session_window(span.first_ms, span.last_ms)), self._decode_value(span)
 
-    def build_arguments(self, key: Any, span: TimerOrSession) -> CallbackArguments:
-        """Return the callback's arguments for a session. Their timestamp is the session's end."""
-        found, value = self.span_to_item(key, span)
+    def build_callback_arguments(self, key: Any, span: TimerOrSession) -> WindowOrTimerCallbackArgs:
+        """Return the arguments for the callback of a closed session.
+
+        The timestamp in the arguments is the end of the session.
+        """
+        found, value = self.to_table_item(key, span)
         of_windows = self.codec.of_windows
         text = of_windows.changelog_key(of_windows.store_key(found))
         end_ms = span.last_ms + self.windows.gap_ms
-        return CallbackArguments(found, value, end_ms, text, span.row, end_ms)
+        return WindowOrTimerCallbackArgs(found, value, end_ms, text, span.row, end_ms)
 
     def has_pending_rows(self, timestamp_ms: int) -> bool:
         index_time_ms = self.first_index_time_ms()
         return index_time_ms is not None and index_time_ms <= timestamp_ms + self.close_delay_ms
 
 
-class SessionWindowWrapper(WrapperLookupMixin, FaustWindowWrapper):
+class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
     """A table with session windows."""
 
     ValueType = MergedWindowSet
@@ -303,11 +319,14 @@ class SessionWindowWrapper(WrapperLookupMixin, FaustWindowWrapper):
             )
 
     def change(self, key: Any, event: Any, change: Callable[[Callable[[], Any]], Any]) -> None:
-        """Replace the value of a record's session, or divert the record if it is late."""
+        """Replace the value of the session to which a record belongs.
+
+        A late record changes nothing, and is passed to `divert_late_record`.
+        """
         table: Any = self.table
         try:
-            part: SessionPartition = table.part_for_write()
-        except WrongThread as wrong:
+            part: SessionTablePartition = table.part_for_write()
+        except WrongThreadError as wrong:
             wrong.loop.call(self.change, key, event, change)
             return
         if event.__class__ is RecordEvent:
@@ -318,7 +337,7 @@ class SessionWindowWrapper(WrapperLookupMixin, FaustWindowWrapper):
                 part.checked_batch = batch
         else:
             at_ms = round(self.get_timestamp(event) * 1000)
-        cell = part.get_timed_cell(key)
+        cell = part.get_timer_or_session_cell(key)
         touched = part.find_touched_sessions(cell, at_ms)
         first_ms = last_ms = at_ms
         if touched:
@@ -331,15 +350,17 @@ class SessionWindowWrapper(WrapperLookupMixin, FaustWindowWrapper):
             cell, touched, TimerOrSession(first_ms, last_ms, part.codec.row_of(value))
         )
 
-    @from_any_thread
+    @callable_from_any_thread
     def at(self, key: Any, timestamp: float) -> Any:
         """Return the value of the session to which a record of that time would belong."""
         table = cast("StoredTable", self.table)
-        part = cast("SessionPartition | None", table.part_for_read())
+        part = cast("SessionTablePartition | None", table.part_for_read())
         at_ms = round(timestamp * 1000)
         if part is not None:
-            return part.merge_sessions(part.find_touched_sessions(part.get_timed_cell(key), at_ms))
-        for each in cast("Iterable[SessionPartition]", table.parts.values()):
+            return part.merge_sessions(
+                part.find_touched_sessions(part.get_timer_or_session_cell(key), at_ms)
+            )
+        for each in cast("Iterable[SessionTablePartition]", table.parts.values()):
             touched = each.find_committed_sessions(key, at_ms)
             if touched:
                 return each.merge_sessions(touched)
@@ -352,10 +373,10 @@ class SessionWindowWrapper(WrapperLookupMixin, FaustWindowWrapper):
         if not isinstance(value, WindowSet):
             self.change(key, current_record(), lambda _: value)
 
-    @from_any_thread
+    @callable_from_any_thread
     def __delitem__(self, key: Any) -> None:
-        part = cast("SessionPartition", cast("StoredTable", self.table).part_for_write())
-        cell = part.get_timed_cell(key)
+        part = cast("SessionTablePartition", cast("StoredTable", self.table).part_for_write())
+        cell = part.get_timer_or_session_cell(key)
         touched = part.find_touched_sessions(cell, round(self.get_timestamp() * 1000))
         if touched:
             part.replace_sessions(cell, touched, None)

@@ -36,12 +36,12 @@ from onceflow.engine.event_time.windowed_table import (
     WindowSet,
     WindowWrapper,
 )
-from onceflow.engine.execution.engine_loop import WrongThread, from_any_thread
+from onceflow.engine.execution.engine_loop import WrongThreadError, callable_from_any_thread
 from onceflow.engine.execution.event import current_record
 from onceflow.engine.serde.json_codec import is_json_serializer
 from onceflow.engine.serde.object_state import (
     ANY,
-    SequenceForm,
+    SequenceCodec,
     UnstorableError,
     capture_state,
     restore_from_state,
@@ -49,9 +49,9 @@ from onceflow.engine.serde.object_state import (
 from onceflow.engine.serde.typed_json import (
     BY_TYPE,
     add_state_hint,
+    apply_stored_state_hint,
     decode_typed_value,
     encode_typed_value,
-    read_state_hint,
     write_with_type_hint,
 )
 from onceflow.engine.stores.query_lookup import FoundRow
@@ -60,14 +60,14 @@ from onceflow.engine.stores.stored_table import (
     check_merge_is_callable,
     parse_duration_ms,
 )
-from onceflow.engine.stores.table_cell import ABSENT, TableCell
+from onceflow.engine.stores.table_cell import ABSENT, TableCacheEntry
 from onceflow.engine.stores.typed_values import encode_untyped_row
-from onceflow.engine.stores.window_type import RowFormat, WindowType
+from onceflow.engine.stores.window_type import WindowRowFormat, WindowType
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.fixed_windows import HoppingWindows
-    from onceflow.engine.stores.table_codec import PlainTableCodec
+    from onceflow.engine.stores.table_codec import UnwindowedTableCodec
 
 
 def configure_sliding_windows(table: StoredTable, merge: Any, grace: Any) -> SlidingWindowWrapper:
@@ -86,8 +86,8 @@ def configure_sliding_windows(table: StoredTable, merge: Any, grace: Any) -> Sli
         windows = SlidingWindows(size_ms, merge, grace_ms)
     except ConfigError as error:
         raise ConfigError(f"Table {table.name}: {error}") from error
-    part = partial(SlidingPartition, windows)
-    kind = CLOSING_WINDOWED_KIND._replace(part=part, codec=SlidingCodec, grace=windows)
+    part = partial(SlidingTablePartition, windows)
+    kind = CLOSING_WINDOWED_KIND._replace(part=part, codec=SlidingWindowCodec, grace=windows)
     table.set_kind(kind._replace(window_type=SlidingWindowType(windows)))
     return SlidingWindowWrapper(table)
 
@@ -99,12 +99,12 @@ class SlidingWindowType(WindowType):
     windows: SlidingWindows
 
     name = "sliding windows"
-    row_format = RowFormat.BLOCK
+    row_format = WindowRowFormat.BLOCK
     lookback_trait = "window size"
 
     @property
     def lookback_ms(self) -> int:
-        """The window size, because a window ends at the timestamp of the read."""
+        """How far back in time a read looks. For sliding windows, this is the window size."""
         return self.windows.size_ms
 
     def manifest_traits(self) -> dict[str, str]:
@@ -112,7 +112,11 @@ class SlidingWindowType(WindowType):
         return {self.lookback_trait: f"{self.lookback_ms} ms"}
 
     def query_results(self, rows: Sequence[FoundRow], at_ms: int | None) -> Iterator[FoundRow]:
-        """Yield, per partition, the window that ends at ``at_ms`` or at the key's newest record."""
+        """Yield the result of an interactive query: one window per partition.
+
+        The window ends at ``at_ms``. If ``at_ms`` is None, the window ends at the key's newest
+        record.
+        """
         windows = self.windows
         for partition in sorted({block.partition for block in rows}):
             contents = {
@@ -133,7 +137,10 @@ class SlidingWindowType(WindowType):
 
 
 class EncodedValue(NamedTuple):
-    """An encoded mutable value with its decoder, so that each merge gets its own copy."""
+    """A mutable value in encoded form, together with its decoder.
+
+    Each merge decodes the value again, and so gets its own copy.
+    """
 
     row: bytes
     read: Callable[[bytes], Any]
@@ -148,7 +155,7 @@ _CACHEABLE_KEY_TYPES = frozenset({int, str, bytes})
 
 
 def decode_frozen_value(value: Any) -> Any:
-    """Return a value equal to the one that was passed to `SlidingCodec.freeze_value`."""
+    """Return a value equal to the one that was passed to `SlidingWindowCodec.freeze_value`."""
     return value.read(value.row) if value.__class__ is EncodedValue else value
 
 
@@ -159,20 +166,25 @@ def merge_frozen_values(merge: Callable[[Any, Any], Any], values: list[Any]) -> 
     return reduce(merge, map(decode_frozen_value, values))
 
 
-class SlidingCodec(WindowedCodec):
+class SlidingWindowCodec(WindowedCodec):
     """Encodes the time blocks of a sliding-window table, and the values in them."""
 
-    def __init__(self, plain: PlainTableCodec) -> None:
+    def __init__(self, plain: UnwindowedTableCodec) -> None:
         super().__init__(plain, self._encode_block, self._decode_block)
         self._declared = declared = plain.values.declared
         self._write = encode_typed_value if declared is None else declared.encode_with_copy
         self._read = decode_typed_value if declared is None else declared.decode_value
-        values = SequenceForm(list, ANY if declared is None else declared.form)
-        self._forms = {times: SequenceForm(list, values, (ANY,) * times) for times in (1, 2)}
-        """The type forms of a block's row, keyed by its number of timestamp lists (1 or 2)."""
+        values = SequenceCodec(list, ANY if declared is None else declared.form)
+        self._forms = {times: SequenceCodec(list, values, (ANY,) * times) for times in (1, 2)}
+        """Type descriptions for encoding the row of a time block. The key is the number of
+        timestamp lists in the row (1 or 2).
+        """
 
     def freeze_value(self, value: Any) -> Any:
-        """Return a value in the form that blocks store: unchanged if immutable, else encoded."""
+        """Convert a value to the form in which time blocks store it.
+
+        An immutable value is returned unchanged. A mutable value is encoded.
+        """
         cls = value.__class__
         # JSON has only finite numbers, for which x - x is 0.
         if cls in _IMMUTABLE_TYPES and (cls is not float or value - value == 0.0):
@@ -200,7 +212,7 @@ class SlidingCodec(WindowedCodec):
             return row  # The class's own library restores the values; `freeze_value` checked.
 
     def _decode_block(self, row: bytes) -> TimeBlockContent:
-        found = None if self._declared is None else read_state_hint(row, BY_TYPE)
+        found = None if self._declared is None else apply_stored_state_hint(row, BY_TYPE)
         block = decode_typed_value(row) if found is None else found[0]
         *times, values = (
             block if found is None else restore_from_state(block, self._forms[len(block) - 1])
@@ -210,8 +222,8 @@ class SlidingCodec(WindowedCodec):
         return TimeBlockContent(times[0], times[-1], list(map(self.freeze_value, values)))
 
 
-class SlidingPartition(GraceWindowPartition):
-    """One partition of a table with sliding windows. Each cell holds a `TimeBlockContent`."""
+class SlidingTablePartition(GraceWindowPartition):
+    """One partition of a table with sliding windows. Each cached row holds a `TimeBlockContent`."""
 
     __slots__ = ("keys", "windows")
     has_blocks = has_contents = True
@@ -219,15 +231,15 @@ class SlidingPartition(GraceWindowPartition):
     def __init__(self, windows: SlidingWindows, codec: Any, number: int, store: Any) -> None:
         super().__init__(windows, codec, number, store)
         self.windows = windows
-        self.keys: dict[Any, KeyTimeBlocks] = {}
+        self.keys: dict[Any, SlidingKeyBlockAccessor] = {}
 
-    def get_key_blocks(self, key: Any) -> KeyTimeBlocks:
+    def get_key_blocks(self, key: Any) -> SlidingKeyBlockAccessor:
         cls = key.__class__
         if cls not in _CACHEABLE_KEY_TYPES:
-            return KeyTimeBlocks(self, key)
+            return SlidingKeyBlockAccessor(self, key)
         found = self.keys.get((cls, key))
         if found is None:
-            found = self.keys[cls, key] = KeyTimeBlocks(self, key)
+            found = self.keys[cls, key] = SlidingKeyBlockAccessor(self, key)
         return found
 
     def clear_epoch_state(self) -> None:
@@ -237,20 +249,20 @@ class SlidingPartition(GraceWindowPartition):
             self.keys.clear()
 
 
-class KeyTimeBlocks:
+class SlidingKeyBlockAccessor:
     """Reads and updates the time blocks that store one key's sliding-window values."""
 
     __slots__ = ("_blocks", "_cells", "_key", "_part")
 
-    def __init__(self, part: SlidingPartition, key: Any) -> None:
+    def __init__(self, part: SlidingTablePartition, key: Any) -> None:
         self._part = part
         self._key = key
-        self._cells: dict[TimeBlock, TableCell] = {}
+        self._cells: dict[TimeBlock, TableCacheEntry] = {}
         windows = part.windows
-        merge = partial(cast("SlidingCodec", part.codec).merge_and_freeze, windows.merge)
+        merge = partial(cast("SlidingWindowCodec", part.codec).merge_and_freeze, windows.merge)
         self._blocks = SlidingBlockUpdater(self.read, merge, windows.size_ms)
 
-    def _load_cell(self, block: TimeBlock) -> TableCell:
+    def _load_cell(self, block: TimeBlock) -> TableCacheEntry:
         cell = self._cells[block] = self._part.cell_to_write((self._key, block_range_s(block)))
         return cell
 
@@ -262,8 +274,10 @@ class KeyTimeBlocks:
 
     def update_value(self, at_ms: int, change: Callable[[Any], Any]) -> None:
         """Replace the value at ``at_ms`` with ``change(value)``; see `SlidingBlockUpdater`."""
-        for block, content in self._blocks.plan_update(at_ms, change).items():
-            self._part.set_content(self._cells.get(block) or self._load_cell(block), content)
+        for block, content in self._blocks.compute_changed_blocks(at_ms, change).items():
+            self._part.set_value_without_encoding(
+                self._cells.get(block) or self._load_cell(block), content
+            )
 
 
 class SlidingWindowWrapper(GraceWindowWrapper):
@@ -276,28 +290,33 @@ class SlidingWindowWrapper(GraceWindowWrapper):
         table = self.table
         part = table.part_for_read()
         read = (
-            _committed_block_reader(table, key) if part is None else part.get_key_blocks(key).read
+            _create_committed_block_reader(table, key)
+            if part is None
+            else part.get_key_blocks(key).read
         )
         last_ms, size_ms = round(timestamp * 1000), table.grace.size_ms
         return read_values_between(read, size_ms, last_ms - size_ms, last_ms)
 
-    @from_any_thread
+    @callable_from_any_thread
     def at(self, key: Any, timestamp: float) -> Any:
         """Return the value of the window that ends at a time, or ABSENT."""
         values = self.read_window_values(key, timestamp)
         return merge_frozen_values(self.table.grace.merge, values) if values else ABSENT
 
     def change(self, key: Any, event: Any, change: Callable[[Callable[[], Any]], Any]) -> None:
-        """Replace the value at a record's timestamp, or divert the record if it is late."""
+        """Replace the value that is stored at a record's timestamp.
+
+        A late record changes nothing, and is passed to `divert_late_record`.
+        """
         table = self.table
         try:
             part = table.part_for_write()
-        except WrongThread as wrong:
+        except WrongThreadError as wrong:
             wrong.loop.call(self.change, key, event, change)
             return
         timestamp = self.get_timestamp(event)
         at_ms = round(timestamp * 1000)
-        if timestamp < self.get_late_bounds(part, event).late_before_s:
+        if timestamp < self.get_lateness_cutoffs(part, event).late_before_s:
             divert_late_record(
                 table, part, event, [((at_ms - part.windows.size_ms) / 1000, timestamp)]
             )
@@ -324,7 +343,7 @@ class SlidingWindowWrapper(GraceWindowWrapper):
         if not isinstance(value, WindowSet):
             self.change(key, current_record(), lambda _: value)
 
-    @from_any_thread
+    @callable_from_any_thread
     def __delitem__(self, key: Any) -> None:
         raise ConfigError(
             f"Table {self.name}: {key!r} cannot be deleted, because values in sliding windows are "
@@ -333,7 +352,7 @@ class SlidingWindowWrapper(GraceWindowWrapper):
         )
 
 
-def _committed_block_reader(table: Any, key: Any) -> BlockReader:
+def _create_committed_block_reader(table: Any, key: Any) -> BlockReader:
     """Return the function that reads the committed blocks of a key."""
 
     def read(block: TimeBlock) -> TimeBlockContent | None:

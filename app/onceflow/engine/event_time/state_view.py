@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 class EventTimeStateView(Protocol):
-    """Lists tables and aggregates; implemented by `tables.state_registry.StateRegistry`."""
+    """Lists tables and aggregates; implemented by `StatefulOperatorRegistry`."""
 
     @property
     def aggregates(self) -> Sequence[EventTimeTable]:
@@ -23,5 +23,5 @@ class EventTimeStateView(Protocol):
         ...
 
     def list_state_sources(self) -> Sequence[EventTimeTable]:
-        """Return the tables, then the aggregates."""
+        """Return all tables, followed by all columnar aggregates."""
         ...

@@ -13,13 +13,13 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-from onceflow.decisions.commit.events import StartPosition
+from onceflow.decisions.commit.events import PartitionStartPosition
 from onceflow.decisions.commit.marker import MarkerWatermark
-from onceflow.decisions.event_time.bounded_run import ClosingTarget, DueTimeRange
+from onceflow.decisions.event_time.bounded_run import DueTimeRange, WindowClosingTargetWatermark
 from onceflow.decisions.event_time.watermarks import (
     FeedingTopics,
-    IdleTimeout,
     InputWatermark,
+    PartitionIdleTimeout,
     Progress,
     WatermarkState,
     min_watermark,
@@ -91,10 +91,10 @@ class TaskWatermarks(EpochListener):
     ) -> None:
         self.tasks = tasks
         self.progress = progress
-        self.closing: ClosingTarget | None = None
+        self.closing: WindowClosingTargetWatermark | None = None
         self.process_ms: Callable[[], int] = _monotonic_ms
         self.wall_ms: Callable[[], int] = wall_ms
-        self.age_ms: Callable[[int], int] = self._age_ms
+        self.age_ms: Callable[[int], int] = self._event_time_age_ms
         self.propagation_interval_ms = _PROPAGATION_INTERVAL_MS
         self.recorded: Callable[[TaskId, FeedingTopics], int | None] | None = None
         self._context = context
@@ -104,13 +104,17 @@ class TaskWatermarks(EpochListener):
         self._late_warner = LateRecordWarner(context, state)
         self._is_pending = self._is_due = False
         self._has_moved = False
-        """Whether a watermark with downstream dependents has advanced since the last commit.
+        """Whether a watermark that downstream partitions depend on has advanced since the last
+        commit.
         """
         self._committed_ms = 0
         self._counted: list[tuple[InputPartition, int]] = []
-        """The withheld event times that this epoch applied. An abort withholds them again."""
+        """Event times that had been withheld from the watermark until this epoch applied them. If
+        the epoch aborts, they are withheld again.
+        """
         self._searched: list[tuple[ExpiringPartition, int | None]] = []
-        """Table partitions with nothing due at a watermark, unless the epoch writes to them.
+        """The table partitions in which a search found nothing due, each with the watermark of that
+        search. The result stays valid unless the epoch writes to the partition.
         """
 
     # -- task lookup --
@@ -123,12 +127,15 @@ class TaskWatermarks(EpochListener):
         """Return the tasks that have input watermarks."""
         return [task for task in self.tasks.values() if task.watermarks.inputs]
 
-    def pending_tasks(self) -> list[Task]:
+    def tasks_with_pending_watermarks(self) -> list[Task]:
         """Return the tasks for which this epoch has computed new watermarks."""
         return [task for task in self.tasks.values() if task.pending is not None]
 
     def event_time_tables(self, task: Task) -> list[tuple[EventTimeTable, ExpiringPartition]]:
-        """Return a task's (table, partition) pairs in firing order, with aggregates last."""
+        """Return a task's (table, partition) pairs in the order in which callbacks run.
+
+        Aggregates come last.
+        """
         tables = sorted(self._state.list_tables(), key=attrgetter("firing_rank"))
         sources: list[EventTimeTable] = [*tables, *self._state.aggregates]
         return [
@@ -140,9 +147,12 @@ class TaskWatermarks(EpochListener):
         ]
 
     def feeding_topics(self, table: Any, task: Task) -> FeedingTopics:
-        """Return the task's topics that feed a table, or all its topics if none is known to."""
+        """Return the input topics of a task whose records update a table.
+
+        If no such topic is known, return all input topics of the task.
+        """
         topics = frozenset([partition.topic for partition in task.watermarks.inputs])
-        return self._graph.get_feeding_topics(table) & topics or topics
+        return self._graph.get_topics_that_update_table(table) & topics or topics
 
     def pending_watermark_ms(self, table: Any, number: int) -> int | None:
         """Return a table partition's watermark as of this epoch, or None if it is unknown."""
@@ -152,13 +162,19 @@ class TaskWatermarks(EpochListener):
         return self._table_watermark_ms(table, task, task.pending)
 
     def _table_watermark_ms(self, table: Any, task: Task, watermarks: WatermarkState) -> int | None:
-        """Return a table's watermark, limited by the active version's during an upgrade."""
+        """Return a table's watermark.
+
+        During an upgrade, the result does not exceed the watermark of the active version.
+        """
         return self.limit_to_active_version(
             table, task, watermarks.table_watermark_ms(self.feeding_topics(table, task))
         )
 
     def limit_to_active_version(self, table: Any, task: Task, reached_ms: int | None) -> int | None:
-        """Limit a table's watermark to the active version's while this one is in shadow mode."""
+        """In shadow mode, cap a table's watermark at the watermark of the active version.
+
+        Outside shadow mode, return ``reached_ms`` unchanged.
+        """
         upgrade = self._context.upgrade
         if not upgrade.is_shadow:
             return reached_ms
@@ -171,7 +187,7 @@ class TaskWatermarks(EpochListener):
             feeds, self.process_ms(), self._get_idle_timeout
         )
 
-    def is_record_driven(self, at: InputPartition) -> bool:
+    def is_watermark_record_driven(self, at: InputPartition) -> bool:
         """Return whether a partition's watermark is simply its newest record's timestamp."""
         topic, context = at.partition.topic, self._context
         is_own = topic in self._graph.origins or topic in self._graph.find_internal_topic_sources()
@@ -184,10 +200,10 @@ class TaskWatermarks(EpochListener):
         feeds = self.feeding_topics(table, task)
         task.punctuated[feeds] = max(task.punctuated.get(feeds, watermark_ms), watermark_ms)
 
-    def closing_progress(self) -> dict[str, WindowClosingProgress]:
+    def get_window_closing_progress(self) -> dict[str, WindowClosingProgress]:
         """Return, per table, the watermarks up to which this epoch closes windows."""
         closed: dict[str, WindowClosingProgress] = {}
-        for task in self.pending_tasks():
+        for task in self.tasks_with_pending_watermarks():
             for table, _ in self.event_time_tables(task):
                 reached_ms = self.pending_watermark_ms(table, task.id.number)
                 at = closed.setdefault(
@@ -198,11 +214,13 @@ class TaskWatermarks(EpochListener):
                     cast("dict[int, int]", at.clocks_ms)[task.id.number] = reached_ms
         return closed
 
-    def _get_idle_timeout(self, topic: str) -> IdleTimeout:
+    def _get_idle_timeout(self, topic: str) -> PartitionIdleTimeout:
         """Return a topic's idle timeout."""
         configured = self._context.idle_timeouts.get(topic)
         return (
-            IdleTimeout(self._context.settings.idle_after_ms) if configured is None else configured
+            PartitionIdleTimeout(self._context.settings.idle_after_ms)
+            if configured is None
+            else configured
         )
 
     def measured_delay_ms(self, partition: Partition) -> int | None:
@@ -211,11 +229,13 @@ class TaskWatermarks(EpochListener):
         watermark = None if task is None else task.watermarks.inputs.get(partition)
         return watermark.delay_ms if watermark is not None and watermark.ages_ms else None
 
-    def _age_ms(self, at_ms: int) -> int:
+    def _event_time_age_ms(self, at_ms: int) -> int:
         return max(0, self.wall_ms() - at_ms)
 
     def restore_watermarks(
-        self, starts: Mapping[Partition, StartPosition], delays_ms: Mapping[Partition, int | None]
+        self,
+        starts: Mapping[Partition, PartitionStartPosition],
+        delays_ms: Mapping[Partition, int | None],
     ) -> None:
         """Restore the watermarks of newly claimed partitions from their commit markers."""
         if not self._context.has_event_time:
@@ -239,9 +259,10 @@ class TaskWatermarks(EpochListener):
         self._graph.find_internal_topic_sources()  # before anything is sent
 
     def drop_partitions(self, partitions: frozenset[Partition]) -> None:
-        """Drop the watermarks of partitions that were revoked before they joined a running task.
+        """Drop the watermarks of revoked partitions that had not yet joined their task.
 
-        This happens when a task was about to read an additional topic and a rebalance intervened.
+        This happens if a rebalance occurs just before a running task starts to read an additional
+        topic.
         """
         if self._context.has_event_time:
             self._adopt_pending_watermarks()
@@ -259,7 +280,7 @@ class TaskWatermarks(EpochListener):
         limit_ms = self.wall_ms() + self._context.settings.clock_ahead_ms
         timed = self.tasks_with_watermarks()
         self._late_warner.warn_if_late_due_to_idleness(
-            [task.watermarks for task in timed], self._graph.get_feeding_topics
+            [task.watermarks for task in timed], self._graph.get_topics_that_update_table
         )
         self._is_pending = True
         for task in timed:
@@ -284,19 +305,25 @@ class TaskWatermarks(EpochListener):
                 if self.closing is not None and dues is not None:
                     # No further than to the last stored row: later runs continue from there.
                     after = after.with_final_watermarks(
-                        {each: min(self.closing.get_limit_ms(each), dues.last_ms) for each in feeds}
+                        {
+                            each: min(self.closing.get_watermark_limit_ms(each), dues.last_ms)
+                            for each in feeds
+                        }
                     )
                 task.pending = after
         self._track_source_watermark_advance()
-        is_marked = any(task.has_marked_due for task in self.pending_tasks())
+        is_marked = any(task.has_marked_due for task in self.tasks_with_pending_watermarks())
         self._is_due = (
             self._has_due_entries() or is_marked or self._is_idle_commit_due(now_ms, limit_ms)
         )
 
     def adopt_watermarks(self, watermarks: Mapping[Partition, tuple[int, int | None]]) -> bool:
-        """Adopt another version's watermarks and delays. Return whether any advanced."""
+        """Adopt the watermarks and measured delays of another version of the application.
+
+        Return whether any watermark advanced.
+        """
         has_moved = False
-        for task in self.pending_tasks():
+        for task in self.tasks_with_pending_watermarks():
             known = cast("WatermarkState", task.pending)
             advanced = {
                 partition: InputWatermark.from_takeover(
@@ -312,10 +339,12 @@ class TaskWatermarks(EpochListener):
 
     @property
     def max_read_watermark_ms(self) -> int:
-        """The highest table watermark that reading the input has reached. Windows up to this time
-        close even without the final advance of a bounded run.
+        """The highest watermark that any table has reached by reading input records.
+
+        A bounded run advances the watermarks further after its last record. Windows up to this
+        watermark close even without that final advance.
         """
-        read = [task.read for task in self.pending_tasks()]
+        read = [task.read for task in self.tasks_with_pending_watermarks()]
         return max([at_ms for each in read for at_ms in each.table_watermarks.values()] or [0])
 
     def is_propagation_pending(self) -> bool:
@@ -344,18 +373,22 @@ class TaskWatermarks(EpochListener):
         return False
 
     def cap_watermarks(self, watermark_ms: int) -> None:
-        """Lower this epoch's watermarks to the time up to which windows were closed. A watermark
-        never drops below the time that reading the input has reached.
+        """Lower this epoch's watermarks to the time up to which windows were closed.
 
-        Example: a bounded run has read up to 13:00, and this epoch closed windows up to 12:10. If
-        it committed 13:00, their results would be late for a window that ends at 12:15.
+        A watermark is never lowered below the value that it reached by reading input records.
+
+        Example: the watermark of a bounded run is at 13:00, but this epoch closed windows only up
+        to 12:10. If the epoch committed 13:00, the results of those windows would be late for a
+        window that ends at 12:15.
         """
         for task in self.tasks.values():
             if task.pending is not None:
                 task.pending = task.pending.with_tables_capped(watermark_ms, task.read)
 
     def due_time_range(self, *tasks: Task) -> DueTimeRange | None:
-        """Return the first and last due time of these tasks' entries, or None if they have none.
+        """Return when the first and the last timer or window of these tasks are due.
+
+        Return None if the tasks have no timers or windows.
 
         Only rows with a callback or an output count.
 
@@ -379,9 +412,11 @@ class TaskWatermarks(EpochListener):
         self, partition: Partition, watermark: InputWatermark, position: int, limit_ms: int
     ) -> Progress:
         at = self.progress.inputs[partition]
-        latest_ms, future_count, first_ms = at.event_times.pop_summary_below(position, limit_ms)
+        latest_ms, future_count, first_ms = at.event_times.pop_event_time_summary(
+            position, limit_ms
+        )
         if partition.topic in self._graph.origins:
-            return self._upstream.compute_progress(partition, position, self.age_ms)
+            return self._upstream.compute_event_time_progress(partition, position, self.age_ms)
         if future_count:
             self._context.metrics.update(catalogue.RECORDS_AHEAD, future_count, partition.topic)
         if at.withheld_ms is not None:
@@ -404,7 +439,7 @@ class TaskWatermarks(EpochListener):
         """Return whether any stored window or timer is due. This epoch's writes need no check,
         because an epoch with writes is always committed.
         """
-        for task in self.pending_tasks():
+        for task in self.tasks_with_pending_watermarks():
             for table, part in self.event_time_tables(task):
                 watermark_ms = self.pending_watermark_ms(table, task.id.number)
                 if part.has_due_rows(watermark_ms):
@@ -428,8 +463,11 @@ class TaskWatermarks(EpochListener):
     def _is_idle_commit_due(self, now_ms: int, limit_ms: int) -> bool:
         """Return whether the watermarks must be committed although the epoch is empty.
 
-        Otherwise a worker that is started again every hour would never close a window of two hours.
-        A window that begins beyond ``limit_ms`` has a wrong time, and may stay for years.
+        Without such commits, a worker that is restarted every hour would never close a two-hour
+        window.
+
+        Windows that begin after ``limit_ms`` are ignored. Their timestamps are wrong, so they may
+        stay open for years.
         """
         if now_ms - self._committed_ms < (
             self.propagation_interval_ms if self._has_moved else _IDLE_COMMIT_INTERVAL_MS
@@ -445,10 +483,10 @@ class TaskWatermarks(EpochListener):
 
     @property
     def is_due(self) -> bool:
-        """Whether the epoch has something to commit because time has passed."""
+        """Whether the epoch needs a commit because time has passed, even without records."""
         return self._is_due
 
-    def marker_watermarks(self) -> dict[Partition, MarkerWatermark]:
+    def get_watermarks_to_commit(self) -> dict[Partition, MarkerWatermark]:
         """Return the watermarks to store in the epoch's commit markers."""
         return {
             partition: MarkerWatermark(at.watermark_ms, has_due_left=task.has_due_left)
@@ -463,7 +501,7 @@ class TaskWatermarks(EpochListener):
         del ended
         if self._is_pending:
             self._committed_ms, self._has_moved = self.process_ms(), False
-            for task in self.pending_tasks():
+            for task in self.tasks_with_pending_watermarks():
                 task.has_marked_due = task.has_due_left
             self._searched.clear()
             self._adopt_pending_watermarks()
@@ -495,7 +533,7 @@ class TaskWatermarks(EpochListener):
     def on_abort(self, ended: EpochEnded) -> None:
         """Discard the watermarks and late record counts of an aborted attempt."""
         del ended
-        self._context.take_late_counts()
+        self._context.pop_late_record_counts()
         for at in self.progress.inputs.values():
             at.event_times.clear()
         for at, withheld_ms in self._counted:

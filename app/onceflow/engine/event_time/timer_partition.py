@@ -16,43 +16,43 @@ from onceflow.decisions.event_time.timer_index import (
     TimerOrSessionRow,
     total_value_bytes,
 )
-from onceflow.engine.event_time.callbacks import CallbackArguments
-from onceflow.engine.event_time.due_rows import MORE_DUE_KEY, DueRows
+from onceflow.engine.event_time.callbacks import WindowOrTimerCallbackArgs
+from onceflow.engine.event_time.due_rows import MORE_DUE_KEY, DueEntryCollector
 from onceflow.engine.event_time.windowed_table import WindowedCodec
-from onceflow.engine.stores.epoch_seal import SealedRows
-from onceflow.engine.stores.expiry import TimeSource
-from onceflow.engine.stores.stored_table import GracePolicy, StoredTable, TableKind
-from onceflow.engine.stores.table_cell import ABSENT, TableCell
-from onceflow.engine.stores.table_codec import PlainTableCodec
+from onceflow.engine.stores.epoch_seal import PartitionRowChanges
+from onceflow.engine.stores.expiry import ExpiryTimeSource
+from onceflow.engine.stores.stored_table import StoredTable, TableKindBehavior, WindowClosingPolicy
+from onceflow.engine.stores.table_cell import ABSENT, TableCacheEntry
+from onceflow.engine.stores.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.table_partition import TableCodec, TablePartition
 from onceflow.state.keys import BOUNDS_BYTES, to_changelog_key, to_changelog_keys
-from onceflow.state.restore import KeyLayout
+from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.timer_rows import (
     ROWS_FROM,
-    extract_key_json,
-    pack_timed_row,
+    due_timers_end_key,
+    extract_table_key_json,
+    pack_timer_or_session_row,
     split_timer_index_key,
-    timer_index_horizon,
     timer_index_key,
     to_main_row_key,
-    unpack_timed_row,
+    unpack_timer_or_session_row,
 )
 
 
 def timed_table_kind(
     part: Callable[[Any, int, Any], TimerOrSessionPartition],
-    grace: GracePolicy | None = None,
-    time_source: TimeSource = TimeSource.TASK,
-) -> TableKind:
-    """Return the `TableKind` of a timer or session table."""
-    return TableKind(
+    grace: WindowClosingPolicy | None = None,
+    time_source: ExpiryTimeSource = ExpiryTimeSource.TASK,
+) -> TableKindBehavior:
+    """Return the `TableKindBehavior` of a timer or session table."""
+    return TableKindBehavior(
         part,
         TimerOrSessionCodec,
-        KeyLayout.WINDOWED,
+        StoreKeyLayout.WINDOWED,
         time_source,
         grace,
-        DueTimers,
-        extract_key_json,
+        DueTimersOrSessions,
+        extract_table_key_json,
     )
 
 
@@ -62,10 +62,10 @@ class TimerOrSessionCodec:
     """
 
     windowed = False
-    encode_value = staticmethod(pack_timed_row)
-    decode_value = staticmethod(unpack_timed_row)
+    encode_value = staticmethod(pack_timer_or_session_row)
+    decode_value = staticmethod(unpack_timer_or_session_row)
 
-    def __init__(self, plain: PlainTableCodec) -> None:
+    def __init__(self, plain: UnwindowedTableCodec) -> None:
         windowed = WindowedCodec(plain)
         self.name = windowed.name
         self.of_windows = windowed
@@ -102,7 +102,8 @@ class TimerOrSessionPartition(TablePartition):
         codec: encodes the rows and the values within them.
         index_changes: this epoch's changes to the timer index, by store key; None deletes an entry.
         watermark_ms: the watermark that currently decides which writes are late; None if unknown.
-        closing_ms: the watermark up to which the epoch closes spans; None until closing starts.
+        closing_ms: the watermark up to which the epoch fires timers and closes sessions; None until
+            closing starts.
         changed: the store keys of the rows written since `take_changed_row_keys`; None while
             tracking is off.
     """
@@ -117,7 +118,9 @@ class TimerOrSessionPartition(TablePartition):
     close_delay_ms = 0
     """The time from the last timestamp of a timer or session until it is due, in ms."""
     reach_ms = 0
-    """The time from a record until the timer or session that it creates is due, in ms."""
+    """The delay, in ms, between a record's timestamp and the due time of the timer or session that
+    the record creates.
+    """
 
     def __init__(self, codec: TimerOrSessionCodec, number: int, store: Any) -> None:
         super().__init__(cast("TableCodec", codec), number, store)
@@ -129,38 +132,41 @@ class TimerOrSessionPartition(TablePartition):
     # -- implemented by subclasses --
 
     @abstractmethod
-    def build_arguments(self, key: Any, span: TimerOrSession) -> CallbackArguments:
+    def build_callback_arguments(self, key: Any, span: TimerOrSession) -> WindowOrTimerCallbackArgs:
         """Return the callback's arguments for a timer or session."""
 
     @abstractmethod
-    def span_to_item(self, key: Any, span: TimerOrSession) -> tuple[Any, Any]:
+    def to_table_item(self, key: Any, span: TimerOrSession) -> tuple[Any, Any]:
         """Return the (key, value) pair that table reads show for a timer or session."""
 
     # -- rows --
 
-    def cell_to_write(self, key: Any) -> TableCell:
+    def cell_to_write(self, key: Any) -> TableCacheEntry:
         """Raise an error: timers and sessions cannot be written like plain table entries."""
         del key
         message = f"{self.codec.name}: nothing was written. {self.write_hint}"
         raise NotImplementedError(message)
 
-    def get_timed_cell(self, key: Any) -> TableCell:
+    def get_timer_or_session_cell(self, key: Any) -> TableCacheEntry:
         return super().cell_to_write(key)
 
-    def find_cell_by_store_key(self, store_key: bytes) -> TableCell:
-        return super().find_cell_by_store_key(store_key) or TableCell(store_key, None)
+    def find_cache_entry_by_store_key(self, store_key: bytes) -> TableCacheEntry:
+        return super().find_cache_entry_by_store_key(store_key) or TableCacheEntry(store_key, None)
 
-    def read_spans(self, cell: TableCell) -> tuple[TimerOrSession, ...]:
+    def read_row_timers_or_sessions(self, cell: TableCacheEntry) -> tuple[TimerOrSession, ...]:
         timed = cell.value if cell.fresh else self.decode_cell(cell)
         return () if timed is ABSENT else timed.spans
 
-    def read_all_spans(self, cell: TableCell) -> tuple[TimerOrSession, ...]:
-        """Return the timer or all sessions of a key, given the cell of its main row."""
-        return self.read_spans(cell)
+    def read_all_timers_or_sessions(self, cell: TableCacheEntry) -> tuple[TimerOrSession, ...]:
+        """Return the timer of a key, or all sessions of the key.
+
+        ``cell`` is the cache entry of the key's main row.
+        """
+        return self.read_row_timers_or_sessions(cell)
 
     def store_timers_or_sessions(
         self,
-        cell: TableCell,
+        cell: TableCacheEntry,
         spans: tuple[TimerOrSession, ...],
         pages: tuple[int, ...] | None = None,
         grown_bytes: int | None = None,
@@ -191,10 +197,10 @@ class TimerOrSessionPartition(TablePartition):
             self.index_changes[timer_index_key(cell.store_key, timed.index_time_ms)] = None
             self.delete(cell)
 
-    def store_first_span(self, key: Any, span: TimerOrSession) -> None:
+    def store_first_timer_or_session(self, key: Any, span: TimerOrSession) -> None:
         """Store the first timer or session of a new key, without reading the store."""
         store_key = self.codec.store_key(key)
-        cell = self.by_store_key[store_key] = TableCell(store_key, None)
+        cell = self.by_store_key[store_key] = TableCacheEntry(store_key, None)
         self._write_row(cell, TimerOrSessionRow(span.last_ms + self.close_delay_ms, (span,)))
 
     def due_ms(self, spans: tuple[TimerOrSession, ...]) -> int:
@@ -202,7 +208,7 @@ class TimerOrSessionPartition(TablePartition):
         return spans[0][1] + self.close_delay_ms
 
     def _write_row(
-        self, cell: TableCell, timed: TimerOrSessionRow, grown_bytes: int | None = None
+        self, cell: TableCacheEntry, timed: TimerOrSessionRow, grown_bytes: int | None = None
     ) -> None:
         before, index_time_ms = cell.value, timed.index_time_ms
         if before is ABSENT or before.index_time_ms != index_time_ms:
@@ -216,7 +222,7 @@ class TimerOrSessionPartition(TablePartition):
         elif grown_bytes is None:
             grown_bytes = total_value_bytes(timed.spans) - total_value_bytes(before.spans)
         self.changed_bytes += grown_bytes
-        self.set_content(cell, timed)
+        self.set_value_without_encoding(cell, timed)
         if self.changed is not None:
             self.changed.append(cell.store_key)
 
@@ -228,38 +234,43 @@ class TimerOrSessionPartition(TablePartition):
         self.changed = []
         return dict.fromkeys(changed)
 
-    def pop_first_span(self, cell: TableCell) -> TimerOrSession:
+    def pop_first_timer_or_session(self, cell: TableCacheEntry) -> TimerOrSession:
         """Delete and return the timer or the earliest session of a row."""
-        spans = self.read_spans(cell)
+        spans = self.read_row_timers_or_sessions(cell)
         self.store_timers_or_sessions(cell, spans[1:], grown_bytes=-len(spans[0].row or b""))
         return spans[0]
 
     # -- reads of the table --
 
     def to_row_key(self, key: Any) -> Any:
-        """Return the key of the row that holds the value of a table key."""
+        """Convert a table key to the key of the row that stores its value."""
         return key
 
     def get_value(self, key: Any) -> Any:
-        return self._find_value(key, self.read_all_spans(self.cell_to_read(self.to_row_key(key))))
+        return self._find_value(
+            key, self.read_all_timers_or_sessions(self.cell_to_read(self.to_row_key(key)))
+        )
 
     def read_committed(self, key: Any) -> Any:
-        return self._find_value(key, self.read_committed_spans(self.to_row_key(key)))
+        return self._find_value(key, self.read_committed_timers_or_sessions(self.to_row_key(key)))
 
-    def read_committed_spans(self, key: Any) -> tuple[TimerOrSession, ...]:
+    def read_committed_timers_or_sessions(self, key: Any) -> tuple[TimerOrSession, ...]:
         row = self.store.get(self.codec.name, self.find_committed_key(key))
-        return () if row is None else unpack_timed_row(row).spans
+        return () if row is None else unpack_timer_or_session_row(row).spans
 
     def _find_value(self, key: Any, spans: tuple[TimerOrSession, ...]) -> Any:
-        items = [self.span_to_item(self.to_row_key(key), span) for span in spans]
+        items = [self.to_table_item(self.to_row_key(key), span) for span in spans]
         return next((value for each, value in items if each == key), ABSENT)
 
     def iter_pairs(self, rows: Iterable[tuple[bytes, bytes, Any]]) -> Iterator[tuple[Any, Any]]:
-        """Iterate over (key, value) of rows; a key may have several."""
+        """Yield a (key, value) pair for each timer or session in these rows.
+
+        A key with several sessions yields several pairs.
+        """
         for store_key, row, timed in rows:
             key = self.codec.decode_key(store_key, row)
             for span in timed.spans:
-                yield self.span_to_item(key, span)
+                yield self.to_table_item(key, span)
 
     # -- event time --
 
@@ -268,8 +279,11 @@ class TimerOrSessionPartition(TablePartition):
         self.watermark_ms = watermark_ms
 
     def horizon_key(self, watermark_ms: int | None) -> bytes:
-        """Return the store key below which all index entries are due at a watermark."""
-        return b"" if watermark_ms is None else timer_index_horizon(watermark_ms)
+        """Return the exclusive upper bound for a scan of the due timer index entries.
+
+        Every entry with a lower store key is due at ``watermark_ms``.
+        """
+        return b"" if watermark_ms is None else due_timers_end_key(watermark_ms)
 
     def get_due_ms(self, row_key: bytes) -> int | None:
         """Return when a row's timer or earliest session is due; None if there is no such row.
@@ -277,13 +291,13 @@ class TimerOrSessionPartition(TablePartition):
         If the grace period was shortened, the change takes effect only with the row's next index
         entry.
         """
-        cell = self.find_cell_by_store_key(row_key)
+        cell = self.find_cache_entry_by_store_key(row_key)
         timed = cell.value if cell.fresh else self.decode_cell(cell)
         return None if timed is ABSENT else max(timed.index_time_ms, self.due_ms(timed.spans))
 
     def postpone_index_entry(self, row_key: bytes) -> None:
         """Move a row's index entry forward to the row's actual due time."""
-        due_ms, cell = self.get_due_ms(row_key), self.find_cell_by_store_key(row_key)
+        due_ms, cell = self.get_due_ms(row_key), self.find_cache_entry_by_store_key(row_key)
         if due_ms is not None and cell.value.index_time_ms < due_ms:
             self._write_row(cell, cell.value._replace(index_time_ms=due_ms), 0)
 
@@ -302,12 +316,12 @@ class TimerOrSessionPartition(TablePartition):
         first_ms = self.first_index_time_ms()
         if first_ms is None or first_ms > timestamp_ms:
             return None
-        last = self.store.last_key(self.codec.name, timer_index_horizon(timestamp_ms))
+        last = self.store.last_key(self.codec.name, due_timers_end_key(timestamp_ms))
         if last is None:
             return DueTimeRange(first_ms, first_ms)
         last_ms, row_key = split_timer_index_key(last)
         row = self.store.get(self.codec.name, row_key)
-        spans = () if row is None else unpack_timed_row(row).spans
+        spans = () if row is None else unpack_timer_or_session_row(row).spans
         dues_ms = [span.last_ms + self.close_delay_ms for span in spans]
         return DueTimeRange(
             first_ms, max([last_ms, *(each for each in dues_ms if each <= timestamp_ms)])
@@ -315,7 +329,7 @@ class TimerOrSessionPartition(TablePartition):
 
     # -- end of the epoch --
 
-    def seal(self) -> SealedRows:
+    def seal(self) -> PartitionRowChanges:
         """Return the changed rows and timer index entries."""
         rows = super().seal()
         rows.store_keys += self.index_changes
@@ -325,7 +339,7 @@ class TimerOrSessionPartition(TablePartition):
             (key for key, row in self.index_changes.items() if row is not None), default=None
         )
         if earliest_index_key is not None:
-            self.expiry.rewind_to(earliest_index_key)
+            self.expiry.rewind_scan_to(earliest_index_key)
         return rows
 
     def clear_epoch_state(self) -> None:
@@ -334,7 +348,7 @@ class TimerOrSessionPartition(TablePartition):
         self.changed = self.closing_ms = None
 
 
-class DueTimers(DueRows):
+class DueTimersOrSessions(DueEntryCollector):
     """The timers or sessions of one partition that are due at a watermark."""
 
     part: TimerOrSessionPartition
@@ -347,7 +361,11 @@ class DueTimers(DueRows):
         part.closing_ms, part.changed = watermark_ms, []
 
     def iter_index_entries(self) -> Iterator[tuple[int, bytes]]:
-        """Iterate over the due index entries, recording them so `finish` can postpone them."""
+        """Iterate over the due entries of the timer index.
+
+        The visited entries are remembered, so that `finish` can postpone the entries that were too
+        early.
+        """
         for entry in self.index_entries:
             if entry[1] != MORE_DUE_KEY:
                 self._visited_keys.append(entry[1])
@@ -373,18 +391,18 @@ class DueTimers(DueRows):
         """Return when a row's timer or earliest session is due; None if there is no such row."""
         return self.part.get_due_ms(row_key)
 
-    def pop_due(self, row_key: bytes) -> CallbackArguments | None:
+    def pop_due(self, row_key: bytes) -> WindowOrTimerCallbackArgs | None:
         """Delete a key's timer or earliest session. Return the arguments for the table's callback,
         or None if there is no callback.
         """
         part = self.part
-        cell = part.find_cell_by_store_key(row_key)
-        span = part.pop_first_span(cell)
+        cell = part.find_cache_entry_by_store_key(row_key)
+        span = part.pop_first_timer_or_session(cell)
         self.closed_count += 1
         if not self.table.closes_windows():
             self.requeue_written_rows(self.watermark_ms)  # as after a callback
             return None
-        return part.build_arguments(part.codec.decode_key(row_key, cell.mark), span)
+        return part.build_callback_arguments(part.codec.decode_key(row_key, cell.mark), span)
 
     def requeue_written_rows(self, watermark_ms: int) -> None:
         """Put the keys that a callback changed back into the queue."""
@@ -396,12 +414,14 @@ class DueTimers(DueRows):
         self.part.closing_ms = min(watermark_ms, self.watermark_ms)
 
     def finish(self, *, is_left: bool) -> None:
-        """Move timer index entries that were too early to their actual due time. Leave the due
-        entries that were not handled to the next epoch.
+        """Update the timer index after the epoch's callbacks have run.
+
+        An index entry that was earlier than its row's actual due time is moved to that time. Due
+        entries that were not handled remain for the next epoch.
         """
         del is_left
         for row_key in self._visited_keys:
             self.part.postpone_index_entry(row_key)
         left = min(self.due_index_keys(), default=None)
         if left is not None:
-            self.part.expiry.resume_at(left)
+            self.part.expiry.resume_next_scan_at(left)

@@ -1,4 +1,4 @@
-"""Tracks the source watermarks of partitions that the application itself produces to.
+"""Tracks watermarks across topics that the application both writes and reads.
 
 `decisions.event_time.watermark_propagation` has the rules. Kafka is polled about once a second for
 all such partitions together, and never if there are none.
@@ -18,14 +18,14 @@ from onceflow.decisions.event_time.watermark_propagation import (
 )
 from onceflow.decisions.event_time.watermarks import (
     HOLD_MS_MAX,
-    BlockingPartition,
-    IdleTimeout,
+    PartitionIdleTimeout,
     Progress,
+    WatermarkBlockingPartition,
 )
 from onceflow.engine.clients.end_offsets import EndOffsetTracker
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
-from onceflow.kafka.offsets import OffsetStability
+from onceflow.kafka.offsets import OffsetReadConsistency
 from onceflow.kafka.statistics import RESPONSE_AGE_S_MAX
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ class UpstreamWatermarks:
         for at in self._inputs.values():
             if at.marks is not None:
                 at.marks.clear_idle_state()
-        self._sources = {topic: known.after_failed_poll() for topic, known in self._sources.items()}
+        self._sources = {topic: known.with_failed_poll() for topic, known in self._sources.items()}
 
     async def _fetch_source_state(
         self, own: Mapping[Partition, int | None], now_ms: int, age_ms: Callable[[int], int]
@@ -102,7 +102,7 @@ class UpstreamWatermarks:
             for topic in upstream_topics & origins.keys() | topics
         }
         markers = await self._clients.read_offsets(
-            frozenset(own).union(*sources.values()), OffsetStability.LATEST
+            frozenset(own).union(*sources.values()), OffsetReadConsistency.LATEST
         )
         ends = await self._ends.fetch_end_offsets(
             {
@@ -116,14 +116,16 @@ class UpstreamWatermarks:
                 )
             }
         )
-        idle_timeout = IdleTimeout(self._context.settings.idle_after_ms)
+        idle_timeout = PartitionIdleTimeout(self._context.settings.idle_after_ms)
         for topic, partitions in sources.items():
             if partitions:
                 snapshots = {
                     p: self._build_source_snapshot(p, markers[p], ends, topic) for p in partitions
                 }
                 known = self._sources.get(topic) or SourceWatermarks.initial()
-                self._sources[topic] = known.after_poll(snapshots, now_ms, age_ms, idle_timeout)
+                self._sources[topic] = known.with_poll_result(
+                    snapshots, now_ms, age_ms, idle_timeout
+                )
         for partition, at_ms in own.items():
             pending[partition].discard_reached_watermarks(at_ms)
             known = self._sources.get(partition.topic)
@@ -149,7 +151,7 @@ class UpstreamWatermarks:
     def _build_source_snapshot(
         self, partition: Partition, at: CommittedOffset, ends: Mapping[Partition, int], target: str
     ) -> SourcePartitionSnapshot:
-        """Return the state of a source partition of the topic ``target``."""
+        """Return the offset and watermark of one partition that feeds the topic ``target``."""
         watermark_ms, topic = _marker_watermark_ms(at), partition.topic
         may_be_idle = topic not in self._graph.origins or (
             watermark_ms is None and self._never_had_source_records(topic)
@@ -157,33 +159,38 @@ class UpstreamWatermarks:
         is_read = (
             may_be_idle
             and at.offset is not None
-            and self._ends.skip_empty_tail(partition, at.offset) >= ends[partition]
+            and self._ends.skip_offsets_without_records(partition, at.offset) >= ends[partition]
         )
         has_due_left = target in self._graph.result_topics and _marker_has_unsent_results(at)
         return SourcePartitionSnapshot(at.offset, watermark_ms, is_read, has_due_left)
 
     def _never_had_source_records(self, topic: str) -> bool:
-        """Return whether no source of a topic ever had a record, so it cannot get a watermark."""
+        """Return whether all source topics of a topic have always been empty.
+
+        In that case the topic cannot get a watermark.
+        """
         known = self._sources.get(topic)
         return known is not None and known.watermark_ms is None and known.holder is None
 
-    def compute_progress(
+    def compute_event_time_progress(
         self, partition: Partition, position: int, age_ms: Callable[[int], int]
     ) -> Progress:
         """Return a downstream partition's event-time progress at ``position``."""
         pending = self._inputs[partition].marks
         if pending is None:
             return Progress()
-        found = pending.progress_at(self._ends.skip_empty_tail(partition, position))
+        found = pending.progress_at(self._ends.skip_offsets_without_records(partition, position))
         return Progress(
             upstream=found,
             latest_age_ms=None if found.watermark_ms is None else age_ms(found.watermark_ms),
         )
 
     def watermark_limit_ms(
-        self, partition: Partition, position: int, idle_timeout: IdleTimeout, delay_ms: int
+        self, partition: Partition, position: int, idle_timeout: PartitionIdleTimeout, delay_ms: int
     ) -> int | None:
-        """Return the watermark limit of a partition that the application also produces to.
+        """Return the highest watermark allowed for an input partition.
+
+        A limit applies only if the application also writes to the partition's topic.
 
         Returns:
             The limit: 0 while it is unknown, or None if there is no limit.
@@ -195,16 +202,16 @@ class UpstreamWatermarks:
         if pending is None or sources is None:
             return 0
         watermark_ms, idle_since_ms = pending.progress_at(
-            self._ends.skip_empty_tail(partition, position)
+            self._ends.skip_offsets_without_records(partition, position)
         )
-        holds_ms = idle_timeout.hold_back_ms(delay_ms) if watermark_ms is None else HOLD_MS_MAX
+        holds_ms = idle_timeout.max_hold_back_ms(delay_ms) if watermark_ms is None else HOLD_MS_MAX
         if idle_since_ms is not None and sources.polled_ms - idle_since_ms >= holds_ms:
             return None
         return 0 if watermark_ms is None else max(0, watermark_ms - causes.later_ms)
 
     def find_blocking_source(
-        self, topic: str, known: BlockingPartition
-    ) -> BlockingPartition | None:
+        self, topic: str, known: WatermarkBlockingPartition
+    ) -> WatermarkBlockingPartition | None:
         """Return the source partition that holds back a topic's watermark. Return ``known`` if the
         topic's sources are not tracked.
         """

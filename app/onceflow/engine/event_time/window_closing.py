@@ -1,7 +1,7 @@
 """Deletes due windows, timers and other entries at the end of an epoch, and runs callbacks.
 
 Windows, sessions, timers, histories and joins all close this way, by the time source that
-`TableKind.time_source` names:
+`TableKindBehavior.time_source` names:
 
 - The task's watermark closes windows permanently, even without another record. All tables of a task
   close in event-time order: a callback's writes carry the last timestamp of its window, and may go
@@ -16,7 +16,8 @@ entries stay in the store and come first in the next epochs.
 
 Each task closes by its own watermark. The exception is the end of a bounded run, when no records
 remain to hold the watermarks back. Event time then advances in all tasks together, and waits
-wherever results must be processed first (`decisions.event_time.bounded_run.ClosingTarget`).
+wherever results must be processed first
+(`decisions.event_time.bounded_run.WindowClosingTargetWatermark`).
 """
 
 from __future__ import annotations
@@ -27,12 +28,18 @@ from heapq import heapify, heappop, heapreplace
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from onceflow.decisions.event_time.bounded_run import ClosingTarget, round_up_to_second
+from onceflow.decisions.event_time.bounded_run import (
+    WindowClosingTargetWatermark,
+    round_up_to_second,
+)
 from onceflow.decisions.event_time.firing_order import FiringQueue
 from onceflow.decisions.upgrade.cutover import UpgradeStage
-from onceflow.engine.event_time.callbacks import CallbackArguments, CallbackRunner
-from onceflow.engine.event_time.due_rows import MORE_DUE_KEY, DueRows
-from onceflow.engine.stores.expiry import TimeSource
+from onceflow.engine.event_time.callbacks import (
+    WindowAndTimerCallbackRunner,
+    WindowOrTimerCallbackArgs,
+)
+from onceflow.engine.event_time.due_rows import MORE_DUE_KEY, DueEntryCollector
+from onceflow.engine.stores.expiry import ExpiryTimeSource
 from onceflow.engine.stores.stored_table import StoredTable
 from onceflow.environment import env
 from onceflow.limits import EXPIRED_ROWS_PER_EPOCH
@@ -45,7 +52,9 @@ if TYPE_CHECKING:
     from onceflow.engine.stores.task import Task
 
 
-async def close_due_entries(callbacks: CallbackRunner, watermarks: TaskWatermarks) -> None:
+async def close_due_entries(
+    callbacks: WindowAndTimerCallbackRunner, watermarks: TaskWatermarks
+) -> None:
     """Delete the entries that are due at this epoch's watermarks, and run their callbacks.
 
     Raises:
@@ -54,7 +63,7 @@ async def close_due_entries(callbacks: CallbackRunner, watermarks: TaskWatermark
     """
     expired = await _close_expired_windows(callbacks)
     timers = get_wall_clock_timers(callbacks.context, callbacks.state)
-    by_wall = _DueEntryCloser(list(_iter_due_wall_timers(timers, watermarks.wall_ms())))
+    by_wall = _DueWindowAndTimerCloser(list(_iter_due_wall_timers(timers, watermarks.wall_ms())))
     if by_wall.has_due_entries():
         await _close_due_entries_of_task(by_wall, callbacks, callbacks.call_count)
     if watermarks.closing is None:
@@ -66,15 +75,18 @@ async def close_due_entries(callbacks: CallbackRunner, watermarks: TaskWatermark
 
 
 async def _close_due_entries_of_all_tasks(
-    callbacks: CallbackRunner, watermarks: TaskWatermarks
+    callbacks: WindowAndTimerCallbackRunner, watermarks: TaskWatermarks
 ) -> None:
     called_before = callbacks.call_count
-    for task in watermarks.pending_tasks():
+    for task in watermarks.tasks_with_pending_watermarks():
         if callbacks.call_count > called_before and callbacks.is_out_of_time:
             # Searching this task would take longer than closing its windows.
             task.has_due_left = True
             continue
-        due, called = _DueEntryCloser(_collect_due_rows(watermarks, task)), callbacks.call_count
+        due, called = (
+            _DueWindowAndTimerCloser(_collect_due_rows(watermarks, task)),
+            callbacks.call_count,
+        )
         if due.has_due_entries() and await _close_due_entries_of_task(
             due, callbacks, called_before
         ):
@@ -86,10 +98,13 @@ async def _close_due_entries_of_all_tasks(
 
 
 def get_wall_clock_timers(context: WorkerContext, state: EventTimeStateView) -> list[StoredTable]:
-    """Return the wall-clock timer tables. In an upgrade, only the active version has any."""
+    """Return the tables of wall-clock timers.
+
+    During an upgrade, the list is empty unless this version is the active version.
+    """
     if context.upgrade.role.stage is not UpgradeStage.ACTIVE:
         return []
-    return [each for each in state.list_tables() if each.kind.time_source is TimeSource.WALL]
+    return [each for each in state.list_tables() if each.kind.time_source is ExpiryTimeSource.WALL]
 
 
 def is_wall_clock_timer_due(timers: Iterable[StoredTable], wall_ms: int) -> bool:
@@ -102,7 +117,9 @@ def is_wall_clock_timer_due(timers: Iterable[StoredTable], wall_ms: int) -> bool
     return False
 
 
-def _iter_due_wall_timers(tables: Iterable[StoredTable], wall_ms: int) -> Iterator[DueRows]:
+def _iter_due_wall_timers(
+    tables: Iterable[StoredTable], wall_ms: int
+) -> Iterator[DueEntryCollector]:
     """Yield the timers that are due by the wall clock, per partition."""
     for table in tables:
         if table.kind.due is not None:
@@ -110,29 +127,33 @@ def _iter_due_wall_timers(tables: Iterable[StoredTable], wall_ms: int) -> Iterat
                 yield table.kind.due(table, part, wall_ms)
 
 
-async def _close_expired_windows(callbacks: CallbackRunner) -> list[_DueEntryCloser]:
+async def _close_expired_windows(
+    callbacks: WindowAndTimerCallbackRunner,
+) -> list[_DueWindowAndTimerCloser]:
     """Close the expired windows of tables with ``expires=``. The caller must call ``finish`` on the
     returned objects after all callbacks have run.
     """
-    found: list[_DueEntryCloser] = []
+    found: list[_DueWindowAndTimerCloser] = []
     if callbacks.context.is_rescale_moving_state:
         return found
-    for table in callbacks.context.exclude_frozen_tables(callbacks.state.list_tables()):
+    for table in callbacks.context.exclude_read_only_tables(callbacks.state.list_tables()):
         for part in (
-            list(table.parts.values()) if table.kind.time_source is TimeSource.PARTITION else ()
+            list(table.parts.values())
+            if table.kind.time_source is ExpiryTimeSource.PARTITION
+            else ()
         ):
             if part.newest_ms is None:
                 part.expiry.backlog = False  # An abort has emptied the table.
             if not part.is_dirty or part.newest_ms is None or table.kind.due is None:
                 continue
-            due = _DueEntryCloser([table.kind.due(table, part, part.newest_ms)])
+            due = _DueWindowAndTimerCloser([table.kind.due(table, part, part.newest_ms)])
             if due.has_due_entries():
                 found.append(due)
                 await due.close_all(callbacks, 0)
     return found
 
 
-def _collect_due_rows(watermarks: TaskWatermarks, task: Task) -> list[DueRows]:
+def _collect_due_rows(watermarks: TaskWatermarks, task: Task) -> list[DueEntryCollector]:
     """Return the due rows of each table of a task. Aggregates are left out, because they close
     their own windows.
     """
@@ -145,10 +166,10 @@ def _collect_due_rows(watermarks: TaskWatermarks, task: Task) -> list[DueRows]:
     ]
 
 
-class _DueEntryCloser:
-    """Closes the due entries of several table partitions in firing order."""
+class _DueWindowAndTimerCloser:
+    """Closes the due windows and timers of several table partitions, in time order."""
 
-    def __init__(self, parts: Sequence[DueRows]) -> None:
+    def __init__(self, parts: Sequence[DueEntryCollector]) -> None:
         self.queue = FiringQueue([each.entries for each in parts])
         self.next_position = self.queue.peek_next()
         self._parts = parts
@@ -161,7 +182,7 @@ class _DueEntryCloser:
         """Return whether any partition has a due index entry."""
         return any(each.index_entries for each in self._parts)
 
-    async def close_next(self, callbacks: CallbackRunner) -> bool:
+    async def close_next_due_entry(self, callbacks: WindowAndTimerCallbackRunner) -> bool:
         """Delete the next due entry and run its callback. Return whether there was one."""
         if self.next_position is None:
             return False
@@ -179,12 +200,15 @@ class _DueEntryCloser:
         return True
 
     async def _run_callback(
-        self, callbacks: CallbackRunner, due_rows: DueRows, arguments: CallbackArguments
+        self,
+        callbacks: WindowAndTimerCallbackRunner,
+        due_rows: DueEntryCollector,
+        arguments: WindowOrTimerCallbackArgs,
     ) -> None:
         queue, parts = self.queue, self._parts
         if queue.now != self._last_position:
             self._last_position = queue.now
-            self._watermarks_ms = queue.callback_watermarks_ms()
+            self._watermarks_ms = queue.get_watermarks_during_callback_ms()
             for each, watermark_ms in zip(parts, self._watermarks_ms, strict=True):
                 each.part.set_watermark(min(watermark_ms, each.watermark_ms))
         await callbacks.run_callback(
@@ -193,16 +217,17 @@ class _DueEntryCloser:
         for each, watermark_ms in zip(parts, self._watermarks_ms, strict=True):
             each.requeue_written_rows(watermark_ms)
 
-    async def close_all(self, callbacks: CallbackRunner, called_before: int) -> None:
-        """Close due entries until none are left or the epoch's count or time limit is reached.
+    async def close_all(self, callbacks: WindowAndTimerCallbackRunner, called_before: int) -> None:
+        """Close due windows and timers until none are left or a limit is reached.
 
-        The time limit applies only once at least one callback has run beyond the first
-        ``called_before``, which belonged to other tables. This minimum is shared by all tasks.
+        An epoch has a count limit and a time limit. ``called_before`` is the number of callbacks
+        that have already run for other tables. At least one more callback runs before the time
+        limit applies. This minimum of one callback is for all tasks together.
         """
         for _ in range(env.limit("due_rows", EXPIRED_ROWS_PER_EPOCH)):
             if callbacks.call_count > called_before and callbacks.is_out_of_time:
                 break
-            if not await self.close_next(callbacks):
+            if not await self.close_next_due_entry(callbacks):
                 break
 
     def set_overdue_timer_firing_time(self, watermark_ms: int) -> None:
@@ -214,13 +239,15 @@ class _DueEntryCloser:
 
     def finish(
         self,
-        callbacks: CallbackRunner,
+        callbacks: WindowAndTimerCallbackRunner,
         committed: Callable[[StoredTable], int | None] | None = None,
     ) -> bool:
         """Leave the remaining rows to the next epoch. Return whether a backlog remains."""
         position = self.queue.peek_next()
         is_left = self._has_more_stored or position is not None
-        for each, late_ms in zip(self._parts, self.queue.callback_watermarks_ms(), strict=True):
+        for each, late_ms in zip(
+            self._parts, self.queue.get_watermarks_during_callback_ms(), strict=True
+        ):
             each.finish(is_left=is_left)
             watermark_ms = None if committed is None else committed(each.table)
             if each.closed_count:
@@ -235,14 +262,14 @@ class _DueEntryCloser:
             )
             if watermark_ms is not None:
                 # Rows due after the watermark may be written into the range already scanned.
-                each.part.expiry.resume_at(each.part.horizon_key(watermark_ms))
+                each.part.expiry.resume_next_scan_at(each.part.horizon_key(watermark_ms))
                 is_due = position is not None and position.due_ms <= watermark_ms
                 each.part.expiry.backlog = self._has_more_stored or is_due
         return any(each.part.expiry.backlog for each in self._parts)
 
 
 async def _close_due_entries_of_task(
-    due: _DueEntryCloser, callbacks: CallbackRunner, called_before: int
+    due: _DueWindowAndTimerCloser, callbacks: WindowAndTimerCallbackRunner, called_before: int
 ) -> bool:
     """Close the due rows of one task; return whether some are left for the next epoch."""
     await due.close_all(callbacks, called_before)
@@ -250,12 +277,14 @@ async def _close_due_entries_of_task(
 
 
 async def _close_entries_at_end_of_input(
-    closing: ClosingTarget, callbacks: CallbackRunner, watermarks: TaskWatermarks
+    closing: WindowClosingTargetWatermark,
+    callbacks: WindowAndTimerCallbackRunner,
+    watermarks: TaskWatermarks,
 ) -> None:
     """Close the rows that remain at the end of a bounded run, up to this epoch's limits."""
     due = {
-        task: _DueEntryCloser(_collect_due_rows(watermarks, task))
-        for task in watermarks.pending_tasks()
+        task: _DueWindowAndTimerCloser(_collect_due_rows(watermarks, task))
+        for task in watermarks.tasks_with_pending_watermarks()
     }
     closing.until_ms = max(closing.until_ms, watermarks.max_read_watermark_ms)
     watermarks.cap_watermarks(
@@ -267,7 +296,9 @@ async def _close_entries_at_end_of_input(
 
 
 async def _close_entries_in_time_order(
-    tasks: Sequence[_DueEntryCloser], closing: ClosingTarget, callbacks: CallbackRunner
+    tasks: Sequence[_DueWindowAndTimerCloser],
+    closing: WindowClosingTargetWatermark,
+    callbacks: WindowAndTimerCallbackRunner,
 ) -> int:
     """Close the due entries of several tasks in time order. Return the watermark reached."""
     sender, called_before = callbacks.sender, callbacks.call_count
@@ -282,7 +313,7 @@ async def _close_entries_in_time_order(
         due.set_overdue_timer_firing_time(round_up_to_second(due_ms))
         if (
             callbacks.call_count > called_before and callbacks.is_out_of_time
-        ) or not await due.close_next(callbacks):
+        ) or not await due.close_next_due_entry(callbacks):
             return due_ms
         closing.limit_after_callback(due_ms, sender.produced)
         until_ms = min(until_ms, closing.until_ms, due.queue.complete_until_ms())

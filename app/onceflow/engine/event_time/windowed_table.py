@@ -19,21 +19,30 @@ from faust.types import EventT
 from faust.utils import iso8601
 from mode.utils.times import want_seconds
 
-from onceflow.columns.timestamps import PLAUSIBLE_UNTIL_MS, is_long_number, parse_timestamp_ms
+from onceflow.columns.timestamps import (
+    PLAUSIBLE_UNTIL_MS,
+    is_long_numeric_string,
+    parse_timestamp_ms,
+)
 from onceflow.decisions.event_time.grace_period import ExpiringWindows
-from onceflow.engine.event_time.callbacks import CallbackArguments
-from onceflow.engine.event_time.due_rows import MORE_DUE_KEY, DueWindows
-from onceflow.engine.execution.engine_loop import WrongThread
+from onceflow.engine.event_time.callbacks import WindowOrTimerCallbackArgs
+from onceflow.engine.event_time.due_rows import MORE_DUE_KEY, ClosedWindowCollector
+from onceflow.engine.execution.engine_loop import WrongThreadError
 from onceflow.engine.execution.event import RecordEvent, get_current_ref
-from onceflow.engine.stores.expiry import TimeSource
-from onceflow.engine.stores.query_lookup import WrapperLookupMixin
-from onceflow.engine.stores.stored_table import StoredTable, TableKind
-from onceflow.engine.stores.table_cell import ABSENT, TableCell
-from onceflow.engine.stores.table_codec import PlainTableCodec
+from onceflow.engine.stores.expiry import ExpiryTimeSource
+from onceflow.engine.stores.query_lookup import WindowWrapperLookupMixin
+from onceflow.engine.stores.stored_table import StoredTable, TableKindBehavior
+from onceflow.engine.stores.table_cell import ABSENT, TableCacheEntry
+from onceflow.engine.stores.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.table_partition import KeyConflict, TablePartition
 from onceflow.errors import DeserializationError
-from onceflow.state.keys import AFTER_WINDOWS_KEY, split_window_key, to_changelog_key, window_key
-from onceflow.state.restore import KeyLayout
+from onceflow.state.keys import (
+    AFTER_WINDOWS_KEY,
+    build_window_store_key,
+    split_window_key,
+    to_changelog_key,
+)
+from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.set_rows import BYTES_REPR_PREFIXES
 
 if TYPE_CHECKING:
@@ -61,7 +70,7 @@ class WindowedCodec:
 
     def __init__(
         self,
-        plain: PlainTableCodec,
+        plain: UnwindowedTableCodec,
         encode: Callable[[Any], bytes] | None = None,
         decode: Callable[[bytes], Any] | None = None,
     ) -> None:
@@ -83,13 +92,13 @@ class WindowedCodec:
     def store_key(self, key: Any) -> bytes:
         """Return the store key: the window's bounds, followed by the key as JSON."""
         inner, (start_s, end_s) = key
-        return window_key(self.encode_inner_key(inner), start_s, end_s)
+        return build_window_store_key(self.encode_inner_key(inner), start_s, end_s)
 
     def legacy_key(self, key: Any) -> bytes | None:
         """Return the store key that earlier versions wrote for a bytes key; otherwise None."""
         inner, (start_s, end_s) = key
         former = self._plain.legacy_inner_key(inner)
-        return None if former is None else window_key(former, start_s, end_s)
+        return None if former is None else build_window_store_key(former, start_s, end_s)
 
     def key_type_hint(self, key: Any) -> bytes:
         """Return the type hint for a key that JSON does not round-trip. Bytes keys need none."""
@@ -105,15 +114,19 @@ class WindowedCodec:
         return self._plain.decode_inner_key(parts.inner, row), (parts.start_s, parts.end_s)
 
 
-WINDOWED_KIND: Final = TableKind(codec=WindowedCodec, layout=KeyLayout.WINDOWED)
-"""The table kind with one value per key and window, retained forever."""
+WINDOWED_KIND: Final = TableKindBehavior(codec=WindowedCodec, layout=StoreKeyLayout.WINDOWED)
+"""The `TableKindBehavior` of a windowed table whose windows are never deleted."""
 
-CLOSING_WINDOWED_KIND: Final = WINDOWED_KIND._replace(time_source=TimeSource.TASK, due=DueWindows)
-"""The table kind whose windows close permanently, as `TableKind.grace` specifies."""
+CLOSING_WINDOWED_KIND: Final = WINDOWED_KIND._replace(
+    time_source=ExpiryTimeSource.TASK, due=ClosedWindowCollector
+)
+"""The `TableKindBehavior` of a windowed table whose windows close permanently after a grace period
+(`TableKindBehavior.grace`).
+"""
 
 
-def with_window_expiry(kind: TableKind, windows: HoppingWindows) -> TableKind:
-    """Return a kind of windows that are deleted some time after their end (``expires=``).
+def with_window_expiry(kind: TableKindBehavior, windows: HoppingWindows) -> TableKindBehavior:
+    """Return a copy of a `TableKindBehavior` whose windows expire after their end (``expires=``).
 
     Expiry follows the newest record of the partition. A late record recreates its window.
     """
@@ -130,16 +143,19 @@ def with_window_expiry(kind: TableKind, windows: HoppingWindows) -> TableKind:
         return made
 
     return kind._replace(
-        part=create_partition, time_source=TimeSource.PARTITION, grace=grace, due=DueExpiredWindows
+        part=create_partition,
+        time_source=ExpiryTimeSource.PARTITION,
+        grace=grace,
+        due=DueExpiredWindows,
     )
 
 
-class DueExpiredWindows(DueWindows):
+class DueExpiredWindows(ClosedWindowCollector):
     """The windows of one partition that have expired."""
 
     table: StoredTable
 
-    def callback_time_ms(self, arguments: CallbackArguments) -> int:
+    def callback_time_ms(self, arguments: WindowOrTimerCallbackArgs) -> int:
         """Return the time of the partition's newest record."""
         del arguments
         return self.watermark_ms
@@ -187,7 +203,7 @@ class WindowSet(FaustWindowSet):
         panes: the partition's pane cache at that time. It is replaced when cells are evicted.
     """
 
-    cell: TableCell | None = None
+    cell: TableCacheEntry | None = None
 
     def __init__(self, key: Any, table: Any, wrapper: Any, event: Any = None) -> None:
         del table  # the wrapper has it
@@ -232,7 +248,7 @@ class WindowSet(FaustWindowSet):
         table: Any = wrapper.table
         try:
             part: TablePartition = table.part_for_write()
-        except WrongThread as wrong:
+        except WrongThreadError as wrong:
             return wrong.loop.call(self.apply, op, value, event)
         record: Any = event or self.event
         if wrapper.is_by_record and record.__class__ is RecordEvent:
@@ -261,7 +277,7 @@ class WindowSet(FaustWindowSet):
     def now(self) -> Any:
         """Return the value of the window at the current wall-clock time."""
         table: Any = self.table
-        return self._value_at(table._relative_now())  # noqa: SLF001 - Faust's own
+        return self._get_value_at_time(table._relative_now())  # noqa: SLF001 - Faust's own
 
     def value(self, event: Any = None) -> Any:
         """Return the value of the record's window.
@@ -272,7 +288,7 @@ class WindowSet(FaustWindowSet):
             event: The record whose time selects the window. None uses the current record.
         """
         wrapper: Any = self.wrapper
-        return self._value_at(wrapper.get_timestamp(event or self.event))
+        return self._get_value_at_time(wrapper.get_timestamp(event or self.event))
 
     def current(self, event: Any = None) -> Any:
         """Return the value of the window at the record's timestamp, ignoring `relative_to_*`.
@@ -286,7 +302,7 @@ class WindowSet(FaustWindowSet):
             if value is not ABSENT:
                 return value
         table: Any = self.table
-        return self._value_at(table._relative_event(event or self.event))  # noqa: SLF001 - Faust's own
+        return self._get_value_at_time(table._relative_event(event or self.event))  # noqa: SLF001 - Faust's own
 
     def delta(self, d: Any, event: Any = None) -> Any:
         """Return the value of an earlier window, if that window is still stored.
@@ -296,16 +312,16 @@ class WindowSet(FaustWindowSet):
             event: The record whose time is the starting point. None uses the current record.
         """
         wrapper: Any = self.wrapper
-        return self._value_at(wrapper.get_timestamp(event or self.event) - want_seconds(d))
+        return self._get_value_at_time(wrapper.get_timestamp(event or self.event) - want_seconds(d))
 
-    def _value_at(self, timestamp: float) -> Any:
+    def _get_value_at_time(self, timestamp: float) -> Any:
         table: Any = self.table
         wrapper: Any = self.wrapper
         key = self.key
         try:
             part: TablePartition | None = table.part_for_read() if wrapper.is_tumbling else None
-        except WrongThread as wrong:
-            return wrong.loop.call(self._value_at, timestamp)
+        except WrongThreadError as wrong:
+            return wrong.loop.call(self._get_value_at_time, timestamp)
         if part is not None:
             cell = wrapper.cell_to_read(part, key, timestamp)
             value = cell.value if cell.fresh else part.decode_cell(cell)
@@ -315,7 +331,7 @@ class WindowSet(FaustWindowSet):
         return table[place]
 
 
-class WindowWrapper(WrapperLookupMixin, FaustWindowWrapper):
+class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
     """A windowed table. `Table.tumbling` and `Table.hopping` return it.
 
     `table[key]` returns a `WindowSet`. `table[key] += value` and `table[key] = value` update every
@@ -378,7 +394,7 @@ class WindowWrapper(WrapperLookupMixin, FaustWindowWrapper):
             self._ranges[pane] = ranges
         return ranges
 
-    def cell_to_read(self, part: TablePartition, key: Any, timestamp: float) -> TableCell:
+    def cell_to_read(self, part: TablePartition, key: Any, timestamp: float) -> TableCacheEntry:
         """Return the cached entry of a key in the tumbling window that contains ``timestamp``."""
         if key.__class__ is str:
             try:
@@ -387,7 +403,9 @@ class WindowWrapper(WrapperLookupMixin, FaustWindowWrapper):
                 pass  # A read with a key's string form still finds its entry.
         return part.cell_to_read((key, self.find_windows(timestamp)[0]))
 
-    def get_window_cells(self, part: TablePartition, key: Any, timestamp: float) -> list[TableCell]:
+    def get_window_cells(
+        self, part: TablePartition, key: Any, timestamp: float
+    ) -> list[TableCacheEntry]:
         """Return the cached entries of a key in all windows that contain ``timestamp``, oldest
         first.
         """
@@ -405,7 +423,10 @@ class WindowWrapper(WrapperLookupMixin, FaustWindowWrapper):
         return cells
 
     def find_latest_window(self, timestamp: float) -> tuple[float, float]:
-        """Return the newest window that contains ``timestamp``, or else the last one before."""
+        """Return the newest window that contains ``timestamp``.
+
+        If no window contains ``timestamp``, return the last window before it.
+        """
         ranges = self.find_windows(timestamp)
         return ranges[-1] if ranges else self._windows.find_latest_window(timestamp)
 
@@ -455,7 +476,7 @@ class WindowWrapper(WrapperLookupMixin, FaustWindowWrapper):
         table: Any = self.table
         try:
             part = table.part_for_write()
-        except WrongThread as wrong:
+        except WrongThreadError as wrong:
             wrong.loop.call(self.__setitem__, key, value)
             return
         self.on_set_key(key, value)
@@ -465,20 +486,20 @@ class WindowWrapper(WrapperLookupMixin, FaustWindowWrapper):
         part.stream_time = max(part.stream_time, timestamp)
 
     def _items(self, event: Any = None) -> Iterator[tuple[Any, Any]]:
-        return self._items_at(self.get_timestamp(event))
+        return self._iter_items_at_time(self.get_timestamp(event))
 
     def _items_now(self) -> Iterator[tuple[Any, Any]]:
         table: Any = self.table
-        return self._items_at(table._relative_now())  # noqa: SLF001 - Faust's own
+        return self._iter_items_at_time(table._relative_now())  # noqa: SLF001 - Faust's own
 
     def _items_current(self, event: Any = None) -> Iterator[tuple[Any, Any]]:
         table: Any = self.table
-        return self._items_at(table._relative_event(event))  # noqa: SLF001 - Faust's own
+        return self._iter_items_at_time(table._relative_event(event))  # noqa: SLF001 - Faust's own
 
     def _items_delta(self, d: Any, event: Any = None) -> Iterator[tuple[Any, Any]]:
-        return self._items_at(self.get_timestamp(event) - want_seconds(d))
+        return self._iter_items_at_time(self.get_timestamp(event) - want_seconds(d))
 
-    def _items_at(self, timestamp: float) -> Iterator[tuple[Any, Any]]:
+    def _iter_items_at_time(self, timestamp: float) -> Iterator[tuple[Any, Any]]:
         """Iterate over all keys of the index, with their values in one window."""
         table: Any = self.table
         window = self.find_latest_window(timestamp)
@@ -494,7 +515,7 @@ def to_unix_seconds(value: Any) -> float:
     """
     if value.__class__ is bool:
         return math.nan
-    if isinstance(value, str) and is_long_number(value):
+    if isinstance(value, str) and is_long_numeric_string(value):
         return parse_timestamp_ms(value) / 1000
     found = iso8601.parse(value) if isinstance(value, str) else value
     if isinstance(found, datetime):

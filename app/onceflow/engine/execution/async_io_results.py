@@ -50,7 +50,7 @@ class AsyncCallResult:
         """The pickled value as of its first delivery, or empty bytes if it cannot be pickled."""
         self.size_bytes = size_bytes
 
-    def get_original(self) -> Any:
+    def get_unmodified_value(self) -> Any:
         """Return the value, undoing any changes that an earlier attempt made to it."""
         value = self._value
         if value.__class__ in _IMMUTABLE_TYPES:
@@ -63,7 +63,7 @@ class AsyncCallResult:
 
     @property
     def is_unrestorable(self) -> bool:
-        """Whether the agent has received a value of which no copy could be pickled.
+        """Whether the agent has received the value, and the value could not be pickled.
 
         The agent may have changed it, so a retry needs a new call.
         """
@@ -86,8 +86,8 @@ class PartitionAsyncCalls:
     Fields:
         pending: records whose calls have not completed, by offset.
         results: the results of uncommitted records, by offset.
-        stop: the offset at which the worker stops once all earlier records are committed, and the
-            error message.
+        stop: an offset and an error message. The worker stops with that error once all records
+            before the offset are committed.
     """
 
     pending: dict[int, PendingAsyncCall] = field(default_factory=dict[int, PendingAsyncCall])

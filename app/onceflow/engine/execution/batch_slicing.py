@@ -1,4 +1,4 @@
-"""Splits, slices and filters runs of records."""
+"""Splits, slices and filters a `RecordRun` (consecutive records of one partition)."""
 
 from __future__ import annotations
 
@@ -7,16 +7,24 @@ from itertools import compress
 from onceflow.kafka.records import RecordRun, total_size_bytes
 
 
-def split_run(run: RecordRun, index: int) -> tuple[RecordRun, RecordRun | None]:
-    """Return the first ``index`` records of a run, and the rest or None."""
+def split_record_run(run: RecordRun, index: int) -> tuple[RecordRun, RecordRun | None]:
+    """Split consecutive records into the first ``index`` records and the remainder.
+
+    The remainder is None if it would be empty.
+    """
     if index >= len(run):
         return run, None
-    first = slice_run(run, 0, index)
-    return first, slice_run(run, index, len(run), run.size_bytes - first.size_bytes)
+    first = slice_record_run(run, 0, index)
+    return first, slice_record_run(run, index, len(run), run.size_bytes - first.size_bytes)
 
 
-def slice_run(run: RecordRun, start: int, stop: int, size_bytes: int | None = None) -> RecordRun:
-    """Return a slice of a run. ``size_bytes`` is computed if it is not given."""
+def slice_record_run(
+    run: RecordRun, start: int, stop: int, size_bytes: int | None = None
+) -> RecordRun:
+    """Return the records from ``start`` to ``stop`` as a new `RecordRun`.
+
+    ``size_bytes`` is computed if it is not given.
+    """
     keys, values = run.keys[start:stop], run.values[start:stop]
     headers = run.headers[start:stop] if run.headers is not None else None
     if size_bytes is None:
@@ -36,8 +44,8 @@ def slice_run(run: RecordRun, start: int, stop: int, size_bytes: int | None = No
     return part
 
 
-def filter_run(run: RecordRun, mask: list[bool]) -> RecordRun:
-    """Return a run of the records that the mask selects, with their Kafka timestamps."""
+def filter_record_run(run: RecordRun, mask: list[bool]) -> RecordRun:
+    """Return a `RecordRun` of the records that ``mask`` selects, with Kafka's timestamps."""
     return RecordRun(
         run.partition,
         [*compress(run.offsets, mask)],

@@ -7,39 +7,45 @@ from typing import Any
 from faust import Event
 from faust.types import AppT, Message
 
-from onceflow.engine.execution.effect_admission import CHANNEL_PUT, admit_effect
+from onceflow.engine.execution.effect_admission import CHANNEL_PUT, admit_send_or_write
 from onceflow.engine.execution.event import RecordEvent, current_event_ref
-from onceflow.engine.execution.gate import EpochAbortFlag, gate_of
-from onceflow.engine.execution.timestamp_propagation import InheritedTime
+from onceflow.engine.execution.gate import EpochAbortFlag, get_delivery_gate
+from onceflow.engine.execution.timestamp_propagation import InheritedEventTime
 
 _NO_GENERATION = -2
 
 
 class ChannelEvent(Event):
-    """A value on an in-memory channel, tied to the epoch of the record that put it there.
+    """An event on an in-memory channel.
 
-    After an abort, the reprocessed record puts the value again. So this value is dropped, or, if an
-    agent already has it, the resulting sends are.
+    The event belongs to the epoch of the input record that put it on the channel. If that epoch
+    aborts, the input record is reprocessed and puts a new event on the channel. The old event is
+    therefore dropped. If an agent has already received the old event, the agent's sends for it are
+    dropped.
     """
 
     def __init__(self, app: AppT, key: Any, value: Any, headers: Any, message: Message) -> None:
         self.abort_flag: EpochAbortFlag | None = None
-        if message.timestamp.__class__ is InheritedTime:
+        if message.timestamp.__class__ is InheritedEventTime:
             message.timestamp = float(message.timestamp)  # JSON encoders refuse subclasses.
         super().__init__(app, key, value, headers, message)
         reference = current_event_ref.get(None)
         event = reference() if reference is not None else None
         if type(event) is RecordEvent:
-            gate = gate_of(event.app)
+            gate = get_delivery_gate(event.app)
             if event.live and event.batch.attempt_id is gate.attempt_id:
-                admit_effect(gate, event, CHANNEL_PUT, app.conf.id)
+                admit_send_or_write(gate, event, CHANNEL_PUT, app.conf.id)
             self.abort_flag = gate.abort_flag
         elif type(event) is ChannelEvent:
             self.abort_flag = event.abort_flag
 
     @property
     def message(self) -> Message:
-        """Return Faust's message, with an invalid generation if the value must be skipped."""
+        """Return Faust's message object.
+
+        If the event's epoch was aborted, the message has an invalid generation id, so that Faust
+        skips it.
+        """
         if self.abort_flag is not None and self.abort_flag.is_aborted:
             self._message.generation_id = _NO_GENERATION
         return self._message

@@ -1,4 +1,4 @@
-"""The one entry point for the effects of a record: `admit_effect`.
+"""The one entry point for the effects of a record: `admit_send_or_write`.
 
 Sends, table writes, timers, aggregates, sink rows, late records and dead letters all call it before
 they change the open epoch. It rejects an effect that would land in another transaction than the
@@ -14,12 +14,12 @@ from collections.abc import Callable
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final
 
-from onceflow.engine.execution.engine_loop import WrongThread
+from onceflow.engine.execution.engine_loop import WrongThreadError
 from onceflow.errors import OnceflowError, OutsideRecord, StaleAttempt
 
 if TYPE_CHECKING:
     from onceflow.engine.execution.event import RecordEvent
-    from onceflow.engine.execution.gate import Gate
+    from onceflow.engine.execution.gate import RecordDeliveryGate
     from onceflow.engine.execution.savepoints import Savepoint
 
 SEND: Final = "A send to topic"
@@ -31,8 +31,8 @@ CHANNEL_PUT: Final = "A value for an in-memory channel of"
 """The kinds of effect, worded as the subject of an error message."""
 
 
-def admit_effect(
-    gate: Gate,
+def admit_send_or_write(
+    gate: RecordDeliveryGate,
     record: RecordEvent | None,
     kind: str,
     name: str,
@@ -43,7 +43,7 @@ def admit_effect(
 
     By default only an abort can take the effect back. There are two exceptions: an effect with a
     savepoint (see `savepoints`), and rows for two-phase sinks, which stay in memory until the
-    commit and are dropped if their record is in `Gate.excluded_records`.
+    commit and are dropped if their record is in `RecordDeliveryGate.excluded_records`.
 
     Args:
         gate: the gate of the application that owns the topic, table or sink.
@@ -57,11 +57,11 @@ def admit_effect(
     Raises:
         OutsideRecord: the record is finished, or belongs to another application.
         StaleAttempt: the record will be processed again, so the effect is dropped.
-        WrongThread: the caller is not on the worker's event loop.
+        WrongThreadError: the caller is not on the worker's event loop.
     """
     # A send has been moved to the worker's loop before it gets here.
     if kind is not SEND and get_ident() != gate.loop.thread_id and gate.loop.is_other_thread:
-        raise WrongThread(f"{kind} {name}", gate.loop)
+        raise WrongThreadError(f"{kind} {name}", gate.loop)
     if gate.is_committing or (
         record is not None and not (record.live and record.batch.attempt_id is gate.attempt_id)
     ):
@@ -71,12 +71,14 @@ def admit_effect(
         record.has_effects = (
             undo is None
             or savepoint_of is None
-            or undo.prepare_effect(record, target, savepoint_of)
+            or undo.take_savepoint_before_write(record, target, savepoint_of)
         )
 
 
-def _build_rejection_error(gate: Gate, record: RecordEvent | None, effect: str) -> OnceflowError:
-    """Return the error for an effect that `admit_effect` rejects."""
+def _build_rejection_error(
+    gate: RecordDeliveryGate, record: RecordEvent | None, effect: str
+) -> OnceflowError:
+    """Return the error for an effect that `admit_send_or_write` rejects."""
     if record is not None and not record.live:
         return OutsideRecord(
             f"{effect} happened after its input record had finished processing, for example in a "
@@ -88,10 +90,10 @@ def _build_rejection_error(gate: Gate, record: RecordEvent | None, effect: str) 
             f"{effect} belongs to a transaction that was aborted. It was discarded, and the record "
             "will be reprocessed. No action is needed."
         )
-    return reject_outside_transaction(gate, effect)
+    return reject_write_outside_transaction(gate, effect)
 
 
-def reject_outside_transaction(gate: Gate, effect: str) -> StaleAttempt:
+def reject_write_outside_transaction(gate: RecordDeliveryGate, effect: str) -> StaleAttempt:
     """Return the error for a send or write that happened while no transaction was open.
 
     The current attempt can no longer commit.
@@ -104,7 +106,7 @@ def reject_outside_transaction(gate: Gate, effect: str) -> StaleAttempt:
     return error
 
 
-def mark_attempt_uncommittable(gate: Gate, error: BaseException) -> None:
+def mark_attempt_uncommittable(gate: RecordDeliveryGate, error: BaseException) -> None:
     """Prevent the current attempt from committing, because a send or write was lost.
 
     This takes effect even if the agent catches the error.

@@ -34,10 +34,10 @@ The loop may be blocked by code that waits for the calling thread. The limit is 
 _EXHAUSTED: Final = object()
 
 
-class WrongThread(OutsideRecord):
+class WrongThreadError(OutsideRecord):
     """Another thread tried to access engine state. Repeat the call with `loop.call`."""
 
-    def __init__(self, operation: str, loop: EngineLoop) -> None:
+    def __init__(self, operation: str, loop: WorkerEventLoop) -> None:
         super().__init__(
             f"{operation} was attempted from another thread than that of the worker's event loop. "
             "It had no effect. Return the data from the thread, and do this in the agent."
@@ -45,9 +45,9 @@ class WrongThread(OutsideRecord):
         self.loop = loop
 
 
-def from_any_thread(method: Callable[P, T]) -> Callable[P, T]:
-    """Decorate a method so that it is retried on the worker's loop after `WrongThread`. The method
-    must raise that error before it has any effect.
+def callable_from_any_thread(method: Callable[P, T]) -> Callable[P, T]:
+    """Decorate a method so that it is retried on the worker's loop after `WrongThreadError`. The
+    method must raise that error before it has any effect.
 
     Methods that run for every record catch the error themselves, which costs nothing.
     """
@@ -56,14 +56,16 @@ def from_any_thread(method: Callable[P, T]) -> Callable[P, T]:
     def call(*args: P.args, **options: P.kwargs) -> T:
         try:
             return method(*args, **options)
-        except WrongThread as wrong:
+        except WrongThreadError as wrong:
             return wrong.loop.call(method, *args, **options)
 
     return call
 
 
 class _CrossThreadFuture(Future[Any]):
-    """The thread-safe future of a call. It is running once the worker's loop starts the call.
+    """A thread-safe future for a call that another thread makes into the worker's loop.
+
+    The future counts as running once the worker's loop has started the call.
 
     Fields:
         source: the task or future on the worker's loop that provides the result.
@@ -72,7 +74,7 @@ class _CrossThreadFuture(Future[Any]):
     source: asyncio.Future[Any] | None = None
 
 
-class EngineLoop:
+class WorkerEventLoop:
     """The event loop on which a worker runs.
 
     Fields:
@@ -128,17 +130,18 @@ class EngineLoop:
         If the result is a future, as for a send, the caller gets a future for its own loop.
         """
         outcome = self._submit_call(partial(function, *args, **options), self._chain_call_future)
-        relayed = _RelayedFuture(self, outcome)
+        relayed = _CallerLoopFuture(self, outcome)
         timer = relayed.get_loop().call_later(START_S_MAX, relayed.fail_unless_started)
         try:
             result = await relayed
         finally:
             timer.cancel()
         return cast(
-            "T", _RelayedFuture(self, result) if isinstance(result, _CrossThreadFuture) else result
+            "T",
+            _CallerLoopFuture(self, result) if isinstance(result, _CrossThreadFuture) else result,
         )
 
-    async def iterate(self, values: AsyncIterator[T]) -> AsyncGenerator[T]:
+    async def iterate_on_loop(self, values: AsyncIterator[T]) -> AsyncGenerator[T]:
         """Yield the values of an iterator that has to be advanced on the worker's loop."""
         while (value := await self.run(anext, values, _EXHAUSTED)) is not _EXHAUSTED:
             yield cast("T", value)
@@ -152,7 +155,7 @@ class EngineLoop:
             asyncio.get_running_loop()
         except RuntimeError:
             return self.call(function)
-        return _RelayedFuture(self, self.call(lambda: self._wrap_future(function())))
+        return _CallerLoopFuture(self, self.call(lambda: self._wrap_future(function())))
 
     def post(self, callback: Callable[[], object]) -> bool:
         """Schedule a callback on the worker's loop; return False if that loop is closed."""
@@ -218,13 +221,14 @@ def _start_call(
         outcome.set_exception(error)
 
 
-class _RelayedFuture(asyncio.Future[Any]):
+class _CallerLoopFuture(asyncio.Future[Any]):
     """An asyncio future on the caller's loop that mirrors a `_CrossThreadFuture`.
 
-    Other loops can await it too, because ``async_to_sync`` and ``asyncio.run`` use one per call.
+    Any other event loop can await this future too. That is needed because ``async_to_sync`` and
+    ``asyncio.run`` create a new loop for each call.
     """
 
-    def __init__(self, engine: EngineLoop, outcome: _CrossThreadFuture) -> None:
+    def __init__(self, engine: WorkerEventLoop, outcome: _CrossThreadFuture) -> None:
         super().__init__(loop=asyncio.get_running_loop())
         self._engine = engine
         self._outcome = outcome
@@ -233,10 +237,10 @@ class _RelayedFuture(asyncio.Future[Any]):
     def __await__(self) -> Generator[Any, None, Any]:
         if self.done() or asyncio.get_running_loop() is self.get_loop():
             return super().__await__()
-        return _RelayedFuture(self._engine, self._outcome).__await__()
+        return _CallerLoopFuture(self._engine, self._outcome).__await__()
 
     def cancel(self, msg: Any = None) -> bool:
-        """Cancel the call, or withdraw the send, as on the worker's own loop."""
+        """Cancel the call or withdraw the send, as cancelling on the worker's loop would."""
         if not super().cancel(msg):
             return False
         if not self._outcome.cancel():

@@ -13,7 +13,7 @@ from onceflow.decisions.commit.state_machine import CommitStateMachine
 from onceflow.ids import CommitEpoch, Offset, Partition
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.gate import Gate
+    from onceflow.engine.execution.gate import RecordDeliveryGate
     from onceflow.engine.execution.input_partition import InputPartition
 
 
@@ -21,7 +21,7 @@ class EpochEnded(NamedTuple):
     """A commit epoch that has ended.
 
     Fields:
-        offsets: committed offset of every claimed partition.
+        offsets: the committed offset of every partition that this worker owns.
         inputs: the partitions with records that were not committed before.
     """
 
@@ -33,7 +33,8 @@ class EpochEnded(NamedTuple):
 class EpochListener:
     """A component that is notified when an epoch commits or aborts.
 
-    `Components._create_open_epoch` lists these components, in the order in which they are called.
+    `EngineComponents._create_open_epoch` lists these components, in the order in which they are
+    called.
     """
 
     def on_commit(self, ended: EpochEnded) -> None:
@@ -43,7 +44,7 @@ class EpochListener:
         """Called when the epoch is aborted; its records will be processed again."""
 
 
-class EpochInbox:
+class CommitEventInbox:
     """Queues events for the commit state machine, and exposes its state to other components.
 
     Fields:
@@ -58,7 +59,7 @@ class EpochInbox:
 
     def __init__(
         self,
-        gate: Gate,
+        gate: RecordDeliveryGate,
         fail: Callable[[BaseException | None], None],
         on_send_rejected: Callable[[BaseException], None],
     ) -> None:
@@ -85,7 +86,10 @@ class EpochInbox:
         self.awake.set()
 
     def spawn(self, job: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
-        """Run a job that posts its own result; an exception in it ends the worker."""
+        """Run a background job. The job must post its own result as an event.
+
+        If the job raises an exception, the worker stops.
+        """
         task: asyncio.Task[Any] = asyncio.ensure_future(job)
         self._jobs.add(task)
         task.add_done_callback(self._on_job_done)

@@ -1,4 +1,4 @@
-"""The events that agents get: views of single records over the columns of a run.
+"""The events that agents receive. Each event is a view of one record in a batch.
 
 Records travel through the engine as one `InFlightBatch`. An ordinary agent gets a `RecordEvent` for
 each, whose key, headers and message are made only when they are read.
@@ -17,15 +17,15 @@ from faust import Event
 from faust.events import USE_EXISTING_HEADERS, USE_EXISTING_KEY, USE_EXISTING_VALUE
 from faust.types import AppT, ChannelT, Message, RecordMetadata
 
-from onceflow.engine.execution.savepoints import UndoLog
+from onceflow.engine.execution.savepoints import RecordUndoLog
 from onceflow.engine.execution.stream_reader import (
-    FailureSuspects,
     InFlightBatch,
     StreamReader,
+    SuspectedFailureRecords,
     find_delivered_range,
 )
-from onceflow.engine.execution.subscription import Subscription, build_message
-from onceflow.engine.execution.timestamp_propagation import EVENT_TIME, InheritedTime
+from onceflow.engine.execution.subscription import SubscribedTopic, build_message
+from onceflow.engine.execution.timestamp_propagation import EVENT_TIME, InheritedEventTime
 from onceflow.engine.serde.key_codecs import KEY_HEADER
 from onceflow.errors import ConfigError
 
@@ -48,8 +48,10 @@ _NOT_INHERITED = (
     KEY_HEADER,
     EVENT_TIME,
 )
-"""The headers that output records do not inherit: those of request/reply, and those that describe
-the input record's own key and time.
+"""The headers that are not copied from an input record to its output records.
+
+These are the request/reply headers, and the headers that describe the input record's key and event
+time.
 """
 
 FILTERED = object()
@@ -78,8 +80,8 @@ class RecordEvent(Event):
     Internal:
         ``live`` is true until the agent asks for the next record: only until then can writes and
         sends be attributed to this one. If the record is skipped or dead-lettered earlier, it is
-        None until then. ``has_effects`` is set by `admit_effect`; see `is_untouched`, and
-        `UndoLog`.
+        None until then. ``has_effects`` is set by `admit_send_or_write`; see
+        `has_no_sends_or_writes`, and `RecordUndoLog`.
     """
 
     __slots__ = (
@@ -94,12 +96,14 @@ class RecordEvent(Event):
     )
 
     batch: InFlightBatch
-    channel: Subscription
-    has_effects: bool | UndoLog
+    channel: SubscribedTopic
+    has_effects: bool | RecordUndoLog
     index: int
     live: bool | None
 
-    def __init__(self, channel: Subscription, batch: InFlightBatch, index: int, value: Any) -> None:
+    def __init__(
+        self, channel: SubscribedTopic, batch: InFlightBatch, index: int, value: Any
+    ) -> None:
         # Runs for every record, so all other attributes are derived lazily.
         self.channel = channel
         self.batch = batch
@@ -162,7 +166,7 @@ class RecordEvent(Event):
         return self.live is False
 
     @property
-    def is_untouched(self) -> bool:
+    def has_no_sends_or_writes(self) -> bool:
         """Return whether nothing was sent or written for the record."""
         try:
             return not self.has_effects
@@ -257,7 +261,7 @@ class AheadEvent(RecordEvent):
     """The argument that declares the function, for error messages."""
 
     def __init__(
-        self, channel: Subscription, batch: InFlightBatch, index: int, offsets: list[int]
+        self, channel: SubscribedTopic, batch: InFlightBatch, index: int, offsets: list[int]
     ) -> None:
         super().__init__(channel, batch, index, None)
         self.live = False
@@ -283,7 +287,7 @@ class TimestampExtractorEvent(AheadEvent):
     given_as = "time="
 
 
-def check_effect_allowed(event: object, action: str) -> None:
+def check_send_or_write_allowed(event: object, action: str) -> None:
     """Raise `ConfigError` for a send or table write inside an ``ahead=`` or ``time=`` function."""
     if isinstance(event, AheadEvent):
         raise ConfigError(
@@ -294,12 +298,12 @@ def check_effect_allowed(event: object, action: str) -> None:
         )
 
 
-class RecordRef(ref[Event]):
+class CurrentRecordWeakRef(ref[Event]):
     """A weak reference to the record being processed, stored in a context variable.
 
     A child task inherits the context, and may outlive the record. The reference is then dead, but
-    its class still shows that there was a record. So the task's sends are not mistaken for those of
-    a timer.
+    its class still shows that the task was started for a record. The engine can therefore
+    distinguish the task's sends from a timer's sends.
     """
 
     __slots__ = ()
@@ -338,9 +342,9 @@ def track_unacknowledged(event: RecordEvent) -> None:
         event.ack()  # its reader never finishes a skipped or dead-lettered record
 
 
-def _get_inherited_time(event: RecordEvent) -> InheritedTime | None:
+def _get_inherited_time(event: RecordEvent) -> InheritedEventTime | None:
     at_ms = event.batch.run.event_times[event.index]
-    return InheritedTime(at_ms / 1000) if at_ms >= 0 else None
+    return InheritedEventTime(at_ms / 1000) if at_ms >= 0 else None
 
 
 def get_inherited_send_args(event: RecordEvent) -> dict[str, Any]:
@@ -359,14 +363,16 @@ def filter_inherited_headers(headers: Iterable[Any] | None) -> list[Any]:
     return [each for each in headers or () if each[0] not in _NOT_INHERITED]
 
 
-def identify_failure_suspects(record: RecordEvent, *readers: StreamReader) -> FailureSuspects:
+def identify_failure_suspects(
+    record: RecordEvent, *readers: StreamReader
+) -> SuspectedFailureRecords:
     """Return the agent that is processing a record, and the records that were delivered with it.
 
     ``readers`` are checked in addition to the current readers of the record's cursor.
     """
     cursor = record.channel.cursor
     culprits = find_delivered_range([*readers, *cursor.readers], record.batch, record.offset)
-    return FailureSuspects(cursor.owner, record.batch.attempt_id, culprits)
+    return SuspectedFailureRecords(cursor.owner, record.batch.attempt_id, culprits)
 
 
 def current_record() -> RecordEvent | None:

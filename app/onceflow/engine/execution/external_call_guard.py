@@ -1,10 +1,10 @@
 """Blocks the external calls of record-processing code in shadow mode, a replay or an audit.
 
 These records have been processed before, so their calls would be duplicates. The guard wraps the
-functions through which a call leaves the process, and identifies the caller by its context: that of
-a record, which tasks inherit, and which the guard passes on to threads. A blocked call stops the
-worker before the caller sees the error, so no handler and no error policy can turn it into a wrong
-result.
+functions through which a call leaves the process. It identifies the caller by the context variables
+of the current record. Tasks inherit that context, and the guard passes it on to threads. A blocked
+call stops the worker before the caller sees the error, so no handler and no error policy can turn
+it into a wrong result.
 
 The sandbox of `onceflow simulate` uses an audit hook instead. That would not do here: a hook does
 not see data that is sent over an open connection, and it cannot be removed when the version becomes
@@ -39,7 +39,7 @@ from onceflow.settings import SilentCalls
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.context import WorkerContext
-    from onceflow.engine.execution.engine_loop import EngineLoop
+    from onceflow.engine.execution.engine_loop import WorkerEventLoop
 
 log = EventLogger(__name__)
 
@@ -49,8 +49,11 @@ _EXEMPT_MODULES: Final = (
     *("opentelemetry.sdk.", "opentelemetry.exporter.", "sentry_sdk.transport."),
     *("sentry_sdk.worker.", "bdb.", "platform.", "ctypes.util.", "uuid."),
 )
-"""Modules whose calls are not effects of a record: onceflow's own clients, telemetry, the debugger,
-and parts of the standard library that run a program to describe the system."""
+"""Modules whose external calls are always allowed, because they are not a record's effects.
+
+These are onceflow's own clients, telemetry and the debugger. They also include the standard library
+modules that run a program to describe the system.
+"""
 
 _CALLING_MODULES: Final = ("onceflow.", "asyncio.events.", "asyncio.runners.")
 """The modules that call the application's code. The stack search stops at their frames."""
@@ -65,22 +68,22 @@ class ExternalCallGuard:
         stop: ends the run with an error; it is called on the worker's event loop.
     """
 
-    def __init__(self, context: WorkerContext, loop: EngineLoop) -> None:
+    def __init__(self, context: WorkerContext, loop: WorkerEventLoop) -> None:
         self.is_replay = False
         self.stop: Callable[[ConfigError], None] = context.fail
         self._context = context
         self._loop = loop
 
     @property
-    def _is_needed(self) -> bool:
+    def _should_block_calls(self) -> bool:
         # An inactive version processes nothing: calls that it still makes are for its own records.
         is_standby = self._context.upgrade.role.stage in {UpgradeStage.SHADOW, UpgradeStage.READY}
         is_repeating = is_standby or self.is_replay or has_name_suffix()
         return is_repeating and self._context.settings.silent_calls is SilentCalls.REFUSE
 
     def apply_role(self) -> None:
-        """Install or remove the guard, as the role of the application requires."""
-        if not self._is_needed:
+        """Install or remove the guard, depending on whether the app now reprocesses records."""
+        if not self._should_block_calls:
             self.close()
         elif self._context.app not in _guards:
             _guards[self._context.app] = self
@@ -100,13 +103,16 @@ class ExternalCallGuard:
             _wrappers.remove()
 
     def is_idle(self, agent: str) -> bool:
-        """Return whether an agent gets no records, so that it has no calls to repeat."""
+        """Return whether an agent receives no records because its version is in shadow mode.
+
+        Such an agent cannot repeat any external calls.
+        """
         upgrade = self._context.upgrade
         return upgrade.is_shadow and agent in upgrade.plan.idle_agents
 
     def check_call_allowed(self, agent: str, operation: str) -> None:
         """Stop the application and raise `ConfigError` if calls are blocked. Thread-safe."""
-        if not self._is_needed or self._context.upgrade.allows_calls:
+        if not self._should_block_calls or self._context.upgrade.allows_calls:
             return
         who = f"Agent {agent}" if agent else "The application"
         error = ConfigError(
@@ -142,7 +148,10 @@ def find_unguardable_drivers() -> list[str]:
 
 
 class _GuardedCaller(NamedTuple):
-    """The agent that is processing a record. ``agent`` is "" in async I/O and callbacks."""
+    """The agent that makes an external call, and the guard that checks the call.
+
+    ``agent`` is "" for calls from async I/O functions and from callbacks.
+    """
 
     guard: ExternalCallGuard
     agent: str
@@ -163,7 +172,7 @@ The value is `_GuardExemption.EXEMPT` in code whose calls are always allowed.
 
 
 @contextmanager
-def _use_call_scope(scope: _GuardedCaller | _GuardExemption) -> Generator[None]:
+def _attribute_calls_to(scope: _GuardedCaller | _GuardExemption) -> Generator[None]:
     token = _scope.set(scope)
     try:
         yield
@@ -171,12 +180,15 @@ def _use_call_scope(scope: _GuardedCaller | _GuardExemption) -> Generator[None]:
         _scope.reset(token)
 
 
-unguarded: Final = partial(_use_call_scope, _GuardExemption.EXEMPT)
+unguarded: Final = partial(_attribute_calls_to, _GuardExemption.EXEMPT)
 """A context manager that allows external calls in its block and in tasks started there."""
 
 
 def _find_guarded_caller() -> _GuardedCaller | None:
-    """Return the current caller if it is processing a guarded application's record, else None."""
+    """Return the agent that makes the current external call, with its guard.
+
+    Return None unless the caller is processing a record of an application that has a guard.
+    """
     scope = _scope.get()
     if scope is _GuardExemption.EXEMPT:
         return None
@@ -202,7 +214,7 @@ def _find_record_caller() -> _GuardedCaller | None:
 
 
 def _iter_stack_frames() -> Iterator[FrameType]:
-    """Yield the frames of this thread from the inside out, without those of this module."""
+    """Yield this thread's stack frames, innermost first. Skip the frames of this module."""
     frame = inspect.currentframe()
     while frame is not None:
         if frame.f_globals is not globals():
@@ -262,7 +274,7 @@ def _wrap_pool_submit(submit: Any) -> Any:
 def _run_as_caller(
     caller: _GuardedCaller, function: Any, /, *arguments: Any, **options: Any
 ) -> Any:
-    with _use_call_scope(caller):
+    with _attribute_calls_to(caller):
         return function(*arguments, **options)
 
 

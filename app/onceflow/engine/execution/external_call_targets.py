@@ -1,8 +1,8 @@
 """The functions through which calls leave the process; `external_call_guard` wraps them.
 
-Pure-Python libraries ultimately use a socket or start a program. The other entries are for
-calls that would pass unseen: C code makes them, or a background task or thread that belongs to no
-record.
+Pure-Python libraries ultimately use a socket or start a program. The other entries cover calls that
+the guard would otherwise miss. Such calls are made by C code, or by a background task or thread
+that belongs to no record.
 """
 
 from __future__ import annotations
@@ -39,54 +39,60 @@ def _describe_send(arguments: Sequence[Any]) -> str:
         return "send data over a socket"
 
 
-def _map_targets_to_description(operation: str, *targets: str) -> dict[str, CallDescriber]:
+def _describe_functions_as(operation: str, *targets: str) -> dict[str, CallDescriber]:
     return dict.fromkeys(targets, lambda _: operation)
 
 
-def _qualify_methods(owner: str, names: str) -> list[str]:
+def _build_qualified_method_names(owner: str, names: str) -> list[str]:
     return [f"{owner}.{name}" for name in names.split()]
 
 
 _GRPC_KINDS: Final = ("UnaryUnary", "UnaryStream", "StreamUnary", "StreamStream")
 
 TARGETS: Final[dict[str, CallDescriber]] = {
-    **dict.fromkeys(_qualify_methods("socket:socket", "connect connect_ex"), _describe_connect),
     **dict.fromkeys(
-        _qualify_methods("socket:socket", "send sendall sendmsg sendfile"), _describe_send
+        _build_qualified_method_names("socket:socket", "connect connect_ex"), _describe_connect
     ),
-    **dict.fromkeys(_qualify_methods("ssl:SSLSocket", "send write"), _describe_send),
+    **dict.fromkeys(
+        _build_qualified_method_names("socket:socket", "send sendall sendmsg sendfile"),
+        _describe_send,
+    ),
+    **dict.fromkeys(_build_qualified_method_names("ssl:SSLSocket", "send write"), _describe_send),
     "socket:socket.sendto": lambda arguments: _describe_send_to(arguments[-1]),
-    **_map_targets_to_description(
+    **_describe_functions_as(
         "run a program", "subprocess:Popen.__init__", "os:system", "os:posix_spawn"
     ),
     # uvloop connects and sends in C.
-    **_map_targets_to_description(
+    **_describe_functions_as(
         "open a connection",
-        *_qualify_methods("uvloop:Loop", "create_connection create_unix_connection sock_connect"),
-        *_qualify_methods("uvloop:Loop", "create_datagram_endpoint sock_sendall"),
+        *_build_qualified_method_names(
+            "uvloop:Loop", "create_connection create_unix_connection sock_connect"
+        ),
+        *_build_qualified_method_names("uvloop:Loop", "create_datagram_endpoint sock_sendall"),
     ),
-    **_map_targets_to_description(
-        "run a program", *_qualify_methods("uvloop:Loop", "subprocess_exec subprocess_shell")
+    **_describe_functions_as(
+        "run a program",
+        *_build_qualified_method_names("uvloop:Loop", "subprocess_exec subprocess_shell"),
     ),
     **dict.fromkeys(
-        _qualify_methods("asyncio.streams:StreamWriter", "write writelines"),
+        _build_qualified_method_names("asyncio.streams:StreamWriter", "write writelines"),
         lambda arguments: _describe_send_to(arguments[0].get_extra_info("peername")),
     ),
-    **_map_targets_to_description(
+    **_describe_functions_as(
         "send data over a connection", "anyio._backends._asyncio:SocketStream.send"
     ),
-    **_map_targets_to_description(
-        "make an HTTP request", "aiohttp.connector:BaseConnector.connect"
-    ),
-    **_map_targets_to_description(
+    **_describe_functions_as("make an HTTP request", "aiohttp.connector:BaseConnector.connect"),
+    **_describe_functions_as(
         "access a database",
         "asyncpg.connection:Connection._check_open",
         "psycopg._connection_base:BaseConnection._connect_gen",
         "psycopg._connection_base:BaseConnection._start_query",
         "psycopg2:_connect",
-        *_qualify_methods("sqlalchemy.engine.base:Connection", "execute exec_driver_sql scalar"),
+        *_build_qualified_method_names(
+            "sqlalchemy.engine.base:Connection", "execute exec_driver_sql scalar"
+        ),
     ),
-    **_map_targets_to_description(
+    **_describe_functions_as(
         "make a gRPC call",
         *(f"grpc.aio._channel:{kind}MultiCallable.__call__" for kind in _GRPC_KINDS),
         *(
@@ -95,9 +101,11 @@ TARGETS: Final[dict[str, CallDescriber]] = {
             for name in ("__call__", "with_call", "future")
         ),
     ),
-    **_map_targets_to_description(
+    **_describe_functions_as(
         "publish a message",
-        *_qualify_methods("aiokafka.producer.producer:AIOKafkaProducer", "send send_batch"),
+        *_build_qualified_method_names(
+            "aiokafka.producer.producer:AIOKafkaProducer", "send send_batch"
+        ),
         "kafka.producer.kafka:KafkaProducer.send",
         "paho.mqtt.client:Client.publish",
     ),

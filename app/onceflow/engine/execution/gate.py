@@ -1,13 +1,13 @@
-"""The gate: stops readers between records so that an epoch can be sealed.
+"""Pauses stream readers between two records, so that an epoch can be committed.
 
-Each subscription reads through one `Cursor`. When the gate closes, every cursor stops before its
-next record. Only a reader that lags behind another one of the same partition continues, up to the
-other's position: an offset is committed only when *all* effects of the records below it, and none
-of those above, are in the epoch (INV-EPOCH-2, INV-EPOCH-3).
+Each subscription reads through one `SubscriptionCursor`. When the gate closes, every cursor stops
+before its next record. A reader that lags behind another reader of the same partition first catches
+up. This is needed because the epoch must contain *all* effects of the records before the committed
+offset, and no effects of later records (INV-EPOCH-2, INV-EPOCH-3).
 
 Example: a reader has reached its limit in a long batch of partition 0. Next in its queue is a batch
 of partition 1, in which another reader is further ahead. If it did not requeue the first batch
-(`Cursor.requeue_if_at_limit`), the gate would wait for ever.
+(`SubscriptionCursor.requeue_if_at_commit_limit`), the gate would wait for ever.
 
 Commits use cursor positions instead of Faust's per-message acknowledgement, which costs time per
 record and has committed past records that were still in progress (faust-streaming #606).
@@ -32,13 +32,13 @@ from functools import partial
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from onceflow.engine.clients.components import components_of
-from onceflow.engine.execution.engine_loop import EngineLoop
+from onceflow.engine.clients.components import get_component_registry
+from onceflow.engine.execution.engine_loop import WorkerEventLoop
 from onceflow.engine.execution.stream_reader import (
     FailureOffsetRange,
-    FailureSuspects,
     InFlightBatch,
     StreamReader,
+    SuspectedFailureRecords,
 )
 from onceflow.errors import invariant
 from onceflow.ids import AttemptId, Partition
@@ -46,7 +46,7 @@ from onceflow.ids import AttemptId, Partition
 if TYPE_CHECKING:
     from faust.types import AppT
 
-    from onceflow.engine.execution.savepoints import UndoLog
+    from onceflow.engine.execution.savepoints import RecordUndoLog
 
 
 _NO_LIMIT = 2**63 - 1
@@ -54,7 +54,7 @@ _NO_LIMIT = 2**63 - 1
 
 @dataclass(slots=True, eq=False)
 class EpochAbortFlag:
-    """Whether an epoch was aborted, so that its records are processed again."""
+    """A flag that is set when an epoch aborts. The epoch's records are then reprocessed."""
 
     is_aborted: bool = False
 
@@ -81,7 +81,10 @@ class ReaderWaitQueue:
             self.wake_one()
 
     async def wait(self) -> None:
-        """Wait to be woken; a reader that is cancelled after that wakes the next one instead."""
+        """Wait until `wake_one` or `wake_all` wakes this reader.
+
+        If the reader is cancelled after it was woken, the next waiting reader is woken instead.
+        """
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._futures.append(future)
         try:
@@ -93,11 +96,13 @@ class ReaderWaitQueue:
 
 
 @dataclass(slots=True, eq=False)
-class CollectedRecords:
-    """The records of one partition that ``take()`` has collected. They count as unread.
+class BufferedTakeRecords:
+    """The records of one partition that ``stream.take()`` has buffered for its next list.
 
-    ``due_s`` is the loop time at which the list is handed out although it is incomplete.
-    Invariant: ``records`` (batches with indexes, in order) is never empty while a cursor has it.
+    Buffered records count as unread. ``due_s`` is the event loop time at which the list is
+    delivered even if it is not full. ``records`` holds (batch, index) pairs in offset order.
+
+    Invariant: ``records`` is never empty while a cursor holds this buffer.
     """
 
     partition: Partition
@@ -112,7 +117,7 @@ class CollectedRecords:
 
 
 @dataclass(slots=True, eq=False)
-class Cursor:
+class SubscriptionCursor:
     """The read position of one subscription, shared by all actors that read through it.
 
     Fields:
@@ -141,7 +146,7 @@ class Cursor:
         is_awaited: whether another reader waits for the records that a ``take()`` has collected.
     """
 
-    gate: Gate
+    gate: RecordDeliveryGate
     on_batch_finished: Callable[[InFlightBatch], None]
     batches: deque[InFlightBatch] = field(default_factory=deque)
     batch: InFlightBatch | None = None
@@ -150,7 +155,7 @@ class Cursor:
     done: dict[Partition, int] = field(default_factory=dict)
     errors: deque[BaseException] = field(default_factory=deque)
     waiters: ReaderWaitQueue = field(default_factory=ReaderWaitQueue)
-    collected: list[CollectedRecords] = field(default_factory=list)
+    collected: list[BufferedTakeRecords] = field(default_factory=list)
     taken: dict[Partition, int] = field(default_factory=dict)
     begun: dict[InFlightBatch, int] = field(default_factory=dict)
     owner: str = ""
@@ -159,7 +164,7 @@ class Cursor:
     was_idle: bool = False
     paused: set[Partition] = field(default_factory=set[Partition])
     first_until_s: float = 0.0
-    followers: dict[Partition, list[Cursor]] = field(default_factory=dict[Any, Any])
+    followers: dict[Partition, list[SubscriptionCursor]] = field(default_factory=dict[Any, Any])
     is_awaited: bool = False
 
     def push(self, batch: InFlightBatch) -> None:
@@ -173,7 +178,7 @@ class Cursor:
         self.waiters.wake_one()
 
     def throw(self, error: BaseException) -> None:
-        """Raise ``error`` in the reader that waits, or in the next one."""
+        """Raise ``error`` in a waiting reader. If no reader waits, the next reader raises it."""
         self.errors.append(error)
         self.waiters.wake_one()
 
@@ -184,13 +189,13 @@ class Cursor:
             BaseException: whatever was thrown into the channel, such as StopAsyncIteration.
         """
         while True:
-            batch = self.ready_batch()
+            batch = self.get_readable_batch()
             if batch is not None:
                 return batch
             self.gate.mark_reader_idle(self)
             await self.waiters.wait()
 
-    def ready_batch(self) -> InFlightBatch | None:
+    def get_readable_batch(self) -> InFlightBatch | None:
         """Return the batch to read from, or None. Raises the same errors as `next_batch`."""
         if self.errors:
             raise self.errors.popleft()
@@ -234,12 +239,14 @@ class Cursor:
         if only is None and not closed and not self.paused:
             return self.batches.popleft()
         for batch in self.batches:
-            if batch.partition in self.paused and not self._is_needed_for_drain(batch):
+            if batch.partition in self.paused and not self._must_read_before_commit(batch):
                 continue
             is_open = only is None or batch.partition in only
-            if not (is_open or self._is_reply_awaited(batch) or self._is_needed_for_drain(batch)):
+            if not (
+                is_open or self._is_reply_awaited(batch) or self._must_read_before_commit(batch)
+            ):
                 continue
-            if not closed or self._is_needed_for_drain(batch):
+            if not closed or self._must_read_before_commit(batch):
                 self.batches.remove(batch)
                 return batch
         return None
@@ -247,7 +254,7 @@ class Cursor:
     def _is_reply_awaited(self, batch: InFlightBatch) -> bool:
         return batch.partition.topic in self.gate.awaited_topics
 
-    def _is_needed_for_drain(self, batch: InFlightBatch) -> bool:
+    def _must_read_before_commit(self, batch: InFlightBatch) -> bool:
         """Return whether a queued batch has records that must be read before the commit."""
         limit = self.gate.limits.get(batch.partition)
         return limit is not None and batch.run.offsets[self.begun.get(batch, 0)] < limit
@@ -268,7 +275,7 @@ class Cursor:
                 each.paused.discard(partition)
                 each.waiters.wake_all()
 
-    def requeue_if_at_limit(self, batch: InFlightBatch) -> bool:
+    def requeue_if_at_commit_limit(self, batch: InFlightBatch) -> bool:
         """Put the current batch back if the commit needs records of another batch instead.
 
         Return whether the batch was put back.
@@ -276,7 +283,7 @@ class Cursor:
         limit = self.gate.limits.get(batch.partition)
         if limit is not None and batch.run.offsets[self.index] < limit:
             return False
-        if not any(self._is_needed_for_drain(queued) for queued in self.batches):
+        if not any(self._must_read_before_commit(queued) for queued in self.batches):
             return False
         self._requeue_batch(batch)
         return True
@@ -294,7 +301,7 @@ class Cursor:
         self.begun.update(dict.fromkeys(parts, 0))
 
     def finish_batch(self, batch: InFlightBatch) -> None:
-        """Record that all of ``batch`` was handed out, or is held by a ``take()``."""
+        """Mark a batch as read: each of its records was delivered or is buffered by ``take()``."""
         self.batch = None
         done = self.done.get(batch.partition, 0)
         self.done[batch.partition] = max(done, batch.next_offset)  # more, if it was given back
@@ -329,7 +336,7 @@ class Cursor:
         return min(begun, default=None)
 
     def is_behind(self, partition: Partition, limit: int) -> bool:
-        """Return whether records below ``limit`` are unread here.
+        """Return whether this cursor still has unread records before the offset ``limit``.
 
         Offsets have gaps: one reader may be at the offset after a batch, and another one at the
         first record of the next batch. Both have then read the same records.
@@ -386,10 +393,11 @@ class Cursor:
         return [*([self.batch] if self.batch is not None else []), *self.batches]
 
 
-class DrainBlocker(NamedTuple):
-    """A subscription that delays the drain, because it lags or has records in progress.
+class CommitBlockingSubscription(NamedTuple):
+    """A subscription that delays a commit, because it lags or has records in progress.
 
-    ``behind`` has the present and the required position of each partition in which it lags.
+    ``behind`` maps each partition in which the subscription lags to its current offset and the
+    offset that it must reach.
     """
 
     owner: str
@@ -397,7 +405,7 @@ class DrainBlocker(NamedTuple):
     behind: dict[Partition, tuple[int | None, int]]
 
 
-class Gate:
+class RecordDeliveryGate:
     """Pauses and resumes the delivery of records to all agents, so that an epoch can commit.
 
     Fields:
@@ -442,29 +450,32 @@ class Gate:
         self.is_committing = False
         self.is_punctuating = False
         self.limits: dict[Partition, int] = {}
-        self.loop = EngineLoop()
+        self.loop = WorkerEventLoop()
         self.partitions: Collection[Partition] = ()
         self.targets: dict[Partition, int] = {}
         self.only: frozenset[Partition] | None = None
-        self.cursors: list[Cursor] = []
+        self.cursors: list[SubscriptionCursor] = []
         self.abort_flag = EpochAbortFlag()
         self.on_batch_finished: Callable[[InFlightBatch], None] = _noop_batch_callback
         self.on_exhausted: Callable[[InFlightBatch, str], None] = _noop_batch_callback
         self.rejected: BaseException | None = None
-        self.on_reader_idle: Callable[[Cursor], None] = _noop_cursor_callback
+        self.on_reader_idle: Callable[[SubscriptionCursor], None] = _noop_cursor_callback
         self.on_misrouted: Callable[[InFlightBatch], None] = _noop_batch_callback
-        self.undo: UndoLog | None = None
+        self.undo: RecordUndoLog | None = None
         self.on_missing_time: Callable[[InFlightBatch, str], None] = _noop_batch_callback
         self.attempt_id = attempt_id
         self.opened = asyncio.Event()
         self.progress = asyncio.Event()
 
-    def add(self, cursor: Cursor) -> None:
-        """Register a cursor; it takes part in every epoch from here on."""
+    def add(self, cursor: SubscriptionCursor) -> None:
+        """Register a cursor. From now on, every commit waits for that cursor."""
         self.cursors.append(cursor)
 
-    def discard(self, cursor: Cursor) -> None:
-        """Remove the cursor of an ended subscription; its last records belong to this epoch."""
+    def discard(self, cursor: SubscriptionCursor) -> None:
+        """Remove the cursor of a subscription that has ended.
+
+        The records that the cursor has read are still committed with this epoch.
+        """
         if cursor in self.cursors:
             self.cursors.remove(cursor)
             for partition in cursor.done:
@@ -527,7 +538,10 @@ class Gate:
             self.signal_progress()
 
     def restrict_reading(self, only: frozenset[Partition] | None) -> None:
-        """Restrict reading to these partitions (None: all). The gate must be drained."""
+        """Allow only these partitions to be read; None allows all partitions.
+
+        Call this only while `is_drained` is true.
+        """
         if only is None and self.only is None:
             return
         self.only = only
@@ -545,7 +559,7 @@ class Gate:
             cursor.was_idle = False
             cursor.requeue_if_blocked(None)
 
-    def mark_reader_idle(self, cursor: Cursor) -> None:
+    def mark_reader_idle(self, cursor: SubscriptionCursor) -> None:
         """Record that a reader has nothing left to read."""
         cursor.was_idle = True
         self.progress.set()
@@ -567,9 +581,9 @@ class Gate:
                 return False
         return True
 
-    def list_drain_blockers(self) -> list[DrainBlocker]:
+    def list_commit_blockers(self) -> list[CommitBlockingSubscription]:
         """Return the subscriptions that the next commit is still waiting for."""
-        found: list[DrainBlocker] = []
+        found: list[CommitBlockingSubscription] = []
         for cursor in self.cursors:
             behind = {
                 partition: (cursor.get_position(partition), limit)
@@ -577,20 +591,20 @@ class Gate:
                 if cursor.is_behind(partition, limit)
             }
             if cursor.in_progress or behind:
-                found.append(DrainBlocker(cursor.owner, cursor.in_progress, behind))
+                found.append(CommitBlockingSubscription(cursor.owner, cursor.in_progress, behind))
         return found
 
-    def find_unacknowledged_record(self) -> FailureSuspects | None:
+    def find_unacknowledged_record(self) -> SuspectedFailureRecords | None:
         """Return the oldest record of this attempt that a ``noack()`` reader left unfinished."""
         for cursor in self.cursors:
             for place, batch in cursor.unacknowledged.items():
                 if batch.attempt_id is self.attempt_id:
-                    return FailureSuspects(
+                    return SuspectedFailureRecords(
                         cursor.owner, self.attempt_id, FailureOffsetRange.from_offset(*place)
                     )
         return None
 
-    def find_admitted_end(self, batch: InFlightBatch) -> int:
+    def find_batch_read_limit(self, batch: InFlightBatch) -> int:
         """Return the index up to which ``batch`` may still be read before the commit."""
         limit = self.limits.get(batch.partition)
         offsets = batch.run.offsets
@@ -602,7 +616,9 @@ class Gate:
             self.progress.clear()
             await self.progress.wait()
 
-    async def wait_for_admission(self, cursor: Cursor, batch: InFlightBatch) -> bool:
+    async def wait_until_record_allowed(
+        self, cursor: SubscriptionCursor, batch: InFlightBatch
+    ) -> bool:
         """Return whether the next record of ``batch`` may be processed while the gate is closed.
 
         Before returning False, the call may wait for the gate to open. After False, the reader must
@@ -612,7 +628,7 @@ class Gate:
         if batch.attempt_id is not self.attempt_id:
             cursor.drop_batch(batch)
             return False
-        if cursor.requeue_if_at_limit(batch):
+        if cursor.requeue_if_at_commit_limit(batch):
             return False
         limit = self.limits.get(batch.partition)
         if limit is not None and batch.run.offsets[cursor.index] < limit:
@@ -630,7 +646,7 @@ class Gate:
         return dict(self.limits)
 
 
-def set_drain_limit(gate: Gate, partition: Partition) -> None:
+def set_drain_limit(gate: RecordDeliveryGate, partition: Partition) -> None:
     """Set the offset that all readers of a partition must reach before the commit.
 
     There is no limit while a record awaits a reply from the partition's topic.
@@ -645,11 +661,11 @@ def set_drain_limit(gate: Gate, partition: Partition) -> None:
         gate.limits[partition] = max(*reached, gate.targets.get(partition, 0), floor)
 
 
-def is_overtaken(cursor: Cursor, partition: Partition, offset: int) -> bool:
-    """Return whether a cursor has already handled a later record of the partition.
+def has_handled_later_record(cursor: SubscriptionCursor, partition: Partition, offset: int) -> bool:
+    """Return whether a cursor has already handled a record after ``offset``.
 
-    Then the record cannot count as unread: an epoch that ended before it would have the effects of
-    later records (INV-EPOCH-3).
+    If so, the record at ``offset`` cannot be treated as unread. An epoch that ended before that
+    record would contain the effects of later records (INV-EPOCH-3).
     """
     begun = cursor.begun if cursor.batch is None else {**cursor.begun, cursor.batch: cursor.index}
     return cursor.done.get(partition, 0) > offset + 1 or any(
@@ -658,7 +674,7 @@ def is_overtaken(cursor: Cursor, partition: Partition, offset: int) -> bool:
     )
 
 
-def set_attempt_id(gate: Gate, attempt_id: AttemptId) -> None:
+def set_attempt_id(gate: RecordDeliveryGate, attempt_id: AttemptId) -> None:
     """Move the gate and all unfinished batches to a new attempt."""
     if attempt_id == gate.attempt_id:
         return
@@ -669,14 +685,14 @@ def set_attempt_id(gate: Gate, attempt_id: AttemptId) -> None:
             batch.attempt_id = attempt_id
 
 
-def gate_of(app: AppT) -> Gate:
-    """Return the gate of an app whose broker is ``onceflow://``."""
-    return components_of(app)[Gate]
+def get_delivery_gate(app: AppT) -> RecordDeliveryGate:
+    """Return the `RecordDeliveryGate` of an app. The app's broker must be ``onceflow://``."""
+    return get_component_registry(app)[RecordDeliveryGate]
 
 
 def _noop_batch_callback(batch: InFlightBatch, agent: str = "") -> None:
     del batch, agent
 
 
-def _noop_cursor_callback(cursor: Cursor) -> None:
+def _noop_cursor_callback(cursor: SubscriptionCursor) -> None:
     del cursor

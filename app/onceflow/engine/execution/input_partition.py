@@ -1,8 +1,8 @@
 """The worker's state for each input partition.
 
 All of it is in one `InputPartition`, which is discarded when the partition is revoked.
-`RecordIntake` moves the records. Each reason to hold them back (`HoldReason`) is a rule in its own
-module, which reads and updates the `InputPartition`.
+`RecordIntake` moves the records. Each reason to hold them back (`DeliveryWaitReason`) is a rule in
+its own module, which reads and updates the `InputPartition`.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from onceflow.decisions.event_time.watermark_propagation import PendingWatermarks
 
 
-class HoldReason(Enum):
+class DeliveryWaitReason(Enum):
     """The reason why the first queued records of a partition are not delivered yet. The reasons are
     checked in this order.
     """
@@ -43,28 +43,28 @@ class HoldReason(Enum):
 
 
 class ArrivalTime(NamedTuple):
-    """The arrival time of records, by `TableWaits.process_ms` and by the monotonic clock."""
+    """The arrival time of records, by `TableWaitTracker.process_ms` and by the monotonic clock."""
 
     process_ms: int
     monotonic_s: float
 
 
 @dataclass(slots=True)
-class QueuedRun:
-    """A run in the queue of an input partition.
+class QueuedRecordRun:
+    """Consecutive polled records that wait in the queue of an input partition.
 
     Fields:
         run: the records.
         arrival: the time at which the run arrived.
-        lacking: the run's schemas that are not fetched yet, and the agents that were paused when it
-            arrived.
-        held_by: the reason why the run waits. Invariant: TABLES until it is first in its queue.
+        lacking: the schemas that these records need and that are not fetched yet. It also has an
+            entry for each agent that was paused when the records arrived.
+        held_by: the reason why the records wait. It stays TABLES until they are first in the queue.
     """
 
     run: RecordRun
     arrival: ArrivalTime
     lacking: set[bytes]
-    held_by: HoldReason = HoldReason.TABLES
+    held_by: DeliveryWaitReason = DeliveryWaitReason.TABLES
 
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
@@ -103,7 +103,7 @@ class InputPartition:
     """
 
     partition: Partition
-    queue: deque[QueuedRun] = field(default_factory=deque["QueuedRun"])
+    queue: deque[QueuedRecordRun] = field(default_factory=deque["QueuedRecordRun"])
     paused_at: Offset | None = None
     piece: tuple[RecordRun, float] | None = None
     piece_records: int = PIECE_RECORDS_FIRST
@@ -130,13 +130,13 @@ class InputPartition:
     moved: int | None = None
 
     @property
-    def held_by(self) -> HoldReason | None:
+    def held_by(self) -> DeliveryWaitReason | None:
         """The reason why the partition's queued records wait, or None if the queue is empty."""
         return self.queue[0].held_by if self.queue else None
 
     @property
     def queued_records(self) -> int:
-        """The number of queued records. Iterates over all runs."""
+        """The number of queued records. Computing it iterates over the whole queue."""
         return sum([len(each.run) for each in self.queue])
 
     def cancel_retry_timer(self) -> None:
@@ -164,7 +164,7 @@ class InputPartitions(dict[Partition, InputPartition]):
         return made
 
     def add_run(self, run: RecordRun) -> InputPartition:
-        """Track a polled run as uncommitted, and return its `InputPartition`."""
+        """Track polled records as uncommitted, and return their `InputPartition`."""
         at = self[run.partition]
         at.reached = run.offsets[-1] + 1
         at.unfinished.add_run(run)

@@ -20,7 +20,7 @@ from onceflow.kafka.statistics import parse_consumer_stats as parse_statistics
 from onceflow.observe import catalogue
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.epoch_inbox import EpochInbox
+    from onceflow.engine.execution.epoch_inbox import CommitEventInbox
     from onceflow.kafka.poll_thread import PollThread
 
 
@@ -36,7 +36,7 @@ class ReadProgress:
     def __init__(
         self,
         context: WorkerContext,
-        inbox: EpochInbox,
+        inbox: CommitEventInbox,
         inputs: InputPartitions,
         poll_thread: Callable[[], PollThread | None],
     ) -> None:
@@ -48,8 +48,8 @@ class ReadProgress:
         self._inbox = inbox
         self._poll_thread = poll_thread
 
-    def on_run_delivered(self, at: InputPartition, run: RecordRun) -> None:
-        """Record the timestamps of a run that is delivered to the agents."""
+    def on_records_delivered(self, at: InputPartition, run: RecordRun) -> None:
+        """Store the last timestamps of the records that are being delivered to the agents."""
         if self._context.has_event_time:
             at.event_times.add_run(run)
         at.timestamp_ms = run.kafka_timestamps[-1]
@@ -63,16 +63,17 @@ class ReadProgress:
         return None if at is None or at.event_ms is None else at.event_ms / 1000
 
     @property
-    def delivering(self) -> frozenset[Partition]:
+    def fetched_partitions(self) -> frozenset[Partition]:
         """The partitions that the poll thread is currently fetching."""
         poll = self._poll_thread()
         return frozenset() if poll is None else poll.started_partitions
 
     def is_caught_up(self, at: InputPartition, position: int) -> bool:
-        """Return whether a partition that is processed up to ``position`` has reached its end.
+        """Return whether a partition is processed to its end. ``position`` is its next offset.
 
-        A partition that is held back or paused is not caught up. Nor is one whose broker does not
-        answer, or that has an open transaction: the client's end offset is out of date then.
+        A partition is not caught up while it is paused or its records wait in the queue. A
+        partition is also not caught up while its broker does not respond, or while it has an open
+        transaction. In these two cases the client's end offset is out of date.
         """
         return self._has_no_records_beyond(at, position) and self.is_at_end(at.partition)
 
@@ -83,7 +84,7 @@ class ReadProgress:
         )
 
     def _has_no_records_beyond(self, at: InputPartition, position: int) -> bool:
-        return at.reached <= position and at.partition in self.delivering
+        return at.reached <= position and at.partition in self.fetched_partitions
 
     def _was_at_end_since(self, partition: Partition, since_s: float) -> bool:
         return since_s < self.inputs[partition].at_end_s
@@ -132,7 +133,9 @@ class ReadProgress:
 
 
 def compute_lag(at: InputPartition, committed: int | None) -> tuple[int, float] | None:
-    """Return a partition's lag in records and the age of its oldest record, or None if unknown.
+    """Return a partition's consumer lag, or None if the lag is unknown.
+
+    The result is the number of unprocessed records and the age of the oldest such record.
 
     The lag includes records that the Kafka client has not delivered, and those that are queued or
     in flight.
@@ -142,7 +145,7 @@ def compute_lag(at: InputPartition, committed: int | None) -> tuple[int, float] 
         return known
     lag, behind_s = known
     handed_over = end - lag
-    in_flight, first_ms = at.unfinished.count_below(handed_over)
+    in_flight, first_ms = at.unfinished.count_records_before(handed_over)
     lag = in_flight + max(0, end - max(handed_over, committed))
     if first_ms is not None:
         behind_s = max(0.0, (wall_ms() - first_ms) / 1000)

@@ -23,22 +23,24 @@ from onceflow.kafka.records import RecordRun
 from onceflow.limits import PIECE_RECORDS_MAX, PIECE_S_LONG, PIECE_S_SHORT
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.gate import Cursor
+    from onceflow.engine.execution.gate import SubscriptionCursor
     from onceflow.ids import Partition
 
 _PRIORITY_S: Final = 60.0
-"""How long a reader goes before the other readers of its partitions after a failure.
+"""How long a reader has priority over the other readers of its partitions after a failure.
 
 The time is limited, because the other readers have to wait meanwhile.
 """
 
 
-def prioritize_reader(reader: Cursor) -> None:
+def prioritize_reader(reader: SubscriptionCursor) -> None:
     """Give a reader priority for ``_PRIORITY_S``, because one of its records failed."""
     reader.first_until_s = max(reader.first_until_s, env.monotonic() + _PRIORITY_S)
 
 
-def make_readers_wait_for_priority(partition: Partition, readers: Iterable[Cursor]) -> None:
+def make_readers_wait_for_priority(
+    partition: Partition, readers: Iterable[SubscriptionCursor]
+) -> None:
     """Make the other readers of a partition wait for the reader with priority, if any."""
     *others, first = sorted(readers, key=attrgetter("first_until_s"))
     if others and first.first_until_s > env.monotonic():
@@ -53,7 +55,7 @@ def make_readers_wait_for_priority(partition: Partition, readers: Iterable[Curso
 
 
 def let_other_readers_catch_up(
-    reader: Cursor, partition: Partition, others: Iterable[Cursor]
+    reader: SubscriptionCursor, partition: Partition, others: Iterable[SubscriptionCursor]
 ) -> None:
     """Wake the other readers of a partition, so that they catch up with a waiting reader."""
     for each in reader.followers.pop(partition, ()):
@@ -70,12 +72,13 @@ def start_lockstep_slice(at: InputPartition, piece: RecordRun) -> None:
 
 
 def finish_lockstep_slice(at: InputPartition, run: RecordRun, last_s: float) -> bool:
-    """Finish the slice of records that all readers were reading, if ``run`` is that slice.
+    """Mark a partition's current slice of records as read by all readers.
 
-    Return whether it was. The slice's duration determines the size of the next slice.
+    If ``run`` is not the current slice, do nothing and return False. Otherwise return True. The
+    time that the slice took determines the size of the next slice.
 
-    ``last_s`` is the time at which the readers finished their previous slice, of any partition. The
-    time before that was spent waiting, and does not count.
+    ``last_s`` is the time at which the readers finished their previous slice, in any partition.
+    Until then this slice was only waiting, so earlier time is not counted.
     """
     if at.piece is None or at.piece[0] is not run:
         return False
@@ -111,12 +114,13 @@ def shrink_lockstep_slices(inputs: Iterable[InputPartition]) -> None:
 
 
 def _estimate_time_exponent(before: tuple[int, float], now: tuple[int, float]) -> float:
-    """Estimate how processing time grows with the number of records, from two (records, seconds)
-    samples.
+    """Estimate how processing time grows with the number of records.
 
-    1 means that the time is proportional to the size. 0 means that it is constant, as for a bulk
-    insert or on a busy machine, so smaller pieces would only be slower. For two single records it
-    returns 0, so that larger pieces are tried again.
+    The input is two (records, seconds) samples. A result of 1 means that the time is proportional
+    to the number of records. A result of 0 means that the time is constant, as for a bulk insert or
+    on a busy machine. Smaller slices would then only be slower.
+
+    If both samples have a single record, the result is 0, so that larger slices are tried again.
     """
     size, taken = now[0] / before[0], now[1] / before[1]
     if size == 1:

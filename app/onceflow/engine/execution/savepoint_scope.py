@@ -1,4 +1,8 @@
-"""Runs an actor with savepoints (see `savepoints`) that last until it next suspends."""
+"""Runs an agent instance (actor) so that a failed record can be rolled back.
+
+The rollback uses savepoints; see `savepoints`. A savepoint is valid only until the actor next
+suspends.
+"""
 
 from __future__ import annotations
 
@@ -7,16 +11,16 @@ from functools import partial
 from types import coroutine
 from typing import TYPE_CHECKING, Any
 
-from onceflow.engine.execution.savepoints import UndoLog
+from onceflow.engine.execution.savepoints import RecordUndoLog
 from onceflow.environment import env
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.gate import Gate
+    from onceflow.engine.execution.gate import RecordDeliveryGate
 
 
 @coroutine
 def with_savepoints(
-    actor: Awaitable[None], gate: Gate, until_s: float
+    actor: Awaitable[None], gate: RecordDeliveryGate, until_s: float
 ) -> Generator[Any, Any, None]:
     """Run an actor so that the writes and sends of a failed record can be rolled back.
 
@@ -41,9 +45,9 @@ def with_savepoints(
             resume = partial(steps.throw, error)
 
 
-def _resume_with_savepoints(resume: Callable[[], Any], gate: Gate) -> Any:
+def _resume_with_savepoints(resume: Callable[[], Any], gate: RecordDeliveryGate) -> Any:
     """Run an actor until it suspends. If it raises, its last record keeps its savepoints."""
-    undo = gate.undo = UndoLog()
+    undo = gate.undo = RecordUndoLog()
     try:
         awaited = resume()
     finally:

@@ -1,8 +1,8 @@
 """Rolls back a failed record's writes and sends, so that the epoch need not be aborted.
 
 An agent with a bug may fail on every record, and each abort costs all agents the work of an epoch.
-So for a while after a failure, each record of that agent takes a savepoint of a table's partition,
-or of the producer, before it first changes it.
+So savepoints are taken for a while after an agent has failed. Before a record of that agent first
+changes a table partition or the producer, the previous state is saved.
 
 Savepoints last only while the agent runs without a pause. As soon as it waits for something, other
 agents may read its entries and send records after its own, so that only an abort can undo its
@@ -31,8 +31,10 @@ class Savepoint(NamedTuple):
     release: Callable[[], None] | None = None
 
 
-class UndoLog:
-    """The savepoints of the last record for which an actor wrote or sent.
+class RecordUndoLog:
+    """Holds the savepoints that can undo the writes and sends of one record.
+
+    That record is the last record for which an agent instance (actor) wrote or sent anything.
 
     While the savepoints are valid, the record's ``has_effects`` is this object. Any effect without
     a savepoint sets it to True, so that a rollback never misses an effect.
@@ -44,17 +46,18 @@ class UndoLog:
         self._record: Any = None
         self._savepoints: dict[Any, Savepoint] = {}
 
-    def prepare_effect(
+    def take_savepoint_before_write(
         self, record: Any, changed: _Changed, savepoint_of: Callable[[_Changed], Savepoint | None]
-    ) -> UndoLog | bool:
-        """Take a savepoint before a record's effect, and return its new ``has_effects``.
+    ) -> RecordUndoLog | bool:
+        """Take a savepoint before a record writes or sends.
 
-        ``savepoint_of`` returns None if the effect cannot be taken back.
+        Return the new value for the record's ``has_effects``. ``savepoint_of`` returns None if the
+        write or send cannot be undone.
         """
         if record is not self._record:
             self.make_final()
             self._record = record
-            record.has_effects = self if record.is_untouched else True
+            record.has_effects = self if record.has_no_sends_or_writes else True
         if record.has_effects is self and changed not in self._savepoints:
             savepoint = savepoint_of(changed)
             if savepoint is None:

@@ -16,10 +16,13 @@ log = EventLogger(__name__)
 T = TypeVar("T")
 
 _LOG_INTERVAL_S: Final = 60.0
-"""The shortest time between two log lines about one sensor, which may fail for every record."""
+"""The minimum time between two logged errors of the same sensor.
+
+The limit is needed because a sensor may fail for every record.
+"""
 
 
-class SensorGuard:
+class SensorErrorGuard:
     """Calls the code of one sensor, and logs its errors instead of raising them."""
 
     def __init__(self, sensor: object) -> None:

@@ -87,7 +87,7 @@ class FailureOffsetRange(NamedTuple):
         return self.offset <= offset < self.end_offset
 
 
-class FailureSuspects(NamedTuple):
+class SuspectedFailureRecords(NamedTuple):
     """The records suspected of a failure, with their agent and attempt."""
 
     agent: str
@@ -96,9 +96,10 @@ class FailureSuspects(NamedTuple):
 
 
 class DeliveredRecords(NamedTuple):
-    """The records that a reader received last. They are in flight until ``is_finished``.
+    """The records that a stream reader received most recently.
 
-    ``record`` is one of them, as the agent got it (a `RecordEvent`).
+    They are in flight until ``is_finished`` is true. ``record`` is the `RecordEvent` that the agent
+    received for one of these records.
     """
 
     batch: InFlightBatch
@@ -143,7 +144,7 @@ class StreamReader:
 def find_delivered_range(
     readers: Iterable[StreamReader], batch: InFlightBatch, offset: int
 ) -> FailureOffsetRange:
-    """Return the records that a reader was given together with the record at ``offset``."""
+    """Return the offset range of the delivered batch or list that contains ``offset``."""
     for reader in readers:
         held = reader.get_in_flight()
         if held is not None and held.batch is batch and held.culprits.contains(offset):

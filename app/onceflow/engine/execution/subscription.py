@@ -16,7 +16,7 @@ from faust.types import TP, AppT, HeadersArg, Message
 from faust.types.tuples import ConsumerMessage
 
 from onceflow.columns.json_parsing import read_json
-from onceflow.engine.execution.gate import Cursor, gate_of
+from onceflow.engine.execution.gate import SubscriptionCursor, get_delivery_gate
 from onceflow.engine.serde.json_codec import is_json_serializer
 from onceflow.engine.serde.key_codecs import KEY_HEADER, decode_key_header
 from onceflow.engine.serde.topic_codecs import TopicCodecs, build_topic_codecs, build_value_encoder
@@ -42,7 +42,7 @@ def is_default_faust_schema(schema: Any) -> bool:
 
 
 def build_message(app: AppT, run: RecordRun, index: int) -> Message:
-    """Return Faust's message object of one record of a run."""
+    """Build Faust's message object for one record of a `RecordRun`."""
     headers = run.headers[index] if run.headers is not None else ()
     message = ConsumerMessage(
         run.topic,
@@ -62,7 +62,7 @@ def build_message(app: AppT, run: RecordRun, index: int) -> Message:
 
 
 class LazyMessages:
-    """A view of a run as Faust messages, each created on access."""
+    """A sequence of Faust messages for polled records. Each message is created on access."""
 
     __slots__ = ("_app", "_run")
 
@@ -80,10 +80,10 @@ class LazyMessages:
 _values_of: Callable[[RecordRun], list[bytes | None]] = attrgetter("values")
 
 
-class Subscription(FaustTopic):
-    """A Faust topic whose records arrive in batches. Its streams share one `Cursor`."""
+class SubscribedTopic(FaustTopic):
+    """A Faust topic whose records arrive in batches. Its streams share one `SubscriptionCursor`."""
 
-    _cursor: Cursor | None = None
+    _cursor: SubscriptionCursor | None = None
 
     def __init__(self, app: AppT, **options: Any) -> None:
         super().__init__(app, **options)
@@ -109,7 +109,7 @@ class Subscription(FaustTopic):
         return self._codecs
 
     def reading(self) -> tuple[Callable[[Any], Any], Callable[[RecordRun], Any]]:
-        """Return a function that decodes a value, and one that returns the values of a run."""
+        """Return two decoders: one for a single value, and one for all values of a `RecordRun`."""
         if self.is_stock:
             get_model_reader(self.schema.value_type)  # rejects a type that cannot be decoded
             return self.codecs.decode_value, _values_of
@@ -144,11 +144,11 @@ class Subscription(FaustTopic):
         return self.schema.loads_key(self.app, message, loads=self.app.serializers.loads_key)
 
     @property
-    def cursor(self) -> Cursor:
+    def cursor(self) -> SubscriptionCursor:
         """The read position of this subscription, shared by the actors that iterate it."""
         if self._cursor is None:
-            gate = gate_of(self.app)
-            self._cursor = Cursor(gate, gate.on_batch_finished)
+            gate = get_delivery_gate(self.app)
+            self._cursor = SubscriptionCursor(gate, gate.on_batch_finished)
             gate.add(self._cursor)
         return self._cursor
 
@@ -156,8 +156,11 @@ class Subscription(FaustTopic):
     def is_read(self) -> bool:
         return self._cursor is not None
 
-    def use_cursor_outside_epochs(self, cursor: Cursor) -> None:
-        """Read with the given cursor, which commits do not wait for. Reply topics use this."""
+    def use_cursor_outside_epochs(self, cursor: SubscriptionCursor) -> None:
+        """Make this topic read through ``cursor``, a cursor that commits do not wait for.
+
+        Reply topics are read this way.
+        """
         self._cursor = cursor
 
     async def throw(self, exc: BaseException) -> None:
@@ -172,17 +175,22 @@ class Subscription(FaustTopic):
         self.cursor.throw(exc)
 
     def forget_cursor(self) -> None:
-        """Create a new cursor at the next use."""
+        """Discard the cursor, so that the next access creates a new cursor."""
         self._cursor = None
 
     def on_stop_iteration(self) -> None:
-        """Remove the cursor from the epochs when the stream of an isolated partition ends."""
+        """Unregister the cursor when the stream of an isolated partition ends.
+
+        Commits then no longer wait for the cursor.
+        """
         if self.active_partitions is not None and self._cursor is not None:
-            gate_of(self.app).discard(self._cursor)
+            get_delivery_gate(self.app).discard(self._cursor)
         super().on_stop_iteration()
 
 
-def explain_decode_error(channel: Subscription, value: bytes | None, error: Exception) -> Exception:
+def explain_decode_error(
+    channel: SubscribedTopic, value: bytes | None, error: Exception
+) -> Exception:
     """Return the error with its cause and a remedy, if they are known."""
     message = (
         f"the record is a tombstone (it has no value), and {channel} does not accept tombstones. "
@@ -197,7 +205,7 @@ def explain_decode_error(channel: Subscription, value: bytes | None, error: Exce
     return explanation
 
 
-def _diagnose_decode_error(channel: Subscription, value: bytes, error: Exception) -> str | None:
+def _diagnose_decode_error(channel: SubscribedTopic, value: bytes, error: Exception) -> str | None:
     if isinstance(error.__cause__, KeyError) and b'"__faust"' in value:
         return (
             f"the record's __faust field names the class {error.__cause__}, which this application "

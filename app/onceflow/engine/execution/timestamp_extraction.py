@@ -1,8 +1,8 @@
 """Extracts event times from record values: ``app.topic("rides", time="at")``.
 
-A run gets its `event_times` as soon as it has arrived. A topic whose event times are Kafka's
-timestamps costs nothing. A record without a value has the time that it was sent with, and does not
-advance the watermark.
+The event times are extracted as soon as the records arrive. Nothing is extracted for a topic that
+uses Kafka's timestamps as event times. A record without a value has the time that it was sent with,
+and does not advance the watermark.
 """
 
 from __future__ import annotations
@@ -24,10 +24,14 @@ from faust.types.models import FieldDescriptorT
 from onceflow.columns.json_decoding import DECODE_ERRORS
 from onceflow.columns.timestamps import UNITS, parse_event_time, parse_event_times
 from onceflow.engine.clients.faust_internals import model_fields
-from onceflow.engine.execution.batch_slicing import filter_run, slice_run
-from onceflow.engine.execution.event import RecordRef, TimestampExtractorEvent, current_event_ref
+from onceflow.engine.execution.batch_slicing import filter_record_run, slice_record_run
+from onceflow.engine.execution.event import (
+    CurrentRecordWeakRef,
+    TimestampExtractorEvent,
+    current_event_ref,
+)
 from onceflow.engine.execution.stream_reader import InFlightBatch
-from onceflow.engine.execution.subscription import Subscription, explain_decode_error
+from onceflow.engine.execution.subscription import SubscribedTopic, explain_decode_error
 from onceflow.engine.execution.timestamp_propagation import (
     get_header_or_kafka_times,
     parse_time_headers,
@@ -40,10 +44,10 @@ if TYPE_CHECKING:
     from onceflow.kafka.records import RecordRun
 
 _UNKNOWN_MS: Final = -1
-"""The time of a record without one, as in Kafka. It does not advance the watermark."""
+"""The placeholder for a missing timestamp, as in Kafka. It does not advance the watermark."""
 
 
-class TimeSource(NamedTuple):
+class EventTimeExtractionSpec(NamedTuple):
     """The ``time=``, ``time_unit=`` and ``time_zone=`` arguments of `onceflow.App.topic`.
 
     Fields:
@@ -57,8 +61,8 @@ class TimeSource(NamedTuple):
     zone: str
 
     @classmethod
-    def from_arguments(cls, locator: Any, unit: str | None, zone: str) -> TimeSource:
-        """Validate the arguments and build a `TimeSource`."""
+    def from_arguments(cls, locator: Any, unit: str | None, zone: str) -> EventTimeExtractionSpec:
+        """Validate the arguments and build a `EventTimeExtractionSpec`."""
         if isinstance(locator, FieldDescriptorT):
             locator = format_field_path(locator)
         wrong = ""
@@ -86,7 +90,7 @@ def format_field_path(field: FieldDescriptorT[Any]) -> str:
 
 
 def assign_event_times(run: RecordRun, times: Mapping[str, TimestampExtractor]) -> None:
-    """Set a run's event times from its records' values or headers.
+    """Set the event times of polled records from their values or headers.
 
     Args:
         run: the records as they were polled.
@@ -99,7 +103,7 @@ def assign_event_times(run: RecordRun, times: Mapping[str, TimestampExtractor]) 
 
 
 def register_time_source(
-    times: dict[str, TimestampExtractor], topic: Subscription, source: TimeSource
+    times: dict[str, TimestampExtractor], topic: SubscribedTopic, source: EventTimeExtractionSpec
 ) -> None:
     """Register a topic's timestamp extractor, which applies to all readers of the topic."""
     extractor = TimestampExtractor(topic, source)
@@ -129,7 +133,7 @@ class TimestampExtractor:
         source: the location and format of the times.
     """
 
-    def __init__(self, topic: Subscription, source: TimeSource) -> None:
+    def __init__(self, topic: SubscribedTopic, source: EventTimeExtractionSpec) -> None:
         self.source = source
         self._topic = topic
         self._names = source.locator.split(".") if isinstance(source.locator, str) else []
@@ -164,7 +168,7 @@ class TimestampExtractor:
         return self._topic.reading()
 
     def assign_times(self, run: RecordRun) -> None:
-        """Set a run's event times, unless they are already set."""
+        """Set the event times of polled records, unless the times are already set."""
         if run.kafka_timestamps is not run.event_times:
             return
         in_headers = parse_time_headers(run)
@@ -180,7 +184,7 @@ class TimestampExtractor:
         found = list[int]()
         if any(in_value):
             found, run.untimed = self._extract_times(
-                filter_run(run, in_value), [*compress(sent_ms, in_value)]
+                filter_record_run(run, in_value), [*compress(sent_ms, in_value)]
             )
         left = iter(found)
         columns = zip(in_value, sent_ms, strict=True)
@@ -189,13 +193,13 @@ class TimestampExtractor:
     def _extract_times(
         self, run: RecordRun, sent_ms: list[int]
     ) -> tuple[list[int], Mapping[int, Exception]]:
-        """Return a run's event times, and the error for each offset that has no event time."""
+        """Return the records' event times, and an error for each record that has no event time."""
         try:
             return parse_event_times(
                 self._extract_raw_times(run), self.source.unit, self._zone, sent_ms
             ), {}
         except Exception:  # noqa: BLE001 - found again with the record that is to blame
-            return self._extract_times_singly(run, sent_ms)
+            return self._extract_times_one_by_one(run, sent_ms)
 
     def _extract_raw_times(self, run: RecordRun) -> list[Any]:
         """Return the unparsed time of each record."""
@@ -221,7 +225,7 @@ class TimestampExtractor:
                 # The function may want the key or the headers.
                 event = TimestampExtractorEvent(self._topic, batch, index, [run.offsets[index]])
                 event.value = value
-                current_event_ref.set(RecordRef(event))
+                current_event_ref.set(CurrentRecordWeakRef(event))
                 found.append(locator(value))
         finally:
             current_event_ref.reset(before)
@@ -232,14 +236,16 @@ class TimestampExtractor:
             value = _get_field_value(value, name)
         return value
 
-    def _extract_times_singly(
+    def _extract_times_one_by_one(
         self, run: RecordRun, sent_ms: list[int]
     ) -> tuple[list[int], dict[int, Exception]]:
         times_ms, untimed = list[int](), dict[int, Exception]()
         for index, offset in enumerate(run.offsets):
             try:
                 times_ms.append(
-                    self._extract_single_time(slice_run(run, index, index + 1), sent_ms[index])
+                    self._extract_single_time(
+                        slice_record_run(run, index, index + 1), sent_ms[index]
+                    )
                 )
             except ConfigError:
                 raise

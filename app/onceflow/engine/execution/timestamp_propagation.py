@@ -1,9 +1,9 @@
 """Decides whether the event time of a record that is sent can be its Kafka timestamp.
 
 Kafka counts retention from a record's timestamp, not from its arrival, and rejects timestamps far
-from its clock. An event time that is unfit for this travels in a header, and the record gets the
-present timestamp. A timestamp that the program gives is replaced only where the application would
-lose a record that it reads itself.
+from its clock. If an event time is too old or too far in the future, it is sent in a header, and
+the record's timestamp is the current time. An explicit ``timestamp=`` is replaced only if the
+application would otherwise lose a record that it reads itself.
 
 A record that an application sends to its own windows inherits the event time of its input record.
 Otherwise a window's result of last week would advance the downstream windows to today.
@@ -29,15 +29,19 @@ if TYPE_CHECKING:
 log = EventLogger(__name__)
 
 EVENT_TIME: Final = "onceflow-event-time"
-"""The header that carries a record's event time in milliseconds, with the topic that it applies to.
-It is ignored in other topics, because programs may forward headers.
+"""The name of the header that carries a record's event time in milliseconds.
+
+The header also names the topic for which it was written. It is ignored in other topics, because
+programs may forward headers.
 """
 
 _OVERRIDE: Final = "override"
-"""The flag in an event time header that makes its time override the ``time=`` extractor."""
+"""A flag in the event time header. If it is set, the header takes precedence over the topic's
+``time=`` extractor.
+"""
 
 
-class InheritedTime(float):
+class InheritedEventTime(float):
     """The event time of an input record in seconds, as the default ``timestamp=`` of a send.
 
     The class distinguishes it from a timestamp that the program gave, even after it has passed
@@ -47,7 +51,7 @@ class InheritedTime(float):
     __slots__ = ()
 
 
-class TimeOrigin(Enum):
+class OutputTimestampOrigin(Enum):
     """The source of an output record's time."""
 
     PROGRAM = auto()
@@ -58,7 +62,7 @@ class TimeOrigin(Enum):
     """The time is an event time that has never been a Kafka timestamp."""
 
 
-class TimestampRules:
+class OutputTimestampPolicy:
     """Decides whether an event time is sent as the Kafka timestamp or in a header.
 
     Fields:
@@ -73,11 +77,13 @@ class TimestampRules:
         self._topic_creator = topic_creator
         self._warned: set[tuple[str, LogEvent]] = set()
 
-    def needs_header(self, topic: str, age_ms: float, origin: TimeOrigin) -> bool:
+    def needs_event_time_header(
+        self, topic: str, age_ms: float, origin: OutputTimestampOrigin
+    ) -> bool:
         """Return whether a time must be sent in a header instead of as the Kafka timestamp.
         ``age_ms`` is negative for a time in the future.
         """
-        creator, is_given = self._topic_creator, origin is TimeOrigin.PROGRAM
+        creator, is_given = self._topic_creator, origin is OutputTimestampOrigin.PROGRAM
         safe_ms = creator.safe_age_ms.get(topic)
         if safe_ms == 0:  # The broker sets the timestamps.
             return topic in self.inheriting_topics
@@ -86,7 +92,7 @@ class TimestampRules:
             return is_refused and (not is_given or topic in self.inheriting_topics)
         if safe_ms is None:
             return topic in self.inheriting_topics and age_ms > env.time() * 1000  # before 1970
-        if origin is TimeOrigin.EVENT:
+        if origin is OutputTimestampOrigin.EVENT:
             return age_ms > safe_ms
         return age_ms > creator.oldest_ms[topic] and (not is_given or topic in self.read)
 
@@ -96,19 +102,19 @@ class TimestampRules:
         Return None if no header is needed.
         """
         age_ms = env.time() * 1000 - at_ms
-        if not self.needs_header(topic, age_ms, TimeOrigin.KAFKA):
+        if not self.needs_event_time_header(topic, age_ms, OutputTimestampOrigin.KAFKA):
             self.warn_if_near_retention(topic, age_ms)
             return None
-        self.warn_timestamp_replaced(topic, TimeOrigin.KAFKA)
+        self.warn_timestamp_replaced(topic, OutputTimestampOrigin.KAFKA)
         return [EventTimeHeader(at_ms).to_header(topic)]
 
-    def warn_timestamp_replaced(self, topic: str, origin: TimeOrigin) -> None:
+    def warn_timestamp_replaced(self, topic: str, origin: OutputTimestampOrigin) -> None:
         """Warn that a record's event time was sent in a header instead of as its timestamp.
 
         The warning is logged once per topic. It is omitted if the program gave no timestamp and the
         app reads the topic itself.
         """
-        is_expected = origin is TimeOrigin.PROGRAM or topic not in self.read
+        is_expected = origin is OutputTimestampOrigin.PROGRAM or topic not in self.read
         if is_expected and self._is_first_warning(topic, LogEvent.TIMESTAMP_REPLACED):
             log.warning(
                 LogEvent.TIMESTAMP_REPLACED,
@@ -121,7 +127,7 @@ class TimestampRules:
             )
 
     def warn_if_near_retention(self, topic: str, age_ms: float) -> None:
-        """Warn of a timestamp that has used up more than half of the topic's retention."""
+        """Warn if a record's timestamp is older than half of the topic's retention time."""
         retention_ms = self._topic_creator.retention_ms.get(topic)
         if retention_ms is None or age_ms <= retention_ms / 2:
             return
@@ -169,14 +175,17 @@ def parse_time_header(topic: str, headers: Headers | None) -> EventTimeHeader | 
 
 
 def strip_time_header(topic: str, headers: Iterable[tuple[str, bytes | None]]) -> Headers:
-    """Return headers without those that state an event time for this topic."""
+    """Return the headers without the event time headers that apply to this topic."""
     return [
         each for each in headers if each[0] != EVENT_TIME or not parse_time_header(topic, [each])
     ]
 
 
 def parse_time_headers(run: RecordRun) -> list[EventTimeHeader | None] | None:
-    """Return the times in the headers of a run's records; None if no record has the header."""
+    """Return the event time from the header of each polled record.
+
+    Return None if no record has an event time header.
+    """
     if EVENT_TIME not in {name for headers in run.headers or () for name, _ in headers or ()}:
         return None
     return [parse_time_header(run.topic, headers) for headers in run.headers or ()]

@@ -1,8 +1,9 @@
 """OpenTelemetry spans for the records that agents and ``ahead=`` functions process.
 
 Faust's sensor creates them. Records that are processed together have one span, with links to their
-traces. A span ends with the epoch of its records, because only then is it known whether they are
-processed again. Its end time is that of the work. No error of OpenTelemetry leaves this module.
+traces. A span is ended when its epoch ends, because only then is it known whether the records will
+be reprocessed. The span's end time is still the time at which the processing finished. No error of
+OpenTelemetry leaves this module.
 """
 
 from __future__ import annotations
@@ -18,26 +19,26 @@ from faust.types import TP, AppT
 
 from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
 from onceflow.engine.execution.event import RecordEvent, current_record
-from onceflow.engine.execution.sensor_errors import SensorGuard
+from onceflow.engine.execution.sensor_errors import SensorErrorGuard
 from onceflow.environment import env
 from onceflow.safe_text import format_error
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.gate import Gate
-    from onceflow.engine.execution.stream_reader import FailureSuspects
+    from onceflow.engine.execution.gate import RecordDeliveryGate
+    from onceflow.engine.execution.stream_reader import SuspectedFailureRecords
     from onceflow.ids import Partition
 
 ABORTED = "the transaction was aborted; its records will be reprocessed"
 
 
 def is_opentelemetry_sensor(sensor: Any) -> bool:
-    """Return whether a sensor is Faust's for OpenTelemetry, or derived from it."""
+    """Return whether a sensor is Faust's OpenTelemetry sensor, or a subclass of that sensor."""
     return any(cls.__name__ == "OpenTelemetrySensor" for cls in type(sensor).__mro__)
 
 
 @dataclass(slots=True, eq=False)
-class RecordSpan:
-    """The span of one record, or of several that are processed together.
+class RecordTraceSpan:
+    """The OpenTelemetry span of one record, or of several records processed together.
 
     Fields:
         span: OpenTelemetry's span; None once it has ended.
@@ -55,7 +56,7 @@ class RecordSpan:
     has_failed: bool = False
 
     def fail(self, error: BaseException) -> None:
-        """Record the error of the records, unless one is recorded already."""
+        """Add an error to the OpenTelemetry span, unless the span already has an error."""
         from opentelemetry.trace import StatusCode  # noqa: PLC0415 - the sensor has imported it
 
         if self.span is not None and not self.has_failed:
@@ -87,32 +88,37 @@ class RecordSpan:
 class RecordTracer(EpochListener):
     """Creates the OpenTelemetry spans of one application, and ends them with their epoch."""
 
-    def __init__(self, sensor: Any, gate: Gate) -> None:
+    def __init__(self, sensor: Any, gate: RecordDeliveryGate) -> None:
         self._sensor = sensor
         self._gate = gate
-        self._guarded = SensorGuard(sensor).call
-        self._spans: defaultdict[tuple[str, Partition], list[RecordSpan]] = defaultdict(list)
+        self._guarded = SensorErrorGuard(sensor).call
+        self._spans: defaultdict[tuple[str, Partition], list[RecordTraceSpan]] = defaultdict(list)
         """The spans of the open epoch by agent and partition, in the order of their start."""
 
     @classmethod
-    def from_app(cls, app: AppT, gate: Gate) -> RecordTracer | None:
+    def from_app(cls, app: AppT, gate: RecordDeliveryGate) -> RecordTracer | None:
         """Return a tracer for the application, or None if it has no OpenTelemetry sensor."""
         found = [each for each in app.sensors if is_opentelemetry_sensor(each)]
         return cls(found[0], gate) if found else None
 
-    def propagate(self, sender: object, headers: list[tuple[str, bytes]], **record: object) -> None:
-        """Add the current trace to an output record's headers, unless it sets its own trace."""
+    def add_trace_headers(
+        self, sender: object, headers: list[tuple[str, bytes]], **record: object
+    ) -> None:
+        """Add the current trace context to the headers of an output record.
+
+        Headers that already contain a trace context are left unchanged.
+        """
         del sender, record
         self._guarded(_inject_trace_headers, headers)
 
-    def begin_span(self, stream: Any, events: Sequence[RecordEvent]) -> RecordSpan | None:
+    def begin_span(self, stream: Any, events: Sequence[RecordEvent]) -> RecordTraceSpan | None:
         """Start the span of records that an agent processes together, and make it current."""
         begun = self._guarded(self._start_span, stream, events)
         if begun is not None:
             self._spans[events[0].channel.cursor.owner, events[0].batch.partition].append(begun)
         return begun
 
-    def _start_span(self, source: Any, events: Sequence[RecordEvent]) -> RecordSpan | None:
+    def _start_span(self, source: Any, events: Sequence[RecordEvent]) -> RecordTraceSpan | None:
         from opentelemetry import context  # noqa: PLC0415 - the sensor has imported it
 
         first, outer = events[0], context.get_current()
@@ -123,13 +129,15 @@ class RecordTracer(EpochListener):
         # The sensor would end the span too early, and detach its token in whichever task closes the
         # stream. OpenTelemetry accepts a token only in the task that attached it.
         state.pop("token", None)
-        begun = RecordSpan(state.pop("span"), state, outer, range(at[1], events[-1].offset + 1))
+        begun = RecordTraceSpan(
+            state.pop("span"), state, outer, range(at[1], events[-1].offset + 1)
+        )
         if len(events) > 1:
             self._guarded(_link_record_traces, begun.span, events)
         return begun
 
-    def record_error(self, suspected: FailureSuspects, error: BaseException) -> None:
-        """Record an error in the spans of the records that it is attributed to."""
+    def record_error(self, suspected: SuspectedFailureRecords, error: BaseException) -> None:
+        """Add an error to the OpenTelemetry spans of the records that may have caused it."""
         culprits = suspected.culprits
         if suspected.attempt_id is not self._gate.attempt_id:
             return
@@ -140,9 +148,9 @@ class RecordTracer(EpochListener):
                 self._guarded(each.fail, error)
 
     def end_span(
-        self, stream: Any, event: RecordEvent, begun: RecordSpan, *, is_done: bool
+        self, stream: Any, event: RecordEvent, begun: RecordTraceSpan, *, is_done: bool
     ) -> None:
-        """Stop making an OpenTelemetry span the current one.
+        """Deactivate an OpenTelemetry span, so that it is no longer the current span.
 
         The span is exported when the epoch ends, or immediately if its records were not finished.
         """
@@ -152,7 +160,7 @@ class RecordTracer(EpochListener):
         if not is_done or event.batch.attempt_id is not self._gate.attempt_id:
             self._guarded(begun.abort)
 
-    def _leave_span(self, source: Any, event: RecordEvent, begun: RecordSpan) -> None:
+    def _leave_span(self, source: Any, event: RecordEvent, begun: RecordTraceSpan) -> None:
         from opentelemetry import context  # noqa: PLC0415 - the sensor has imported it
 
         begun.finish()
@@ -188,10 +196,10 @@ class RecordTracer(EpochListener):
         for each in self._take_finished_spans():
             self._guarded(each.abort)
 
-    def _take_finished_spans(self) -> list[RecordSpan]:
+    def _take_finished_spans(self) -> list[RecordTraceSpan]:
         """Remove and return the spans whose work has finished."""
         spans, self._spans = self._spans, defaultdict(list)
-        finished: list[RecordSpan] = []
+        finished: list[RecordTraceSpan] = []
         for key, of_key in spans.items():
             for each in of_key:
                 (self._spans[key] if each.finished_ns is None else finished).append(each)
@@ -199,7 +207,7 @@ class RecordTracer(EpochListener):
 
 
 def _get_headers(event: RecordEvent) -> Sequence[tuple[str, bytes | None]]:
-    """Return all headers of a record, including several of one name."""
+    """Return all headers of a record, including headers with repeated names."""
     headers = event.batch.run.headers
     return () if headers is None else headers[event.index] or ()
 
@@ -239,7 +247,7 @@ class RecordTracerHolder:
         traces: None before `start`, and if the app has no OpenTelemetry sensor.
     """
 
-    def __init__(self, app: AppT, gate: Gate) -> None:
+    def __init__(self, app: AppT, gate: RecordDeliveryGate) -> None:
         self.traces: RecordTracer | None = None
         self._app = app
         self._gate = gate

@@ -1,4 +1,4 @@
-"""The records of an input partition from their arrival until an epoch has committed them."""
+"""Tracks the records of an input partition from their arrival until their commit."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from collections import deque
 from typing import Any, NamedTuple
 
 from onceflow.columns.batch import RecordBatch
-from onceflow.decisions.event_time.watermarks import TimestampSummary, summarize_timestamps
-from onceflow.engine.execution.batch_slicing import slice_run, split_run
+from onceflow.decisions.event_time.watermarks import EventTimeSummary, summarize_timestamps
+from onceflow.engine.execution.batch_slicing import slice_record_run, split_record_run
 from onceflow.kafka.records import RecordRun
 
 
 class UncommittedRecords:
     """The polled, uncommitted records of a partition, kept for redelivery after an abort.
 
-    They are counted, because the difference of two offsets is not their number: transactions and
-    compaction leave gaps.
+    The records are counted explicitly. Subtracting offsets would give the wrong count, because
+    transactions and compaction leave gaps.
     """
 
     __slots__ = ("_first", "_records", "_runs")
@@ -24,9 +24,11 @@ class UncommittedRecords:
     def __init__(self) -> None:
         self._runs: deque[RecordRun] = deque()
         self._first = 0
-        """The index of the first uncommitted record in the first run."""
+        """The index of the first uncommitted record within the oldest `RecordRun`."""
         self._records = 0
-        """The number of uncommitted records, cached because there may be thousands of runs."""
+        """The number of uncommitted records. It is cached, because counting may have to visit
+        thousands of `RecordRun` objects.
+        """
 
     def __bool__(self) -> bool:
         return bool(self._runs)
@@ -38,22 +40,22 @@ class UncommittedRecords:
 
     def truncate(self, offset: int) -> None:
         """Forget the records from an offset on, because they are read again."""
-        kept = self.get_runs(offset)
+        kept = self.get_record_runs(offset)
         self._runs, self._first, self._records = deque(kept), 0, sum(map(len, kept))
 
-    def get_runs(self, end: int | None = None) -> list[RecordRun]:
-        """Return the runs of records below the offset ``end``, or all runs if it is None."""
+    def get_record_runs(self, end: int | None = None) -> list[RecordRun]:
+        """Return the uncommitted records before the offset ``end``; None means all records."""
         runs = [*self._runs]
         if runs and self._first:
-            runs[0] = slice_run(runs[0], self._first, len(runs[0]))
+            runs[0] = slice_record_run(runs[0], self._first, len(runs[0]))
         if end is not None:
             runs = [each for each in runs if each.offsets[0] < end]
         if end is not None and runs:
-            runs[-1], _ = split_run(runs[-1], bisect_left(runs[-1].offsets, end))
+            runs[-1], _ = split_record_run(runs[-1], bisect_left(runs[-1].offsets, end))
         return runs
 
-    def count_below(self, offset: int) -> tuple[int, int | None]:
-        """Count the records below an offset; also return the first one's timestamp in ms."""
+    def count_records_before(self, offset: int) -> tuple[int, int | None]:
+        """Return the number of records before an offset, and the first record's timestamp in ms."""
         records = self._records
         for run in reversed(self._runs):
             if run.offsets[-1] < offset:
@@ -87,7 +89,7 @@ class BackfillChunk(NamedTuple):
 
 
 class BackfillRecords(NamedTuple):
-    """Already consumed records with which these tables are backfilled."""
+    """Records that were consumed earlier, and the new tables to fill from those records."""
 
     tables: list[Any]
     pieces: list[BackfillChunk]
@@ -108,7 +110,7 @@ class UncommittedEventTimes:
     def add_run(self, run: RecordRun) -> None:
         self.runs.append((run.offsets, get_watermark_times(run)))
 
-    def pop_summary_below(self, position: int, limit_ms: int) -> TimestampSummary:
+    def pop_event_time_summary(self, position: int, limit_ms: int) -> EventTimeSummary:
         """Remove the times below an offset, and return their summary for the watermark.
 
         Args:
@@ -129,7 +131,7 @@ class UncommittedEventTimes:
                 first_ms = found.first_ms if first_ms is None else first_ms
                 if found.latest_ms is not None:
                     latest_ms = max(found.latest_ms, latest_ms or 0)
-        return TimestampSummary(latest_ms, ahead, first_ms)
+        return EventTimeSummary(latest_ms, ahead, first_ms)
 
     def clear(self) -> None:
         """Forget the records of an aborted attempt, because they are processed again."""
@@ -147,7 +149,10 @@ class MaxEventTimeScanner:
         self._run = self._index = 0
 
     def advance(self, position: int, latest_ms: int) -> int:
-        """Advance to ``position``. Return the maximum of ``latest_ms`` and the times passed."""
+        """Scan the records up to the offset ``position``, and return the highest event time.
+
+        The result is never lower than ``latest_ms``.
+        """
         runs, index = self._runs, self._index
         while self._run < len(runs):
             offsets, times_ms = runs[self._run]

@@ -25,8 +25,8 @@ from onceflow.decisions.commit import events as ev
 from onceflow.decisions.error_policy import FailureAction
 from onceflow.engine.clients.context import WorkerContext, wall_ms
 from onceflow.engine.clients.upgrade_lineage import DeadLetterLocation, VersionLineage
-from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochInbox, EpochListener
-from onceflow.engine.execution.stream_reader import FailureOffsetRange, FailureSuspects
+from onceflow.engine.execution.epoch_inbox import CommitEventInbox, EpochEnded, EpochListener
+from onceflow.engine.execution.stream_reader import FailureOffsetRange, SuspectedFailureRecords
 from onceflow.errors import SerializationError
 from onceflow.ids import Partition
 from onceflow.kafka.records import Headers, RecordRun
@@ -41,15 +41,20 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.execution.tracing import RecordTracerHolder
     from onceflow.engine.failures.rejected_sends import RejectedSendTracker
-    from onceflow.engine.output.sender import Sender
+    from onceflow.engine.output.sender import OutputRecordSender
 
 log = EventLogger(__name__)
 
 READERS: Final = "onceflow-readers"
-"""Header with a topic, the names of agents, and perhaps an application, as
-``["orders", "charge", {"app": "shop"}]``. It has no meaning in other topics, because programs may
-pass headers on. The agents of ``{"app": "shop-v2", "of": "shop"}`` have the names of version
-``shop``. A dead letter that was written in shadow mode has ``{"shadow": true}``."""
+"""The header that addresses a record to specific agents.
+
+Its value lists a topic, agent names and optionally an application:
+``["orders", "charge", {"app": "shop"}]``. The header is ignored in other topics, because programs
+may forward headers.
+
+With ``{"app": "shop-v2", "of": "shop"}``, the agent names refer to the version ``shop``. A dead
+letter that was written in shadow mode has ``{"shadow": true}``.
+"""
 
 NOBODY: Final = frozenset({""})
 """The recipient set of a record that no agent receives."""
@@ -64,7 +69,10 @@ ERROR = "onceflow-error"
 STACK = "onceflow-stack"
 ROWS = "onceflow-rows"
 HEADERS = (TOPIC, PARTITION, OFFSET, TIMESTAMP, AGENT, READERS, SINK, ERROR, STACK, ROWS)
-"""The headers that a dead letter adds to its record's. If a name repeats, ours is the last."""
+"""The headers that are added to a record when it is dead-lettered.
+
+If the record already has a header of the same name, the added header comes last.
+"""
 
 _LOGGED_MAX = 10
 """The maximum number of failed records that are logged per agent and epoch.
@@ -77,7 +85,7 @@ _KILLED = ErrorText(*("the process died while processing it",) * 2)
 
 
 def count_leading_same_recipients(run: RecordRun) -> int:
-    """Return the number of leading records of a run that have the same recipients."""
+    """Count the records at the start of ``run`` that are addressed to the same agents."""
     for index, headers in enumerate(run.headers or ()):
         if headers and headers[-1][0] == READERS:
             return index or 1
@@ -88,11 +96,14 @@ def _parse_last_readers_header(topic: str, headers: Headers | None) -> list[Any]
     """Parse a record's last header if it is this topic's `READERS` header, else return []."""
     if not headers or headers[-1][0] != READERS:
         return []
-    return _parse_readers_value(topic, headers[-1][1])
+    return _parse_readers_header_value(topic, headers[-1][1])
 
 
-def _parse_readers_value(topic: str, readers: bytes | str | None) -> list[Any]:
-    """Return a `READERS` value's items after the topic, or [] if it names another topic."""
+def _parse_readers_header_value(topic: str, readers: bytes | str | None) -> list[Any]:
+    """Parse the value of a `READERS` header, and return the items after the topic name.
+
+    Return [] if the header was written for another topic.
+    """
     try:
         named = orjson.loads(readers or b"")
     except ValueError:  # another program has a header of this name
@@ -100,21 +111,23 @@ def _parse_readers_value(topic: str, readers: bytes | str | None) -> list[Any]:
     return named[1:] if isinstance(named, list) and named[:1] == [topic] else []
 
 
-def _split_readers_items(named: list[Any]) -> tuple[list[str], dict[str, Any]]:
-    """Return the agents that a header names, and its other fields."""
+def _split_agent_names_and_fields(named: list[Any]) -> tuple[list[str], dict[str, Any]]:
+    """Split the items of a `READERS` header into agent names and the remaining fields."""
     fields: list[dict[str, Any]] = [each for each in named if isinstance(each, dict)]
     return [str(each) for each in named if not isinstance(each, dict)], fields[-1] if fields else {}
 
 
 def is_shadow_dead_letter(topic: str, readers: bytes | str | None) -> bool:
     """Return whether a dead letter's `READERS` header marks it as written in shadow mode."""
-    return bool(_split_readers_items(_parse_readers_value(topic, readers))[1].get("shadow"))
+    return bool(
+        _split_agent_names_and_fields(_parse_readers_header_value(topic, readers))[1].get("shadow")
+    )
 
 
 def iter_agent_dead_letters(
     version: str, queue_id: str, run: RecordRun
 ) -> Iterator[DeadLetterLocation]:
-    """Yield a reference to each dead letter in ``run`` that an agent's failure caused.
+    """Yield the location of each dead letter that was written because an agent failed.
 
     ``run`` holds records from the dead-letter queue of the application version ``version``.
     """
@@ -122,7 +135,9 @@ def iter_agent_dead_letters(
         named = {name: (value or b"").decode(errors="replace") for name, value in headers or ()}
         topic, number, at = (named.get(each, "") for each in (TOPIC, PARTITION, OFFSET))
         if named.get(AGENT) and number.isdecimal() and at.isdecimal():
-            agents, fields = _split_readers_items(_parse_readers_value(topic, named.get(READERS)))
+            agents, fields = _split_agent_names_and_fields(
+                _parse_readers_header_value(topic, named.get(READERS))
+            )
             origin = Partition(topic, int(number)), int(at), (*(agents or [named[AGENT]]),)
             yield DeadLetterLocation(
                 version, queue_id, (run.number, offset), *origin, "shadow" in fields
@@ -132,7 +147,7 @@ def iter_agent_dead_letters(
 def get_addressed_agents(run: RecordRun, index: int = 0) -> frozenset[str]:
     """Return the agents that a record is for; empty for all agents."""
     named = [] if run.headers is None else _parse_last_readers_header(run.topic, run.headers[index])
-    return frozenset(_split_readers_items(named)[0])
+    return frozenset(_split_agent_names_and_fields(named)[0])
 
 
 def resolve_recipients(
@@ -141,7 +156,9 @@ def resolve_recipients(
     """Return the subscribed agents that receive a record: an empty set for all, or `NOBODY`."""
     if run.headers is None:
         return frozenset()
-    agents, fields = _split_readers_items(_parse_last_readers_header(run.topic, run.headers[index]))
+    agents, fields = _split_agent_names_and_fields(
+        _parse_last_readers_header(run.topic, run.headers[index])
+    )
     found = lineage.find_successor_agents(fields.get("of"), agents).intersection(subscribers)
     # Within one version, an agent that no longer exists may have become any other one.
     return found or (NOBODY if agents and fields.get("of") in lineage.former else found)
@@ -153,9 +170,10 @@ def is_for_other_app(app_ids: Collection[str], run: RecordRun, index: int = 0) -
     return any(isinstance(each, dict) and each.get("app", "") not in app_ids for each in named)
 
 
-def find_restricted_records(app_ids: Collection[str], run: RecordRun) -> list[int]:
-    """Return the indexes of the records that a header addresses to only some agents or to another
-    application.
+def find_records_with_recipients(app_ids: Collection[str], run: RecordRun) -> list[int]:
+    """Return the indexes of the records that are not meant for all agents of this app.
+
+    A header addresses each such record to specific agents, or to another application.
 
     A record that the application merely forwarded to itself is for all agents, and its `READERS`
     header is removed.
@@ -178,7 +196,7 @@ def add_readers_header(
     If the last header names agents, only they receive the record. ``version`` is the application
     version that these names refer to.
     """
-    agents, fields = _split_readers_items(_parse_last_readers_header(topic, headers))
+    agents, fields = _split_agent_names_and_fields(_parse_last_readers_header(topic, headers))
     version = version or fields.get("of")
     address = {"app": app_id, "of": version} if version else {"app": app_id}
     others = headers[:-1] if headers and headers[-1][0] == READERS else headers
@@ -215,7 +233,10 @@ def build_dead_letter_headers(
 
 
 def _merge_errors(errors: dict[str, ErrorText]) -> ErrorText:
-    """Combine the errors of several agents, prefixing all but the first with the agent's name."""
+    """Combine the errors of several agents into one error text.
+
+    Each error except the first is prefixed with the name of its agent.
+    """
     first, *others = errors.items()
     if all(error == first[1] for _, error in others):
         return first[1]
@@ -233,8 +254,11 @@ def _merge_errors(errors: dict[str, ErrorText]) -> ErrorText:
     )
 
 
-def _count_and_should_log(counted: Counter[str], agent: str) -> bool:
-    """Count a record of an agent, and return whether it is among the first `_LOGGED_MAX`."""
+def _count_failure_and_should_log(counted: Counter[str], agent: str) -> bool:
+    """Count one more failed record of an agent, and return whether to log that record.
+
+    Only the first `_LOGGED_MAX` records of each agent are logged.
+    """
     counted[agent] += 1
     return counted[agent] <= _LOGGED_MAX
 
@@ -250,14 +274,14 @@ class DeadLetterWriter(EpochListener):
 
     context: WorkerContext
     clients: KafkaClients
-    inbox: EpochInbox
-    sender: Sender
+    inbox: CommitEventInbox
+    sender: OutputRecordSender
     rejected_sends: RejectedSendTracker
     tracing: RecordTracerHolder
 
     def __post_init__(self) -> None:
         self.errors: dict[tuple[Partition, int, str], ErrorText] = {}
-        self.written: list[tuple[FailureSuspects, str]] = []
+        self.written: list[tuple[SuspectedFailureRecords, str]] = []
         self._failed: Counter[str] = Counter()
         self._ended: Counter[str] = Counter()
         """Per agent, how many records were dead-lettered or skipped in the open epoch."""
@@ -269,13 +293,13 @@ class DeadLetterWriter(EpochListener):
         text = self.errors[partition, offset, agent] = format_error(error, redact_text)
         return text
 
-    def report_failure(self, suspected: FailureSuspects, error: BaseException) -> ErrorText:
+    def report_failure(self, suspected: SuspectedFailureRecords, error: BaseException) -> ErrorText:
         """Log and count an agent's failure, and store its error text for the dead letter."""
         agent, _, culprits = suspected
         if self.tracing.traces is not None:
             self.tracing.traces.record_error(suspected, error)
         text = self.store_error(culprits.partition, culprits.offset, agent, error)
-        if _count_and_should_log(self._failed, agent):
+        if _count_failure_and_should_log(self._failed, agent):
             log.error(
                 LogEvent.RECORD_FAILED,
                 agent=agent,
@@ -289,12 +313,13 @@ class DeadLetterWriter(EpochListener):
         self.context.metrics.update(catalogue.RECORD_FAILURES, 1, culprits.partition.topic)
         return text
 
-    def apply_action(
+    def apply_failure_action(
         self, action: FailureAction, run: RecordRun, index: int, agent: str, *others: str
     ) -> None:
-        """Dead-letter, skip or stop, inside the open epoch.
+        """Dead-letter a failed record, skip it, or stop the worker, within the open epoch.
 
-        ``others`` are further agents that failed on the record; one dead letter names them all.
+        ``others`` are further agents that failed on the record. A single dead letter names all the
+        agents.
         """
         partition, offset = run.partition, run.offsets[index]
         errors = {
@@ -303,8 +328,10 @@ class DeadLetterWriter(EpochListener):
         error = _merge_errors(errors)
         where = {"topic": partition.topic, "partition": partition.number, "offset": offset}
         if action is FailureAction.SKIP:
-            self.context.metrics.update(catalogue.RECORDS_DROPPED, 1, catalogue.DropReason.SKIPPED)
-            if _count_and_should_log(self._ended, agent):
+            self.context.metrics.update(
+                catalogue.RECORDS_DROPPED, 1, catalogue.RecordDropReason.SKIPPED
+            )
+            if _count_failure_and_should_log(self._ended, agent):
                 log.warning(LogEvent.RECORD_SKIPPED, agent=agent, error=error.reason, **where)
             return
         if action is FailureAction.STOP:
@@ -316,7 +343,7 @@ class DeadLetterWriter(EpochListener):
             )
             self.inbox.post(ev.RecordFailed(self.sender.gate.attempt_id, 0.0, message))
             return
-        culprit = FailureSuspects(
+        culprit = SuspectedFailureRecords(
             agent, self.sender.gate.attempt_id, FailureOffsetRange.from_offset(partition, offset)
         )
         if not self._send_dead_letter(run, index, culprit, (agent, *others), error):
@@ -324,7 +351,7 @@ class DeadLetterWriter(EpochListener):
         size_bytes = len(run.keys[index] or b"") + len(run.values[index] or b"")
         self.sender.count_engine_send(self.context.dead_letter_topic, size_bytes)
         self.written.append((culprit, error.reason))
-        if _count_and_should_log(self._ended, agent):
+        if _count_failure_and_should_log(self._ended, agent):
             log.error(LogEvent.RECORD_DEAD_LETTERED, agent=agent, error=error.reason, **where)
 
     def on_abort(self, ended: EpochEnded) -> None:
@@ -355,11 +382,11 @@ class DeadLetterWriter(EpochListener):
         self,
         run: RecordRun,
         index: int,
-        culprit: FailureSuspects,
+        culprit: SuspectedFailureRecords,
         agents: tuple[str, ...],
         error: ErrorText,
     ) -> bool:
-        """Send the original bytes with the added headers; return False if that is rejected."""
+        """Send a record's original bytes to the DLQ. Return False if the send is rejected."""
         mode = [{"shadow": True}] if self.context.upgrade.is_shadow else []
         readers = READERS, orjson.dumps([run.topic, *agents, *mode]).decode()
         who = [(TIMESTAMP, str(run.kafka_timestamps[index])), (AGENT, culprit.agent), readers]

@@ -27,31 +27,31 @@ from onceflow.decisions.error_policy import (
     without_retries,
 )
 from onceflow.engine.clients.context import WorkerContext, wall_ms
-from onceflow.engine.execution.batch_slicing import slice_run
-from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochInbox, EpochListener
+from onceflow.engine.execution.batch_slicing import slice_record_run
+from onceflow.engine.execution.epoch_inbox import CommitEventInbox, EpochEnded, EpochListener
 from onceflow.engine.execution.event import RecordEvent, current_record, identify_failure_suspects
-from onceflow.engine.execution.gate import Cursor, Gate, set_drain_limit
+from onceflow.engine.execution.gate import RecordDeliveryGate, SubscriptionCursor, set_drain_limit
 from onceflow.engine.execution.reader_lockstep import (
     make_readers_wait_for_priority,
     prioritize_reader,
     shrink_lockstep_slices,
 )
-from onceflow.engine.execution.savepoints import UndoLog
+from onceflow.engine.execution.savepoints import RecordUndoLog
 from onceflow.engine.execution.stream_reader import (
     AckMode,
     DeliveredRecords,
     FailureOffsetRange,
-    FailureSuspects,
     InFlightBatch,
     StreamReader,
+    SuspectedFailureRecords,
 )
-from onceflow.engine.execution.subscription import Subscription, explain_decode_error
-from onceflow.engine.failures.poison_pill_search import SuspectIsolator
+from onceflow.engine.execution.subscription import SubscribedTopic, explain_decode_error
+from onceflow.engine.failures.poison_pill_search import PoisonPillIsolator
 from onceflow.engine.failures.skip_without_abort import (
-    AgentFault,
+    AgentRecordFailure,
     FailedRecordSkipper,
     build_record_failure,
-    narrow_suspects,
+    narrow_to_failed_record,
 )
 from onceflow.environment import env
 from onceflow.errors import (
@@ -87,7 +87,7 @@ _ATTEMPT_ERRORS = (StaleAttempt, TransactionAborted, OutcomeUnknown, Fenced)
 """Errors that end an attempt; its records are processed again."""
 
 _UNDO_S = 60.0
-"""How long an agent takes savepoints after a record that wrote or sent has failed."""
+"""How long an agent takes savepoints after it failed on a record with writes or sends."""
 
 
 def resolve_failure_options(
@@ -113,7 +113,7 @@ def resolve_failure_options(
     )
 
 
-class _InFlightSample(NamedTuple):
+class _InFlightRecordsSnapshot(NamedTuple):
     held: DeliveredRecords
     since_s: float
 
@@ -136,16 +136,16 @@ class FailureHandler(EpochListener):
     """
 
     context: WorkerContext
-    gate: Gate
-    inbox: EpochInbox
+    gate: RecordDeliveryGate
+    inbox: CommitEventInbox
     policy: FailurePolicy
     dead_letters: DeadLetterWriter
-    isolation: SuspectIsolator
+    isolation: PoisonPillIsolator
     back_off_partition: Callable[[Partition], None]
     waits_for_kafka: Callable[[], bool]
 
     def __post_init__(self) -> None:
-        self.watched: dict[int, _InFlightSample] = {}
+        self.watched: dict[int, _InFlightRecordsSnapshot] = {}
         self.at_closing: list[DeliveredRecords] = []
         self._resample_timer: asyncio.TimerHandle | None = None
         self.aborts = 0
@@ -159,11 +159,11 @@ class FailureHandler(EpochListener):
         self.gate.on_missing_time = self._on_missing_event_time
 
     def _on_missing_event_time(self, batch: InFlightBatch, agent: str) -> None:
-        """Handle the only record of a batch, which has no event time."""
+        """Handle a record that has no event time. ``batch`` contains only that record."""
         self._handle_unreadable_record(batch, 0, agent, batch.run.untimed[batch.run.offsets[0]])
 
     def on_decode_error(
-        self, channel: Subscription, batch: InFlightBatch, index: int, error: Exception
+        self, channel: SubscribedTopic, batch: InFlightBatch, index: int, error: Exception
     ) -> None:
         """Handle a record whose value cannot be decoded; it has had no effects."""
         if batch.attempt_id is not self.gate.attempt_id:
@@ -187,7 +187,7 @@ class FailureHandler(EpochListener):
         )
         verdict = self.policy.handle_failure(failure)
         if isinstance(verdict, ApplyFailureActionNow):
-            self.dead_letters.apply_action(verdict.action, batch.run, index, agent)
+            self.dead_letters.apply_failure_action(verdict.action, batch.run, index, agent)
         else:
             self._abort_attempt(batch.partition, batch.attempt_id, verdict)
 
@@ -212,7 +212,7 @@ class FailureHandler(EpochListener):
             self._abort_for_outage(held.batch.attempt_id, error)
             return
         if aborts in {None, self.aborts}:
-            self._attribute_exception(reader, error)
+            self._attribute_error_to_record(reader, error)
 
     def try_skip_current_record(self, reader: StreamReader, error: Exception) -> RecordEvent | None:
         """Try to dead-letter or skip the in-flight record without an abort, and return it.
@@ -222,34 +222,44 @@ class FailureHandler(EpochListener):
         held = reader.get_in_flight()
         if held is None or isinstance(error, (*_FATAL_ERRORS, *_ATTEMPT_ERRORS, Unreachable)):
             return None
-        fault = AgentFault(
-            FailureSuspects(reader.agent, held.batch.attempt_id, held.culprits), held.record, error
+        fault = AgentRecordFailure(
+            SuspectedFailureRecords(reader.agent, held.batch.attempt_id, held.culprits),
+            held.record,
+            error,
         )
         if not self.skipper.can_skip_without_abort(fault):
             return None
         self.skipper.skip_record(fault)
         return held.record
 
-    def try_skip_rejected_rows(self, faults: Sequence[AgentFault]) -> bool:
-        """Dead-letter or skip all records of rejected sink rows, or return False and skip none."""
+    def try_skip_rejected_rows(self, faults: Sequence[AgentRecordFailure]) -> bool:
+        """Try to dead-letter or skip the records whose rows a sink rejected.
+
+        If any of the records needs a retry or an abort, skip none of them and return False.
+        """
         can_end = bool(faults) and all(map(self.skipper.can_skip_without_abort, faults))
         for fault in faults if can_end else ():
             self.skipper.skip_record(fault)
         return can_end
 
-    def on_row_rejected(self, suspected: FailureSuspects, error: RowsRefused) -> None:
+    def on_row_rejected(self, suspected: SuspectedFailureRecords, error: RowsRefused) -> None:
         """Count a failure for the record whose row a sink rejected, and abort to reprocess it."""
         self._report_and_abort(suspected, error)
 
-    def isolate_rejected_row_record(self, suspected: FailureSuspects, error: RowsRefused) -> None:
-        """Retry the record of a rejected row in isolation, as another record may be the cause."""
-        self.policy.mark_suspect(build_record_failure(suspected, error))
+    def isolate_rejected_row_record(
+        self, suspected: SuspectedFailureRecords, error: RowsRefused
+    ) -> None:
+        """Retry a record alone after a sink rejected its row.
 
-    def _attribute_exception(self, reader: StreamReader, error: BaseException) -> None:
+        The record is retried because another record may have caused the rejection.
+        """
+        self.policy.isolate_possibly_failing_record(build_record_failure(suspected, error))
+
+    def _attribute_error_to_record(self, reader: StreamReader, error: BaseException) -> None:
         """Attribute an agent's exception to the record that it was processing.
 
-        The context of the agent's task names it, unless the agent reads in several tasks. In that
-        case all that it read in this epoch is tried again in parts, until one record is left.
+        The task's context identifies the record, unless the agent reads in several tasks. In that
+        case the agent's records of this epoch are bisected until one record is left.
         """
         record = current_record()
         # An aborted attempt may end before its agent sees the error of a task that it started.
@@ -269,7 +279,10 @@ class FailureHandler(EpochListener):
         self._suspect_all_epoch_records(cursors, error)
 
     def _suspect_all_epoch_records(
-        self, cursors: Iterable[Cursor], error: BaseException, kind: FailureKind | None = None
+        self,
+        cursors: Iterable[SubscriptionCursor],
+        error: BaseException,
+        kind: FailureKind | None = None,
     ) -> None:
         """Retry all records that these cursors read in this epoch, in ever smaller groups."""
         committed = self.inbox.machine.committed_offsets
@@ -279,7 +292,9 @@ class FailureHandler(EpochListener):
                 if start < stop:
                     culprits = FailureOffsetRange(partition, start, stop, max(2, stop - start))
                     self._report_and_abort(
-                        FailureSuspects(cursor.owner, self.gate.attempt_id, culprits), error, kind
+                        SuspectedFailureRecords(cursor.owner, self.gate.attempt_id, culprits),
+                        error,
+                        kind,
                     )
 
     def _handle_record_error(
@@ -287,13 +302,13 @@ class FailureHandler(EpochListener):
     ) -> None:
         """Handle the exception of a known record, without an abort if possible."""
         held = identify_failure_suspects(record, reader)
-        fault = AgentFault(narrow_suspects(held, error), record, error)
+        fault = AgentRecordFailure(narrow_to_failed_record(held, error), record, error)
         was_skipped = record.live is None
         can_restart = self.skipper.can_restart_actor(reader, record, held.culprits)
         self._roll_back_effects(record, held, is_restarted_alone=can_restart)
         if can_restart and (was_skipped or self.skipper.can_skip_without_abort(fault)):
             if held.culprits.records > 1:
-                self.skipper.requeue_without_culprit(fault, held.culprits)
+                self.skipper.requeue_batch_skipping_failed_record(fault, held.culprits)
             elif not was_skipped:
                 self.skipper.skip_record(fault)
             self.skipper.restart_actor(record)
@@ -309,26 +324,26 @@ class FailureHandler(EpochListener):
             self._report_and_abort(fault.suspected, error)
 
     def _roll_back_effects(
-        self, record: RecordEvent, held: FailureSuspects, *, is_restarted_alone: bool
+        self, record: RecordEvent, held: SuspectedFailureRecords, *, is_restarted_alone: bool
     ) -> None:
         """Roll back a failed record's effects, if that avoids an abort.
 
-        A suspect is left to `SuspectIsolator`, which has counted its attempt.
+        A suspected poison pill is not rolled back: `PoisonPillIsolator` has counted its attempt.
         """
-        if record.is_untouched:
+        if record.has_no_sends_or_writes:
             return
         self.undo_until_s[held.agent] = env.monotonic() + _UNDO_S
         undo, is_suspect = (
             record.has_effects,
-            held.culprits.partition in self.policy.suspect_partitions,
+            held.culprits.partition in self.policy.partitions_with_failing_records,
         )
-        if isinstance(undo, UndoLog):
+        if isinstance(undo, RecordUndoLog):
             is_single = held.culprits.records == 1 and record.live is True
             if is_restarted_alone and is_single and not is_suspect:
                 undo.roll_back()
             undo.make_final()
 
-    def _retry_without_abort(self, fault: AgentFault, record: RecordEvent) -> None:
+    def _retry_without_abort(self, fault: AgentRecordFailure, record: RecordEvent) -> None:
         """Schedule the retry of a record without effects, while other partitions continue."""
         agent, partition = fault.suspected.agent, record.batch.partition
         at = self.isolation.inputs[partition]
@@ -336,7 +351,7 @@ class FailureHandler(EpochListener):
         tried = failed[record.offset, agent] = failed.get((record.offset, agent), 0) + 1
         verdict = cast(
             "ApplyFailureActionNow | AbortAndRetry",
-            self.on_effectless_failure(fault.suspected, fault.error, None, tried),
+            self.on_failure_before_writes(fault.suspected, fault.error, None, tried),
         )
         if isinstance(verdict, ApplyFailureActionNow):
             del failed[record.offset, agent]
@@ -347,7 +362,7 @@ class FailureHandler(EpochListener):
             return
         else:
             cursor = record.channel.cursor
-            alone = slice_run(record.batch.run, record.index, record.index + 1)
+            alone = slice_record_run(record.batch.run, record.index, record.index + 1)
             cursor.requeue_unprocessed([InFlightBatch(alone, record.batch.attempt_id, readers=0)])
             make_readers_wait_for_priority(partition, self.isolation.cursors(partition))
             cursor.paused.add(partition)
@@ -359,10 +374,11 @@ class FailureHandler(EpochListener):
         self.skipper.restart_actor(record)
 
     def _on_stale_attempt_error(self, reader: StreamReader, error: StaleAttempt) -> None:
-        """Ignore the error if the agent worked for an aborted attempt; else stop the worker.
+        """Handle a `StaleAttempt` error that an agent raised.
 
-        The record of a present attempt would stay in progress without a reader: its epoch would
-        time out and be reprocessed forever, and no policy would apply.
+        The error is ignored if the agent's record belongs to an aborted attempt. Otherwise the
+        worker stops. If it continued, the record would stay in progress without a reader. The epoch
+        would then time out and be reprocessed forever, and no error policy would apply.
         """
         last = reader.last()
         if last is None or last.batch.attempt_id is not self.gate.attempt_id:
@@ -382,7 +398,7 @@ class FailureHandler(EpochListener):
 
     def on_reader_exit(
         self,
-        cursor: Cursor,
+        cursor: SubscriptionCursor,
         reader: StreamReader,
         held: list[RecordEvent],
         acks: AckMode,
@@ -446,7 +462,7 @@ class FailureHandler(EpochListener):
             first.batch.partition, first.offset, last.offset + 1, len(held)
         )
         self._report_and_abort(
-            FailureSuspects(reader.agent, first.batch.attempt_id, culprits), error
+            SuspectedFailureRecords(reader.agent, first.batch.attempt_id, culprits), error
         )
 
     def _mark_error_handled(self, error: BaseException) -> None:
@@ -454,7 +470,7 @@ class FailureHandler(EpochListener):
         self.handled, self.handled_at = [*before, error], self.gate.attempt_id
 
     def _is_error_handled(self, error: BaseException, attempt_id: AttemptId | None) -> bool:
-        """Return whether an error, or one of its group, was handled in this attempt."""
+        """Return whether this attempt has handled an error, or a member of an error group."""
         parts = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
         is_known = any(each is known for each in (error, *parts) for known in self.handled)
         return is_known and self.handled_at is attempt_id
@@ -472,14 +488,17 @@ class FailureHandler(EpochListener):
             self.context.fail(error)
             return
         self._report_and_abort(
-            FailureSuspects(reader.agent, held.batch.attempt_id, held.culprits), error, kind
+            SuspectedFailureRecords(reader.agent, held.batch.attempt_id, held.culprits), error, kind
         )
 
     def _report_and_abort(
-        self, suspected: FailureSuspects, error: BaseException, kind: FailureKind | None = None
+        self,
+        suspected: SuspectedFailureRecords,
+        error: BaseException,
+        kind: FailureKind | None = None,
     ) -> str | None:
         """Report a failure to the policy and abort. Return the stop message, if any."""
-        suspected = narrow_suspects(suspected, error)
+        suspected = narrow_to_failed_record(suspected, error)
         _, attempt_id, culprits = suspected
         if attempt_id is not self.gate.attempt_id:
             return None
@@ -498,7 +517,7 @@ class FailureHandler(EpochListener):
         return verdict.stop_message
 
     def _report_failure(
-        self, suspected: FailureSuspects, error: BaseException, kind: FailureKind | None
+        self, suspected: SuspectedFailureRecords, error: BaseException, kind: FailureKind | None
     ) -> RecordFailure:
         """Log and count a failure, and return its `RecordFailure` for the policy."""
         for each in [each for each in self.gate.cursors if each.owner == suspected.agent]:
@@ -507,8 +526,12 @@ class FailureHandler(EpochListener):
         self.context.transient_errors.record(error)
         return build_record_failure(suspected, error, kind, text.reason)
 
-    def on_effectless_failure(
-        self, suspected: FailureSuspects, error: BaseException, kind: FailureKind | None, tried: int
+    def on_failure_before_writes(
+        self,
+        suspected: SuspectedFailureRecords,
+        error: BaseException,
+        kind: FailureKind | None,
+        tried: int,
     ) -> ApplyFailureActionNow | AbortAndRetry | None:
         """Handle a record that failed before it wrote or sent. Return None if the worker ends.
 
@@ -517,7 +540,7 @@ class FailureHandler(EpochListener):
         if isinstance(error, _FATAL_ERRORS):
             self.context.fail(error)
             return None
-        return self.policy.handle_effectless_failure(
+        return self.policy.handle_failure_without_side_effects(
             self._report_failure(suspected, error, kind), tried
         )
 
@@ -527,7 +550,7 @@ class FailureHandler(EpochListener):
         self.isolation.delay_retry(partition, verdict.after_s)
         self.inbox.post(ev.RecordFailed(attempt_id, 0.0, verdict.stop_message))
 
-    def on_drain_started(self) -> None:
+    def on_commit_wait_started(self) -> None:
         """Record which records are in flight when a commit begins, and again shortly after."""
         self.at_closing = []
         self._sample_in_flight()
@@ -541,7 +564,7 @@ class FailureHandler(EpochListener):
     def _sample_in_flight(self) -> None:
         self.at_closing += [held for _, held in list_in_flight_records(self.gate.cursors)]
 
-    def on_drain_timeout(self, commit_epoch: CommitEpoch) -> None:
+    def on_commit_wait_timeout(self, commit_epoch: CommitEpoch) -> None:
         """Handle in-flight records that did not finish in time for a commit.
 
         The culprit is a record that was in flight for nearly all of that time, or one that the
@@ -550,7 +573,7 @@ class FailureHandler(EpochListener):
         responsible while Kafka is unavailable, because it may be waiting for a topic or a query.
         """
         if self.waits_for_kafka():
-            self._log_drain_timeout()
+            self._log_commit_wait_timeout()
             self.inbox.post(ev.DrainTimedOut(commit_epoch))
             return
         for reader, held in list_in_flight_records(self.gate.cursors):
@@ -568,12 +591,12 @@ class FailureHandler(EpochListener):
                 untracked, self._processing_timeout_error(), FailureKind.TOO_SLOW
             )
             return
-        self._log_drain_timeout()
+        self._log_commit_wait_timeout()
         shrink_lockstep_slices(self.isolation.inputs.busy)
         self.inbox.post(ev.DrainTimedOut(commit_epoch))
 
-    def _log_drain_timeout(self) -> None:
-        for blocker in self.gate.list_drain_blockers():
+    def _log_commit_wait_timeout(self) -> None:
+        for blocker in self.gate.list_commit_blockers():
             log.warning(
                 LogEvent.EPOCH_ABORTED,
                 agent=blocker.owner,
@@ -610,8 +633,8 @@ class FailureHandler(EpochListener):
     def _abort_for_exited_reader(self, reader: StreamReader) -> None:
         """Abort the attempt, because a reader ended before it had finished its records.
 
-        They are processed again by its successor, or after the next start. Does nothing once the
-        epochs have stopped.
+        The records are reprocessed by the next reader, or after a restart. This method does nothing
+        once the worker has stopped committing.
         """
         if not self.inbox.is_running or self.inbox.stopped.is_set():
             return
@@ -630,11 +653,12 @@ class FailureHandler(EpochListener):
         attempt_id = self.gate.attempt_id
         self.inbox.post(ev.RecordFailed(attempt_id, 0.0, None))
 
-    def on_seal_failed(self, error: RecordError) -> None:
-        """Handle an error in producing the epoch's results, which no known record caused.
+    def on_epoch_results_failed(self, error: RecordError) -> None:
+        """Handle an error that occurred while the epoch's results were being produced.
 
-        A sum exceeds 64 bits, or a window's callback raised. The same records fail again in each
-        attempt; after ``retries_max`` of them the worker stops, so that nothing blocks silently.
+        No known record caused the error. For example, a sum exceeded 64 bits, or a window callback
+        raised. Every attempt would fail in the same way, so the worker stops after ``retries_max``
+        retries instead of blocking silently.
         """
         log.error(
             LogEvent.RECORD_FAILED, commit_epoch=self.inbox.machine.commit_epoch, error=str(error)
@@ -644,10 +668,10 @@ class FailureHandler(EpochListener):
             self.context.fail(error)
 
     def bisect_suspect_records(
-        self, suspects: list[FailureSuspects], error: OnceflowError
+        self, suspects: list[SuspectedFailureRecords], error: OnceflowError
     ) -> str | None:
         """Retry the suspects in parts to find the culprit. Return the stop message, if any."""
-        by_partition: dict[Partition, list[FailureSuspects]] = {}
+        by_partition: dict[Partition, list[SuspectedFailureRecords]] = {}
         for each in suspects:
             by_partition.setdefault(each.culprits.partition, []).append(each)
         records = sum(each.records for each in {each.culprits for each in suspects})
@@ -671,11 +695,11 @@ class FailureHandler(EpochListener):
         """Fail records that exceed the processing timeout. Called about once a second."""
         now_s = env.monotonic()
         timeout_s = self.context.settings.record_bound_s
-        seen: dict[int, _InFlightSample] = {}
+        seen: dict[int, _InFlightRecordsSnapshot] = {}
         for reader, held in list_in_flight_records(self.gate.cursors):
             before = self.watched.get(id(reader))
             if before is None or before.held != held or self.waits_for_kafka():
-                seen[id(reader)] = _InFlightSample(held, now_s)
+                seen[id(reader)] = _InFlightRecordsSnapshot(held, now_s)
             elif now_s - before.since_s > timeout_s:
                 # Always an abort: it is the only way to stop an actor that is still running.
                 self._fail_in_flight_records(
@@ -699,9 +723,9 @@ class FailureHandler(EpochListener):
                 del at.failed[offset, agent]
                 at.fails_since_ms = None
                 self.policy.on_retry_succeeded(agent)
-        if not self.policy.is_clear:
+        if not self.policy.has_no_pending_failures:
             self.policy.on_commit(ended.offsets, self.inbox.machine.committed_attempts)
-        if self.policy.is_clear:
+        if self.policy.has_no_pending_failures:
             self.dead_letters.errors.clear()
 
     def on_client_error(self, error: BaseException) -> None:
@@ -716,7 +740,7 @@ class FailureHandler(EpochListener):
 
 
 def list_in_flight_records(
-    cursors: Iterable[Cursor],
+    cursors: Iterable[SubscriptionCursor],
 ) -> list[tuple[StreamReader, DeliveredRecords]]:
     """Return each reader that has records in flight, with these records."""
     return [
@@ -730,7 +754,7 @@ def list_in_flight_records(
     ]
 
 
-def _has_untracked_records(cursor: Cursor) -> bool:
+def _has_untracked_records(cursor: SubscriptionCursor) -> bool:
     """Return whether the cursor has an in-flight record that none of its readers tracks.
 
     A stream that several tasks read knows only the record that it handed out last.

@@ -1,10 +1,11 @@
-"""Isolates suspect records, following the plan of `decisions.error_policy`.
+"""Processes suspected poison pills alone, as planned by `decisions.error_policy`.
 
-Suspects are held back before the agents, so that agents of all kinds, batches and lists are tried
-by the same code. Without a suspect, nothing here holds records back. Otherwise they wait in the
-queues of `RecordIntake`. Each epoch gets the records that its plan allows: first all records below
-the suspect, then only the suspect. So the marker names the suspect, and an attempt that kills the
-process is attributed to that record only.
+A *suspect* is a record that may have caused a failure. While there is a suspect, records wait in
+the queues of `RecordIntake`, before they reach any agent. So the same code works for agents that
+read single records, batches or lists. Without a suspect, this module delays no records. Each epoch
+gets the records that its plan allows: first all records below the suspect, then only the suspect.
+So the committed offset metadata (the commit marker) names the suspect, and an attempt that kills
+the process is attributed to that record only.
 
 Offsets have gaps. Example: of the records 5 and 9, 9 is suspect. While 5 is unread, the epoch ends
 at 6 (`_find_epoch_end`): at 9 it would wait for a reader that has nothing to read in between. The
@@ -21,12 +22,12 @@ from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.commit import events as ev
 from onceflow.decisions.error_policy import (
-    CommitAttemptCountFirst,
+    CommitAttemptCountBeforeRetry,
     FailureAction,
     FailurePolicy,
     IsolationPlan,
     PauseSuspectPartitions,
-    ProcessInIsolation,
+    ProcessRecordsInOwnEpoch,
     ReadUntilSuspectRecord,
 )
 from onceflow.engine.execution.input_partition import InputPartition, InputPartitions
@@ -38,8 +39,8 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.epoch_inbox import EpochInbox
-    from onceflow.engine.execution.gate import Cursor, Gate
+    from onceflow.engine.execution.epoch_inbox import CommitEventInbox
+    from onceflow.engine.execution.gate import RecordDeliveryGate, SubscriptionCursor
     from onceflow.engine.failures.dead_letters import DeadLetterWriter
 
 log = EventLogger(__name__)
@@ -51,14 +52,14 @@ With this factor, aborted attempts take at most a tenth of the worker's time.
 """
 
 _LOST_S_MAX: Final = 0.5
-"""How long the retries of suspect records may block other partitions.
+"""How long the retries of suspected poison pills may block other partitions.
 
-Further retries are then postponed. The time is enough for all attempts of one record.
+After this time, further retries are postponed. The time is enough for all attempts of one record.
 """
 
 
 @dataclass(eq=False)
-class SuspectIsolator:
+class PoisonPillIsolator:
     """Holds records back so that a suspected poison pill is processed in an epoch of its own.
 
     Fields:
@@ -73,12 +74,12 @@ class SuspectIsolator:
             `BACKOFF_FACTOR`.
     """
 
-    inbox: EpochInbox
-    gate: Gate
+    inbox: CommitEventInbox
+    gate: RecordDeliveryGate
     policy: FailurePolicy
     dead_letters: DeadLetterWriter
     inputs: InputPartitions
-    cursors: Callable[[Partition], list[Cursor]]
+    cursors: Callable[[Partition], list[SubscriptionCursor]]
     release: Callable[[InputPartition], None]
 
     def __post_init__(self) -> None:
@@ -88,14 +89,17 @@ class SuspectIsolator:
         self.lost_s = self._opened_s = 0.0
 
     def delay_retry(self, partition: Partition, after_s: float) -> None:
-        """Delay the next attempt at a partition's suspect; other partitions are read meanwhile."""
+        """Delay the next retry of a partition's suspected poison pill.
+
+        Other partitions are read in the meantime.
+        """
         if after_s > 0:
             at = self.inputs[partition]
             at.cancel_retry_timer()
             at.retry = asyncio.get_running_loop().call_later(after_s, self._on_delay_ended, at)
 
     def pause_until_retry(
-        self, cursor: Cursor, partition: Partition, tried: int, after_s: float
+        self, cursor: SubscriptionCursor, partition: Partition, tried: int, after_s: float
     ) -> None:
         """Pause a cursor's partition until its failed record is retried, in any epoch."""
         at = self.inputs[partition]
@@ -104,7 +108,7 @@ class SuspectIsolator:
             after_s, self._on_pause_ended, cursor, at, tried
         )
 
-    def _on_pause_ended(self, cursor: Cursor, at: InputPartition, tried: int) -> None:
+    def _on_pause_ended(self, cursor: SubscriptionCursor, at: InputPartition, tried: int) -> None:
         at.cancel_retry_timer()
         if at.partition in cursor.paused:  # else an abort has taken the record back
             _log_retry(at.partition, cursor.get_position(at.partition), 1, tried)
@@ -119,43 +123,54 @@ class SuspectIsolator:
 
     @property
     def delayed_partitions(self) -> frozenset[Partition]:
-        """The partitions whose suspect is waiting for its retry delay."""
+        """The partitions in which a suspected poison pill is waiting for its next retry."""
         return frozenset([each for each, at in self.inputs.items() if at.retry is not None])
 
     @property
     def is_needed(self) -> bool:
-        """Whether records may have to wait for a suspect."""
-        return self.plan is not None or bool(self.policy.suspect_partitions)
+        """Whether records may have to wait because a suspected poison pill is being isolated."""
+        return self.plan is not None or bool(self.policy.partitions_with_failing_records)
 
     def plan_epoch(self, next_offsets: Mapping[Partition, Offset]) -> None:
         """Plan the new epoch. ``next_offsets`` has the first queued offset of each partition."""
         self.gate.targets.clear()
         self._update_isolation_time()
-        self.plan = self._choose_plan(next_offsets) if self.policy.suspect_partitions else None
-        self.is_lost = isinstance(self.plan, CommitAttemptCountFirst | ProcessInIsolation)
+        self.plan = (
+            self._choose_plan(next_offsets) if self.policy.partitions_with_failing_records else None
+        )
+        self.is_lost = isinstance(
+            self.plan, CommitAttemptCountBeforeRetry | ProcessRecordsInOwnEpoch
+        )
         self.performed = False
         match self.plan:
-            case ProcessInIsolation(partition, _):
+            case ProcessRecordsInOwnEpoch(partition, _):
                 self.gate.restrict_reading(frozenset({partition}))
-            case CommitAttemptCountFirst(partition):
+            case CommitAttemptCountBeforeRetry(partition):
                 self.gate.restrict_reading(frozenset())
-                self.inbox.post(ev.IsolatedAttemptDue(partition))
+                self.inbox.post(ev.SingleRecordAttemptDue(partition))
             case _:
                 self.gate.restrict_reading(None)
 
     def _update_isolation_time(self) -> None:
-        """Increase ``lost_s`` if the last epoch served only suspects; otherwise decrease it."""
+        """Update ``lost_s``, the time that other partitions have lost to failing records.
+
+        The time increases if the last epoch only served suspected poison pills. Otherwise it
+        decreases.
+        """
         before_s, self._opened_s = self._opened_s, env.monotonic()
         passed_s = self._opened_s - before_s
         lost_s = self.lost_s + (passed_s if self.is_lost else -passed_s / BACKOFF_FACTOR)
         self.lost_s = min(max(0.0, lost_s), _LOST_S_MAX + RETRY_BACKOFF_S_MAX / BACKOFF_FACTOR)
 
     def _choose_plan(self, next_offsets: Mapping[Partition, Offset]) -> IsolationPlan | None:
-        """Return the policy's plan, postponing suspects that blocked other partitions too long."""
+        """Return the error policy's plan for isolating suspected poison pills in this epoch.
+
+        Retries that have blocked other partitions for too long are postponed.
+        """
         committed = self.inbox.machine.committed_offsets
         plan = self.policy.plan_isolation(committed, next_offsets, self.delayed_partitions)
-        is_next = isinstance(plan, CommitAttemptCountFirst) or (
-            isinstance(plan, ProcessInIsolation) and not plan.is_recorded
+        is_next = isinstance(plan, CommitAttemptCountBeforeRetry) or (
+            isinstance(plan, ProcessRecordsInOwnEpoch) and not plan.is_recorded
         )
         if not is_next or self.lost_s <= _LOST_S_MAX:
             return plan
@@ -170,7 +185,7 @@ class SuspectIsolator:
                 return plan
 
     def count_deliverable(self, at: InputPartition, run: RecordRun) -> int:
-        """Return how many records of a partition's next run the plan allows now."""
+        """Return how many of a partition's next records the isolation plan allows to be read."""
         if not self.is_needed:
             return len(run) if at.retry is None else 0
         # Records that are processed await replies from these topics.
@@ -179,7 +194,7 @@ class SuspectIsolator:
             match self.plan:
                 case ReadUntilSuspectRecord(suspect, offset, _) if suspect == partition:
                     return self._count_before_suspect(run, offset)
-                case ProcessInIsolation(suspect, records) if suspect == partition:
+                case ProcessRecordsInOwnEpoch(suspect, records) if suspect == partition:
                     return self._count_records_to_isolate(run, records)
                 case None:
                     is_free = True
@@ -209,10 +224,11 @@ class SuspectIsolator:
         return records
 
     def _find_epoch_end(self, partition: Partition, offset: int) -> int:
-        """Return the offset at which the epoch before the suspect at ``offset`` ends.
+        """Return the offset at which to end the epoch that precedes a suspected poison pill.
 
-        Offsets have gaps: an epoch with records ends after the last of them, and the next epoch
-        bridges the gap.
+        ``offset`` is the offset of the suspected record. Offsets can have gaps. If earlier records
+        are unread, the epoch ends right after the last of those records. The next epoch then
+        advances over the gap to ``offset``.
         """
         cursors = self.cursors(partition)
         unread = [
@@ -228,22 +244,26 @@ class SuspectIsolator:
         return offset
 
     def _count_records_to_isolate(self, run: RecordRun, records: int) -> int:
-        """Return the number of a run's leading records to process in isolation in this epoch."""
+        """Return how many records at the start of ``run`` this epoch processes in isolation."""
         if self.performed:
             return 0
-        end_offset = self.policy.get_isolation_limit(run.partition)
+        end_offset = self.policy.get_isolation_end_offset(run.partition)
         if end_offset is not None:
             records = min(records, max(1, bisect_left(run.offsets, end_offset)))
         return records
 
-    def on_run_released(self, run: RecordRun, excluded: frozenset[str]) -> list[Cursor]:
-        """Request a commit after records that are processed in isolation. Return the cursors whose
-        agents have no retries left and skip the record.
+    def on_records_delivered(
+        self, run: RecordRun, excluded: frozenset[str]
+    ) -> list[SubscriptionCursor]:
+        """Request a commit if the delivered records are being processed in isolation.
 
-        The ``excluded`` agents do not get the record, so their failed attempts no longer count.
+        Return the cursors of the agents that skip the record because they have no retries left.
+
+        The agents in ``excluded`` do not receive the record, so their failed attempts no longer
+        count.
         """
         match self.plan:
-            case ProcessInIsolation(partition, _) if (
+            case ProcessRecordsInOwnEpoch(partition, _) if (
                 partition == run.partition and self.inbox.is_open
             ):
                 self.performed = True
@@ -258,9 +278,11 @@ class SuspectIsolator:
             case _:
                 return []
 
-    def _apply_failure_actions(self, run: RecordRun, excluded: frozenset[str]) -> list[Cursor]:
+    def _apply_failure_actions(
+        self, run: RecordRun, excluded: frozenset[str]
+    ) -> list[SubscriptionCursor]:
         """Apply the failure action for agents with no retries left, and return their cursors."""
-        actions: dict[Cursor, FailureAction] = {}
+        actions: dict[SubscriptionCursor, FailureAction] = {}
         for cursor in self.cursors(run.partition):
             action = self.policy.get_failure_action(
                 run.partition, Offset(run.offsets[0]), cursor.owner
@@ -269,10 +291,10 @@ class SuspectIsolator:
                 actions[cursor] = action
         exhausted = [each.owner for each in actions if actions[each] is FailureAction.DEAD_LETTER]
         if exhausted:
-            self.dead_letters.apply_action(FailureAction.DEAD_LETTER, run, 0, *exhausted)
+            self.dead_letters.apply_failure_action(FailureAction.DEAD_LETTER, run, 0, *exhausted)
         for cursor, action in actions.items():
             if action is not FailureAction.DEAD_LETTER:
-                self.dead_letters.apply_action(action, run, 0, cursor.owner)
+                self.dead_letters.apply_failure_action(action, run, 0, cursor.owner)
         return list(actions)
 
     def clear_plan(self) -> None:

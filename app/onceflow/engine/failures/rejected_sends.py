@@ -1,4 +1,4 @@
-"""Finds the input records whose sends a broker rejected after they were produced.
+"""Traces sends that a broker rejected back to the input records that caused them.
 
 A broker rejects a whole batch, which fails the transaction. Only delivery reports lead back to the
 input records, and they cost too much to request for every send. So the first rejection is not
@@ -14,7 +14,7 @@ from itertools import repeat
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from onceflow.engine.execution.event import current_record, identify_failure_suspects
-from onceflow.engine.execution.stream_reader import FailureOffsetRange, FailureSuspects
+from onceflow.engine.execution.stream_reader import FailureOffsetRange, SuspectedFailureRecords
 from onceflow.errors import (
     ConfigError,
     OnceflowError,
@@ -33,7 +33,7 @@ class RejectedSend(NamedTuple):
     """A send that a broker rejected. ``suspected`` is None if no input record caused it."""
 
     error: OnceflowError
-    suspected: FailureSuspects | None
+    suspected: SuspectedFailureRecords | None
 
 
 class RejectedSendTracker:
@@ -56,7 +56,7 @@ class RejectedSendTracker:
     def wrap_transaction(self, transaction: TransactionalProducer) -> Any:
         """Return the producer for the epoch's sends, wrapped while sends are being tracked."""
         self.found.clear()
-        return _TrackingProducer(transaction, self) if self.epochs_left else transaction
+        return _DeliveryReportingProducer(transaction, self) if self.epochs_left else transaction
 
     def on_commit(self) -> None:
         """Count a commit. Tracking stops after `WATCHED_EPOCHS` commits."""
@@ -65,7 +65,7 @@ class RejectedSendTracker:
             self.dead_letter_rejections.clear()
 
     def build_delivery_callback(
-        self, topic: str, suspected: FailureSuspects | None
+        self, topic: str, suspected: SuspectedFailureRecords | None
     ) -> Callable[[Any, object], None]:
         def on_delivery(error: Any, _: object) -> None:
             if error is None:
@@ -82,7 +82,7 @@ class RejectedSendTracker:
 
         return on_delivery
 
-    def can_send_full_dead_letter(self, topic: str, culprit: FailureSuspects) -> bool:
+    def can_send_full_dead_letter(self, topic: str, culprit: SuspectedFailureRecords) -> bool:
         """Return whether a dead letter may include its record, rather than only its location."""
         rejections = self.dead_letter_rejections[culprit.culprits]
         if rejections > 1:
@@ -97,7 +97,7 @@ class RejectedSendTracker:
         return not rejections
 
     def build_dead_letter_callback(
-        self, topic: str, culprit: FailureSuspects
+        self, topic: str, culprit: SuspectedFailureRecords
     ) -> Callable[[Any, object], None]:
         report = self.build_delivery_callback(topic, culprit)
 
@@ -109,8 +109,8 @@ class RejectedSendTracker:
         return on_delivery
 
 
-class _TrackingProducer:
-    """A transaction that requests a delivery report for every send."""
+class _DeliveryReportingProducer:
+    """Wraps the transactional producer, and requests a delivery report for every send."""
 
     def __init__(self, transaction: TransactionalProducer, tracker: RejectedSendTracker) -> None:
         self._transaction = transaction
@@ -151,7 +151,10 @@ class _TrackingProducer:
         values: Sequence[bytes | None],
         timestamps_ms: Sequence[int] | None = None,
     ) -> int:
-        """Add records, each with its report; return how many fit into the producer's queue."""
+        """Produce several records, each with a delivery callback.
+
+        Return the number of records that fit into the producer's queue.
+        """
         times_ms = timestamps_ms or repeat(-1, len(values))
         for done, (key, value, at_ms) in enumerate(zip(keys, values, times_ms, strict=True)):
             try:

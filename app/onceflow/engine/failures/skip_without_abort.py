@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 from faust.exceptions import DecodeError
 
 from onceflow.decisions.error_policy import FailureKind, FailurePolicy, RecordFailure
-from onceflow.engine.execution.batch_slicing import slice_run
-from onceflow.engine.execution.gate import is_overtaken
+from onceflow.engine.execution.batch_slicing import slice_record_run
+from onceflow.engine.execution.gate import has_handled_later_record
 from onceflow.engine.execution.stream_reader import (
     FailureOffsetRange,
-    FailureSuspects,
     InFlightBatch,
     StreamReader,
+    SuspectedFailureRecords,
 )
 from onceflow.errors import (
     ColumnDecodeError,
@@ -32,9 +32,9 @@ from onceflow.ids import Offset
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.context import WorkerContext
-    from onceflow.engine.execution.epoch_inbox import EpochInbox
+    from onceflow.engine.execution.epoch_inbox import CommitEventInbox
     from onceflow.engine.execution.event import RecordEvent
-    from onceflow.engine.execution.gate import Gate
+    from onceflow.engine.execution.gate import RecordDeliveryGate
     from onceflow.engine.failures.dead_letters import DeadLetterWriter
 
 _SKIPPED_PER_TURN = 4
@@ -57,13 +57,16 @@ _DATA_ERRORS = (
 """Errors that the value of a record usually causes. Other errors may come from a service."""
 
 _UNREADABLE = (DecodeError, DeserializationError)
-"""Errors that an agent gets when it reads a key or a column that cannot be decoded."""
+"""The errors that an agent gets from reading an undecodable key or column."""
 
 
-class AgentFault(NamedTuple):
-    """An agent's failure. ``record`` is the event of one of the suspected records."""
+class AgentRecordFailure(NamedTuple):
+    """An agent's exception, together with the records that may have caused it.
 
-    suspected: FailureSuspects
+    ``record`` is the event of one of those records.
+    """
+
+    suspected: SuspectedFailureRecords
     record: RecordEvent | None
     error: BaseException
 
@@ -76,8 +79,8 @@ class FailedRecordSkipper:
     """
 
     context: WorkerContext
-    gate: Gate
-    inbox: EpochInbox
+    gate: RecordDeliveryGate
+    inbox: CommitEventInbox
     policy: FailurePolicy
     dead_letters: DeadLetterWriter
 
@@ -86,20 +89,23 @@ class FailedRecordSkipper:
         self._skipped = 0
 
     def _on_exhausted_record(self, batch: InFlightBatch, agent: str) -> None:
-        self.dead_letters.apply_action(self.policy.get_options(agent).action, batch.run, 0, agent)
+        self.dead_letters.apply_failure_action(
+            self.policy.get_options(agent).action, batch.run, 0, agent
+        )
 
-    def can_skip_without_abort(self, fault: AgentFault) -> bool:
+    def can_skip_without_abort(self, fault: AgentRecordFailure) -> bool:
         """Return whether a record can be dead-lettered or skipped without a retry or an abort."""
         suspected, record, error = fault
         return (
             suspected.culprits.records == 1
             and suspected.attempt_id is self.gate.attempt_id
             and record is not None
-            and record.is_untouched
-            and self.policy.get_immediate_action(build_record_failure(suspected, error)) is not None
+            and record.has_no_sends_or_writes
+            and self.policy.get_action_if_not_retried(build_record_failure(suspected, error))
+            is not None
         )
 
-    def skip_record(self, fault: AgentFault) -> None:
+    def skip_record(self, fault: AgentRecordFailure) -> None:
         """Report the failure and dead-letter or skip its record. Requires `can_skip_without_abort`.
 
         An in-flight record stays in progress until its agent requests the next one. Its sends and
@@ -115,7 +121,7 @@ class FailedRecordSkipper:
     def apply_failure_action(self, record: RecordEvent, agent: str) -> None:
         """Dead-letter or skip a record, drop its sink rows, and reject its further effects."""
         self.gate.excluded_records.add(record)
-        self.dead_letters.apply_action(
+        self.dead_letters.apply_failure_action(
             self.policy.get_options(agent).action, record.batch.run, record.index, agent
         )
         record.live = None if record.live else record.live
@@ -129,10 +135,11 @@ class FailedRecordSkipper:
     def can_restart_actor(
         self, reader: StreamReader, record: RecordEvent, held: FailureOffsetRange
     ) -> bool:
-        """Return whether an agent that raised can be started again within the epoch.
+        """Return whether an agent that raised can be restarted without aborting the epoch.
 
-        It cannot if it holds records besides ``held``: they would be lost with it. Nor if another
-        actor of the agent has processed later records, because records may be given back.
+        A restart is not possible if the agent has records other than ``held``, because those
+        records would be lost. A restart is also not possible if another instance of the agent has
+        processed later records, because the records in ``held`` may have to be requeued.
         """
         cursor = record.channel.cursor
         own = [each for each in self.gate.cursors if each.owner == cursor.owner]
@@ -140,7 +147,7 @@ class FailedRecordSkipper:
         is_last = held.records == 1 or cursor.get_position(held.partition) == held.end_offset
         return is_alone and is_last and reader.is_restarted
 
-    def can_retry_without_abort(self, fault: AgentFault) -> bool:
+    def can_retry_without_abort(self, fault: AgentRecordFailure) -> bool:
         """Return whether a record may be tried again without an abort.
 
         Nothing may have been sent or written for the record, and its agent must not have received a
@@ -153,8 +160,8 @@ class FailedRecordSkipper:
             suspected.culprits.records == 1
             and suspected.attempt_id is self.gate.attempt_id
             and record is not None
-            and record.is_untouched
-            and not is_overtaken(record.channel.cursor, partition, record.offset)
+            and record.has_no_sends_or_writes
+            and not has_handled_later_record(record.channel.cursor, partition, record.offset)
             and all(
                 (each.get_position(partition) or 0) <= record.offset
                 for each in self.gate.cursors
@@ -162,7 +169,9 @@ class FailedRecordSkipper:
             )
         )
 
-    def requeue_without_culprit(self, fault: AgentFault, held: FailureOffsetRange) -> None:
+    def requeue_batch_skipping_failed_record(
+        self, fault: AgentRecordFailure, held: FailureOffsetRange
+    ) -> None:
         """Requeue an agent's in-flight batch, with the failed record marked to be skipped.
 
         The failure action is applied when the agent reaches that record, which may be in a later
@@ -176,7 +185,10 @@ class FailedRecordSkipper:
         at, agents = batch.run.offsets.index(failure.offset, start), frozenset({failure.agent})
         parts = [
             InFlightBatch(
-                slice_run(batch.run, *each), batch.attempt_id, readers=0, exhausted_by=exhausted_by
+                slice_record_run(batch.run, *each),
+                batch.attempt_id,
+                readers=0,
+                exhausted_by=exhausted_by,
             )
             for *each, exhausted_by in (
                 (start, at, frozenset[str]()),
@@ -192,11 +204,13 @@ class FailedRecordSkipper:
         self.gate.excluded_records.add(record)
         record.ack()
         agents = self.context.app.agents
-        self.inbox.spawn(agents[record.channel.cursor.owner].replace_actor_of(record))
+        self.inbox.spawn(agents[record.channel.cursor.owner].replace_actor_for_record(record))
 
 
-def narrow_suspects(suspected: FailureSuspects, error: BaseException) -> FailureSuspects:
-    """Narrow a batch's suspects to a single record, if the error identifies one."""
+def narrow_to_failed_record(
+    suspected: SuspectedFailureRecords, error: BaseException
+) -> SuspectedFailureRecords:
+    """Narrow a failure from a whole batch to one record, if the error names that record."""
     culprits = suspected.culprits
     if (
         isinstance(error, ColumnDecodeError)
@@ -210,7 +224,7 @@ def narrow_suspects(suspected: FailureSuspects, error: BaseException) -> Failure
 
 
 def build_record_failure(
-    suspected: FailureSuspects,
+    suspected: SuspectedFailureRecords,
     error: BaseException,
     kind: FailureKind | None = None,
     reason: str = "",
@@ -236,7 +250,10 @@ def build_record_failure(
 
 
 def _fingerprint_error(error: BaseException) -> str:
-    """Return the type of an error and the line that raised it; "" if it may be transient."""
+    """Return a string that identifies an error by its type and the line that raised it.
+
+    Return "" for an error that may be transient.
+    """
     if not isinstance(error, _DATA_ERRORS):
         return ""
     location, trace = "", error.__traceback__

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from onceflow.decisions.commit import events as ev
-from onceflow.decisions.error_policy import ProcessInIsolation
-from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochInbox, EpochListener
-from onceflow.engine.execution.stream_reader import FailureOffsetRange, FailureSuspects
+from onceflow.decisions.error_policy import ProcessRecordsInOwnEpoch
+from onceflow.engine.execution.epoch_inbox import CommitEventInbox, EpochEnded, EpochListener
+from onceflow.engine.execution.stream_reader import FailureOffsetRange, SuspectedFailureRecords
 from onceflow.errors import ConfigError, OnceflowError, ProcessingError, SerializationError
 from onceflow.ids import CommitEpoch, Offset
 from onceflow.kafka.broker_probe import examine_topics
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.failures.failure_handler import FailureHandler
     from onceflow.engine.failures.rejected_sends import RejectedSend, RejectedSendTracker
-    from onceflow.engine.output.sender import Sender
+    from onceflow.engine.output.sender import OutputRecordSender
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 log = EventLogger(__name__)
@@ -42,14 +42,14 @@ class TransactionErrorHandler(EpochListener):
 
     Fields:
         is_fenced: whether the open transaction was fenced.
-        changelogs: the changelog topics that the epoch's seal wrote to.
+        changelogs: the changelog topics to which this epoch's state changes were written.
     """
 
     context: WorkerContext
     graph: DataflowGraph
     clients: KafkaClients
-    inbox: EpochInbox
-    sender: Sender
+    inbox: CommitEventInbox
+    sender: OutputRecordSender
     failures: FailureHandler
     sends: RejectedSendTracker
 
@@ -78,7 +78,7 @@ class TransactionErrorHandler(EpochListener):
                 )
             except CallTimedOut as stuck:
                 error = stuck
-            self.inbox.post(await self.attribute_failure(commit_epoch, error))
+            self.inbox.post(await self.attribute_failure_to_records(commit_epoch, error))
 
     def report_fenced(self, commit_epoch: CommitEpoch, error: BaseException) -> None:
         """Record and log that the open transaction was fenced.
@@ -94,12 +94,14 @@ class TransactionErrorHandler(EpochListener):
             "producer; the worker reads the committed offsets from Kafka before it continues",
         )
 
-    async def attribute_failure(
+    async def attribute_failure_to_records(
         self, commit_epoch: CommitEpoch, error: OnceflowError
     ) -> ev.SendFailed:
-        """Find the records that caused a failed transaction, and return the event that reports it.
+        """Find the input records that caused a transaction to fail.
 
-        Its delivery reports must have arrived. ``error`` says why it cannot commit.
+        Return the ``SendFailed`` event that reports the failure. Call this only after the
+        transaction's delivery reports have arrived. ``error`` is the reason why the transaction
+        cannot commit.
         """
         found = [*self.sends.found]
         self.sends.found.clear()
@@ -114,14 +116,14 @@ class TransactionErrorHandler(EpochListener):
                 if isinstance(fatal, ConfigError)
                 else fatal
             )
-            return ev.SendFailed(commit_epoch, ev.SendFailure.ABORTABLE)
+            return ev.SendFailed(commit_epoch, ev.SendFailureKind.ABORTABLE)
         log.warning(
             LogEvent.EPOCH_ABORTED,
             commit_epoch=commit_epoch,
             error=str(error),
-            kind=ev.SendFailure.ABORTABLE.value,
+            kind=ev.SendFailureKind.ABORTABLE.value,
         )
-        suspects: list[FailureSuspects] = []
+        suspects: list[SuspectedFailureRecords] = []
         if found or isinstance(error, SerializationError):
             if self.sends.epochs_left:
                 suspects = self._find_suspects(found, error)
@@ -130,19 +132,19 @@ class TransactionErrorHandler(EpochListener):
                 await self.sender.topic_creator.refresh_topic_limits(self.get_written_topics())
         self.sends.start_tracking()
         if not suspects:
-            return ev.SendFailed(commit_epoch, ev.SendFailure.ABORTABLE)
+            return ev.SendFailed(commit_epoch, ev.SendFailureKind.ABORTABLE)
         why = found[0].error if found else error
         stop_message = self.failures.bisect_suspect_records(suspects, why)
-        return ev.SendFailed(commit_epoch, ev.SendFailure.BLAMED, stop_message)
+        return ev.SendFailed(commit_epoch, ev.SendFailureKind.BLAMED, stop_message)
 
     def _find_suspects(
         self, found: list[RejectedSend], error: OnceflowError
-    ) -> list[FailureSuspects]:
+    ) -> list[SuspectedFailureRecords]:
         """Return the input records that may have caused the broker's rejection.
 
         Return [] if a send without an input record may be the cause.
         """
-        is_entry = self.sender.check_pending_rejected(is_alone=not found)
+        is_entry = self.sender.check_for_rejected_pending_sends(is_alone=not found)
         if is_entry and not (found and self._is_spared):
             # Without the pending send the broker may accept the others. Spare them only once,
             # because more such sends may follow.
@@ -155,20 +157,20 @@ class TransactionErrorHandler(EpochListener):
         read, text = self._list_records_read(), str(error)
         writers = {
             agent
-            for agent, topics in self.graph.map_agent_written_topics().items()
+            for agent, topics in self.graph.map_agents_to_state_topics().items()
             if any(f" {topic} [" in text or f" {topic}: " in text for topic in topics)
         }
         return [each for each in read if each.agent in writers] or read
 
-    def _list_records_read(self) -> list[FailureSuspects]:
+    def _list_records_read(self) -> list[SuspectedFailureRecords]:
         """Return all records read in this epoch, by reader and partition."""
         gate, isolation = self.sender.gate, self.failures.isolation
         match isolation.plan:
-            case ProcessInIsolation(partition, 1) if partition in gate.targets:
+            case ProcessRecordsInOwnEpoch(partition, 1) if partition in gate.targets:
                 end = gate.targets[partition]
                 alone = FailureOffsetRange(partition, end - 1, end, 1)
                 return [
-                    FailureSuspects(each.owner, gate.attempt_id, alone)
+                    SuspectedFailureRecords(each.owner, gate.attempt_id, alone)
                     for each in isolation.cursors(partition)
                     if isolation.policy.get_failure_action(partition, Offset(end - 1), each.owner)
                     is None
@@ -177,7 +179,7 @@ class TransactionErrorHandler(EpochListener):
                 pass
         committed = self.inbox.machine.committed_offsets
         return [
-            FailureSuspects(
+            SuspectedFailureRecords(
                 cursor.owner,
                 gate.attempt_id,
                 FailureOffsetRange(partition, start, stop, max(2, stop - start)),
@@ -192,7 +194,10 @@ class TransactionErrorHandler(EpochListener):
         return frozenset({*self.sender.produced, *self.changelogs})
 
     async def add_denied_topics_to_error(self, error: ConfigError) -> ConfigError:
-        """Add the topics that lack the WRITE ACL to an authorization error, as Kafka omits them."""
+        """Extend an authorization error with the topics that lack the WRITE ACL.
+
+        Kafka's own error does not name these topics.
+        """
         names = self.get_written_topics()
         try:
             topics = await examine_topics(self.clients.admin, names)

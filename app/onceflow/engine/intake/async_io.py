@@ -30,14 +30,19 @@ from onceflow.engine.execution.async_io_results import (
     PendingAsyncCall,
     estimate_memory_bytes,
 )
-from onceflow.engine.execution.batch_slicing import slice_run
+from onceflow.engine.execution.batch_slicing import slice_record_run
 from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
-from onceflow.engine.execution.event import AheadEvent, RecordEvent, RecordRef, current_event_ref
+from onceflow.engine.execution.event import (
+    AheadEvent,
+    CurrentRecordWeakRef,
+    RecordEvent,
+    current_event_ref,
+)
 from onceflow.engine.execution.input_partition import InputPartition, InputPartitions
 from onceflow.engine.execution.stream_reader import (
     FailureOffsetRange,
-    FailureSuspects,
     InFlightBatch,
+    SuspectedFailureRecords,
 )
 from onceflow.engine.execution.user_errors import reraise_interruption
 from onceflow.engine.failures.dead_letters import is_for_other_app, resolve_recipients
@@ -49,8 +54,8 @@ from onceflow.observe import catalogue
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.context import WorkerContext
-    from onceflow.engine.execution.gate import Cursor
-    from onceflow.engine.execution.subscription import Subscription
+    from onceflow.engine.execution.gate import SubscriptionCursor
+    from onceflow.engine.execution.subscription import SubscribedTopic
     from onceflow.engine.execution.tracing import RecordTracerHolder
     from onceflow.engine.failures.failure_handler import FailureHandler
 
@@ -62,7 +67,8 @@ class AsyncCallSpec(NamedTuple):
     """An agent's ``ahead=`` function and its options; see `onceflow.App.agent`.
 
     Fields:
-        function: takes a value and returns a result, or with ``batch`` a list of each.
+        function: takes a value and returns a result. With ``batch``, it takes a list of values and
+            returns a list of results.
         at_once: the concurrency limit.
         batch: the maximum list length; None for single values.
         in_order: ``"key"`` if calls for one key run sequentially, else None.
@@ -111,7 +117,7 @@ class AsyncCallSpec(NamedTuple):
             )
 
 
-class AgentAsyncCalls:
+class AgentAsyncCallRunner:
     """Runs the async calls of one agent.
 
     Fields:
@@ -119,7 +125,7 @@ class AgentAsyncCalls:
     """
 
     def __init__(
-        self, name: str, ahead: AsyncCallSpec, channel: Subscription, manager: AsyncCallManager
+        self, name: str, ahead: AsyncCallSpec, channel: SubscribedTopic, manager: AsyncCallManager
     ) -> None:
         self.name = name
         self.ahead = ahead
@@ -137,7 +143,10 @@ class AgentAsyncCalls:
         return calls.get(self.name) or calls.setdefault(self.name, PartitionAsyncCalls())
 
     def add_run(self, run: RecordRun) -> None:
-        """Schedule calls for the records of a run, reusing results from before an abort."""
+        """Schedule an async call for each of these records.
+
+        Results that were computed before an abort are reused.
+        """
         partition, by_key = run.partition, self.ahead.in_order is not None
         state = self.get_partition_calls(partition)
         for index, offset in enumerate(run.offsets):
@@ -147,7 +156,7 @@ class AgentAsyncCalls:
             elif offset in state.results and state.results[offset].is_unrestorable:
                 # An aborted attempt may have changed the result irreversibly.
                 del state.results[offset]
-                self.scheduler.requeue_completed(partition, offset, key)
+                self.scheduler.requeue_completed_record(partition, offset, key)
                 state.pending[offset] = PendingAsyncCall(run, index)
         self.start_ready_calls()
 
@@ -223,7 +232,7 @@ class AgentAsyncCalls:
         batch = InFlightBatch(first.run, AttemptId(0, 0), readers=0)
         event = AheadEvent(self._channel, batch, first.index, [*values])
         event.value = argument
-        current_event_ref.set(RecordRef(event))
+        current_event_ref.set(CurrentRecordWeakRef(event))
         traces = self._manager.tracing.traces
         with (
             nullcontext()
@@ -250,7 +259,10 @@ class AgentAsyncCalls:
         ]
 
     def _estimate_result_bytes(self, results: dict[int, Any]) -> int:
-        """Estimate the memory of these results, not counting a repeat of the previous result."""
+        """Estimate the memory that these results use.
+
+        A result is not counted if it is the same object as the previous result.
+        """
         made = {id(each): each for each in results.values()}
         made.pop(id(self._last_result), None)
         for self._last_result in made.values():
@@ -261,7 +273,7 @@ class AgentAsyncCalls:
         state = self.get_partition_calls(partition)
         state.results[offset] = result
         del state.pending[offset]
-        self.scheduler.mark_completed(partition, offset, result.size_bytes)
+        self.scheduler.mark_record_completed(partition, offset, result.size_bytes)
 
     def _on_call_failed(
         self,
@@ -282,12 +294,12 @@ class AgentAsyncCalls:
         if len(records) == 1:
             [(offset, record)] = records.items()
             record.tried += 1
-            suspected = FailureSuspects(
+            suspected = SuspectedFailureRecords(
                 self.name,
                 failures.gate.attempt_id,
                 FailureOffsetRange.from_offset(partition, offset),
             )
-            verdict = failures.on_effectless_failure(suspected, error, kind, record.tried)
+            verdict = failures.on_failure_before_writes(suspected, error, kind, record.tried)
             if verdict is None or isinstance(verdict, ApplyFailureActionNow):
                 self._store_result(partition, offset, AsyncCallResult(None, 0))
                 return
@@ -315,7 +327,7 @@ class AgentAsyncCalls:
     def _stop_if_failed_record_is_next(self, partition: Partition, stop: tuple[int, str]) -> None:
         """Stop the worker for a failed record (``on_error="stop"``) once it is next to commit."""
         offset, why = stop
-        if self.scheduler.first_uncommitted(partition) == offset:
+        if self.scheduler.get_first_uncommitted_offset(partition) == offset:
             self._manager.context.fail(ProcessingError(why))
 
     def on_commit(self, ended: EpochEnded) -> None:
@@ -324,7 +336,7 @@ class AgentAsyncCalls:
             state = at.calls.get(self.name)
             if state is not None:
                 offset = ended.offsets.get(at.partition, 0)
-                for each in self.scheduler.pop_committed(at.partition, offset):
+                for each in self.scheduler.pop_committed_offsets(at.partition, offset):
                     state.results.pop(each, None)
                 if state.stop is not None:
                     self._stop_if_failed_record_is_next(at.partition, state.stop)
@@ -371,7 +383,7 @@ class AsyncCallManager(EpochListener):
         tracing: RecordTracerHolder,
         failures: FailureHandler,
         inputs: InputPartitions,
-        cursors: Callable[[Partition], list[Cursor]],
+        cursors: Callable[[Partition], list[SubscriptionCursor]],
         on_progress: Callable[[InputPartition], None],
     ) -> None:
         self.context = context
@@ -380,8 +392,8 @@ class AsyncCallManager(EpochListener):
         self.failures = failures
         self.on_progress = on_progress
         self.unwrap: Callable[[Any], Any]
-        self.agents: dict[str, AgentAsyncCalls] = {}
-        self.by_topic: dict[str, list[AgentAsyncCalls]] = {}
+        self.agents: dict[str, AgentAsyncCallRunner] = {}
+        self.by_topic: dict[str, list[AgentAsyncCallRunner]] = {}
         self.delivered_bytes = 0
         failures.gate.on_reader_idle = self._on_reader_idle
         self._cursors = cursors
@@ -395,17 +407,20 @@ class AsyncCallManager(EpochListener):
 
     @cached_property
     def budget(self) -> ResultMemoryBudget:
-        """The memory budget for results: twice ``in_flight_bytes``. A partition may use half."""
+        """The memory budget for the results of async calls, which is twice ``in_flight_bytes``.
+
+        A single partition may use half of the budget.
+        """
         return ResultMemoryBudget(2 * int(self.context.settings.in_flight_bytes))
 
-    def register_agent(self, name: str, ahead: AsyncCallSpec, channel: Subscription) -> None:
+    def register_agent(self, name: str, ahead: AsyncCallSpec, channel: SubscribedTopic) -> None:
         """Register an agent's ``ahead=`` function for all records of its topics."""
-        self.agents[name] = made = AgentAsyncCalls(name, ahead, channel, self)
+        self.agents[name] = made = AgentAsyncCallRunner(name, ahead, channel, self)
         for topic in channel.topics:
             self.by_topic.setdefault(topic, []).append(made)
 
     def add_run(self, run: RecordRun) -> None:
-        """Schedule the calls for a run's records. Runs must be added in order of arrival."""
+        """Schedule the async calls for polled records. Pass records in their order of arrival."""
         if run.topic not in self.by_topic:
             return
         if (deferred := self._deferred.get(run.partition)) is None:
@@ -423,7 +438,7 @@ class AsyncCallManager(EpochListener):
             self._deferred[run.partition] = run.offsets[count]
         if count and not self.context.is_stopping:
             for each in self._get_receiving_agents(run.topic):
-                each.add_run(run if count == len(run) else slice_run(run, 0, count))
+                each.add_run(run if count == len(run) else slice_record_run(run, 0, count))
         return count == len(run)
 
     def _start_deferred_calls(self, partition: Partition) -> None:
@@ -432,19 +447,25 @@ class AsyncCallManager(EpochListener):
             run, first = queued.run, bisect_left(queued.run.offsets, offset)
             if queued.lacking:  # It and later runs are added once their dependencies are ready.
                 return
-            rest = slice_run(run, first, len(run)) if 0 < first < len(run) else run
+            rest = slice_record_run(run, first, len(run)) if 0 < first < len(run) else run
             if first < len(run) and not self._start_calls_for_own_records(rest):
                 return
 
-    def _get_receiving_agents(self, topic: str) -> list[AgentAsyncCalls]:
-        """Return the calls of the agents that get a topic's records in the present role."""
+    def _get_receiving_agents(self, topic: str) -> list[AgentAsyncCallRunner]:
+        """Return the async call runners of the agents that receive a topic's records.
+
+        Agents that are idle in shadow mode are left out.
+        """
         upgrade, calls = self.context.upgrade, self.by_topic.get(topic, [])
         if not upgrade.is_shadow:
             return calls
         return [each for each in calls if each.name not in upgrade.plan.idle_agents]
 
     def apply_role(self) -> None:
-        """Drop all calls if this version has become inactive. The other version makes them."""
+        """Drop all async calls if an upgrade has made this version of the app inactive.
+
+        The active version makes those calls instead.
+        """
         if self.context.upgrade.role.stage is UpgradeStage.INACTIVE:
             partitions = frozenset([each for each in self.inputs if each.topic in self.by_topic])
             self.drop_partitions(partitions)
@@ -459,14 +480,14 @@ class AsyncCallManager(EpochListener):
             return True
         if run.headers is None:
             return False
-        if is_for_other_app(self.context.app_ids, run, index):
+        if is_for_other_app(self.context.accepted_app_ids, run, index):
             return True
         owners = [each.owner for each in self._cursors(run.partition)]
         named = resolve_recipients(run, index, owners, self.context.upgrade.lineage)
         return bool(named) and agent not in named
 
     def count_deliverable(self, run: RecordRun) -> int:
-        """Return the number of a run's leading records that need not wait for a call."""
+        """Count the records at the start of ``run`` that need not wait for an async call."""
         count = len(run)
         if run.partition in self._deferred:
             if not self.context.upgrade.count_processable_records(run):
@@ -479,7 +500,7 @@ class AsyncCallManager(EpochListener):
                 and each.scheduler.blocked_partitions
                 and not self._has_unread_batches(each.name, run.partition)
             ):
-                each.scheduler.mark_urgent(run.partition, run.offsets[0])
+                each.scheduler.exempt_record_from_memory_budget(run.partition, run.offsets[0])
                 each.start_ready_calls()
             count = min(count, completed)
         return count
@@ -493,8 +514,11 @@ class AsyncCallManager(EpochListener):
             for left in each.list_unfinished_batches()
         )
 
-    def _on_reader_idle(self, cursor: Cursor) -> None:
-        """Let the calls that an idle agent waits for start, even beyond the memory budget."""
+    def _on_reader_idle(self, cursor: SubscriptionCursor) -> None:
+        """Start the async calls that an idle agent is waiting for.
+
+        These calls start even if the memory budget is used up.
+        """
         if cursor.owner in self.agents:
             for partition in self.agents[cursor.owner].scheduler.blocked_partitions:
                 self.schedule_delivery(partition)
@@ -505,7 +529,7 @@ class AsyncCallManager(EpochListener):
             self.agents[agent].get_partition_calls(record.batch.partition).results[record.offset]
         )
         self.delivered_bytes += result.size_bytes
-        return result.get_original()
+        return result.get_unmodified_value()
 
     def on_commit(self, ended: EpochEnded) -> None:
         """Forget the results of committed records."""

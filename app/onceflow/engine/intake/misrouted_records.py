@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING
 
 from onceflow.decisions.rescale import RescaledTopic
 from onceflow.engine.clients.context import WorkerContext
-from onceflow.engine.execution.batch_slicing import slice_run
+from onceflow.engine.execution.batch_slicing import slice_record_run
 from onceflow.engine.execution.timestamp_propagation import prepare_resend_time
 from onceflow.engine.failures.dead_letters import (
     add_readers_header,
-    find_restricted_records,
+    find_records_with_recipients,
     is_for_other_app,
 )
 from onceflow.kafka.partitioner import partition_for
@@ -30,14 +30,17 @@ from onceflow.observe.logs import EventLogger
 from onceflow.schemas.registered_schema import strip_schema_prefix
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.epoch_inbox import EpochInbox
+    from onceflow.engine.execution.epoch_inbox import CommitEventInbox
     from onceflow.engine.execution.stream_reader import InFlightBatch
     from onceflow.engine.failures.dead_letters import DeadLetterWriter
 
 log = EventLogger(__name__)
 
 _FORWARDED = -1
-"""Placeholder partition of a record that was already forwarded, or is for another application."""
+"""A placeholder partition number for a record that must be skipped but not forwarded.
+
+Such a record was already forwarded, or is meant for another application.
+"""
 
 
 @dataclass(eq=False)
@@ -45,7 +48,7 @@ class MisroutedRecordHandler:
     """Detects misrouted records and forwards them to the partition of their key."""
 
     context: WorkerContext
-    inbox: EpochInbox
+    inbox: CommitEventInbox
     dead_letters: DeadLetterWriter
 
     def __post_init__(self) -> None:
@@ -53,7 +56,10 @@ class MisroutedRecordHandler:
         self._app_id = str(self.context.app.conf.id)
 
     def _get_rescale(self, run: RecordRun) -> RescaledTopic | None:
-        """Return the topic's rescale if the run's partition may have misrouted records."""
+        """Return how the topic's partition count was increased.
+
+        Return None if the partition of ``run`` cannot contain misrouted records.
+        """
         rescale = self.context.rescale
         at = None if rescale is None else rescale.completed_topics.get(run.topic)
         return at if at is not None and run.number < at.before else None
@@ -66,17 +72,19 @@ class MisroutedRecordHandler:
         start = 0
         for index in self._find_special_records(run):
             if start < index:
-                yield slice_run(run, start, index)
-            yield slice_run(run, index, index + 1)
+                yield slice_record_run(run, start, index)
+            yield slice_record_run(run, index, index + 1)
             start = index + 1
         if start == 0:
             yield run
         elif start < len(run):
-            yield slice_run(run, start, len(run))
+            yield slice_record_run(run, start, len(run))
 
     def _find_special_records(self, run: RecordRun) -> list[int]:
         rescaled = self._get_rescale(run)
-        found = find_restricted_records(self.context.app_ids, run) if run.headers else []
+        found = (
+            find_records_with_recipients(self.context.accepted_app_ids, run) if run.headers else []
+        )
         if rescaled is not None:
             places = [_compute_correct_partition(key, run.number, rescaled) for key in run.keys]
             misrouted = [index for index, place in enumerate(places) if place != run.number]
@@ -84,10 +92,13 @@ class MisroutedRecordHandler:
         return found
 
     def find_target_partition(self, run: RecordRun) -> int | None:
-        """Return the correct partition of a run's only record if it is misrouted, else None."""
+        """Return the partition to which a misrouted record belongs.
+
+        Return None unless ``run`` consists of a single misrouted record.
+        """
         if len(run) != 1:
             return None
-        if run.headers and is_for_other_app(self.context.app_ids, run):
+        if run.headers and is_for_other_app(self.context.accepted_app_ids, run):
             return _FORWARDED
         rescaled = self._get_rescale(run)
         if rescaled is None:

@@ -1,12 +1,12 @@
 """Intake of records: from the poll thread, through a queue per partition, to the agents.
 
-A run is delivered immediately if nothing holds it back. Otherwise it waits in the queue of its
-partition, as does everything behind it; `HoldReason` has the reasons. Queued records are unread: no
-epoch waits for them, and after a crash they are read again.
+Polled records are delivered immediately unless there is a reason to wait. Otherwise they wait in
+the queue of their partition, and so do all later records. `DeliveryWaitReason` has the reasons.
+Queued records are unread: no epoch waits for them, and after a crash they are read again.
 
-Queued records count as in flight. Those that wait for tables or calls may have only a share of
-that, because the changes that they wait for need the rest. A partition with more is paused and
-resumed later.
+Queued records count as in flight. Records that wait for tables or async calls may use only a share
+of the in-flight limits. The rest is reserved for the changes that they wait for. A partition that
+exceeds the share is paused, and is resumed later.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from onceflow.decisions.commit import events as ev
 from onceflow.decisions.error_policy import FailurePolicy
 from onceflow.engine.clients.context import WorkerContext
 from onceflow.engine.execution import reader_lockstep
-from onceflow.engine.execution.batch_slicing import split_run
-from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochInbox, EpochListener
+from onceflow.engine.execution.batch_slicing import split_record_run
+from onceflow.engine.execution.epoch_inbox import CommitEventInbox, EpochEnded, EpochListener
 from onceflow.engine.execution.input_partition import (
-    HoldReason,
+    DeliveryWaitReason,
     InputPartition,
     InputPartitions,
-    QueuedRun,
+    QueuedRecordRun,
 )
 from onceflow.engine.execution.read_progress import ReadProgress
 from onceflow.engine.execution.stream_reader import InFlightBatch
@@ -39,10 +39,10 @@ from onceflow.engine.failures.dead_letters import (
     pop_readers_header,
     resolve_recipients,
 )
-from onceflow.engine.failures.poison_pill_search import SuspectIsolator
+from onceflow.engine.failures.poison_pill_search import PoisonPillIsolator
 from onceflow.engine.intake.misrouted_records import MisroutedRecordHandler
 from onceflow.engine.intake.schema_prefetch import SchemaPrefetcher
-from onceflow.engine.intake.table_waits import TableWaits
+from onceflow.engine.intake.table_waits import TableWaitTracker
 from onceflow.environment import env
 from onceflow.errors import Unreachable, invariant
 from onceflow.ids import Offset, Partition
@@ -50,7 +50,7 @@ from onceflow.kafka.records import RecordRun
 from onceflow.observe import catalogue
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.gate import Cursor, Gate
+    from onceflow.engine.execution.gate import RecordDeliveryGate, SubscriptionCursor
     from onceflow.engine.intake.async_io import AsyncCallManager
     from onceflow.engine.intake.topic_registry import TopicRegistry
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
@@ -58,19 +58,21 @@ if TYPE_CHECKING:
 
 
 _TABLE_CHECK_S: Final = 0.02
-"""How often to check whether a table has caught up, by the client's statistics."""
+"""How often the Kafka client's statistics are checked to see if a table has caught up."""
 
 _HELD_SHARE: Final = 1 / 4
-"""The share of the in-flight limits for records that wait for tables or async calls."""
+"""The fraction of the in-flight limits that records may use while they wait for tables or async
+calls.
+"""
 
 
 _LONG_HOLDS: Final = (
     *(
-        HoldReason.TABLES,
-        HoldReason.PAUSED,
-        HoldReason.CALLS,
-        HoldReason.SUSPECTS,
-        HoldReason.OTHER_VERSION,
+        DeliveryWaitReason.TABLES,
+        DeliveryWaitReason.PAUSED,
+        DeliveryWaitReason.CALLS,
+        DeliveryWaitReason.SUSPECTS,
+        DeliveryWaitReason.OTHER_VERSION,
     ),
 )
 """The reasons for which queued records may wait a long time.
@@ -84,7 +86,7 @@ def _encode_pause_token(agent: str) -> bytes:
 
 
 class RecordIntake(EpochListener):
-    """Queues polled runs per partition and delivers them to the agents.
+    """Queues polled records per partition and delivers them to the agents.
 
     Fields:
         inputs: the partitions of this worker.
@@ -93,7 +95,7 @@ class RecordIntake(EpochListener):
         size_bytes: the size of these records, which are retained until the commit.
         progress: how far the partitions are read.
         waits, schemas, calls, isolation: the components that hold records back, in this order; see
-            `HoldReason`.
+            `DeliveryWaitReason`.
         misrouted: forwards the records of producers that still use an old partition count.
         paused: agents that receive no records; other agents of the same topics wait too.
         suspended: partitions that are not fetched, because of the version's role in an upgrade.
@@ -104,8 +106,8 @@ class RecordIntake(EpochListener):
         context: WorkerContext,
         topic_registry: TopicRegistry,
         graph: DataflowGraph,
-        gate: Gate,
-        inbox: EpochInbox,
+        gate: RecordDeliveryGate,
+        inbox: CommitEventInbox,
         policy: FailurePolicy,
         dead_letters: DeadLetterWriter,
         held_bytes: Callable[[], int],
@@ -118,7 +120,9 @@ class RecordIntake(EpochListener):
         self.calls: AsyncCallManager
         self.inputs = InputPartitions()
         self.progress = ReadProgress(context, inbox, self.inputs, lambda: self.poll)
-        self.waits = TableWaits(context, self.progress, self.get_cursors, self._on_table_progress)
+        self.waits = TableWaitTracker(
+            context, self.progress, self.get_cursors, self._on_table_progress
+        )
         self.schemas = SchemaPrefetcher(
             context,
             graph,
@@ -127,26 +131,32 @@ class RecordIntake(EpochListener):
             self._find_schema_waiters,
             self._on_dependency_ready,
         )
-        self.isolation = SuspectIsolator(
+        self.isolation = PoisonPillIsolator(
             inbox, gate, policy, dead_letters, self.inputs, self.get_cursors, self.deliver_queued
         )
         self.misrouted = MisroutedRecordHandler(context, inbox, dead_letters)
         gate.on_misrouted = self.misrouted.forward_record
-        gate.on_batch_finished = lambda batch: self.on_run_finished(batch.run)
-        self._reasons: dict[HoldReason, Callable[[InputPartition], int]] = {
-            HoldReason.TABLES: self._count_ready_for_tables,
-            HoldReason.PAUSED: lambda at: (
+        gate.on_batch_finished = lambda batch: self.on_records_finished(batch.run)
+        self._reasons: dict[DeliveryWaitReason, Callable[[InputPartition], int]] = {
+            DeliveryWaitReason.TABLES: self._count_ready_for_tables,
+            DeliveryWaitReason.PAUSED: lambda at: (
                 0 if self._find_paused_agents(at) else len(at.queue[0].run)
             ),
-            HoldReason.SCHEMAS: lambda at: 0 if at.queue[0].lacking else len(at.queue[0].run),
-            HoldReason.CALLS: lambda at: self.calls.count_deliverable(at.queue[0].run),
-            HoldReason.SUSPECTS: lambda at: self.isolation.count_deliverable(at, at.queue[0].run),
-            HoldReason.READERS: self._count_ready_for_lockstep,
-            HoldReason.OTHER_VERSION: lambda at: context.upgrade.count_processable_records(
+            DeliveryWaitReason.SCHEMAS: lambda at: (
+                0 if at.queue[0].lacking else len(at.queue[0].run)
+            ),
+            DeliveryWaitReason.CALLS: lambda at: self.calls.count_deliverable(at.queue[0].run),
+            DeliveryWaitReason.SUSPECTS: lambda at: self.isolation.count_deliverable(
+                at, at.queue[0].run
+            ),
+            DeliveryWaitReason.READERS: self._count_ready_for_lockstep,
+            DeliveryWaitReason.OTHER_VERSION: lambda at: context.upgrade.count_processable_records(
                 at.queue[0].run
             ),
         }
-        """Per reason to wait, a function that returns how many queued records need not wait."""
+        """Maps each reason to wait to a function. The function counts the queued records that the
+        reason does not block.
+        """
         self.paused = frozenset[str]()
         self.suspended: set[Partition] = set()
         self.records = self.size_bytes = 0
@@ -156,7 +166,7 @@ class RecordIntake(EpochListener):
         """Per topic, when its readers last finished a slice of records; see `reader_lockstep`."""
         self._timer: asyncio.TimerHandle | None = None
 
-    def get_cursors(self, partition: Partition) -> list[Cursor]:
+    def get_cursors(self, partition: Partition) -> list[SubscriptionCursor]:
         """Return the subscriptions that read ``partition``."""
         topics: Any = self.context.app.topics
         return topics.get_cursors(partition)
@@ -164,7 +174,7 @@ class RecordIntake(EpochListener):
     # -- into the queues --
 
     def on_runs(self, runs: list[RecordRun]) -> None:
-        """Put the runs of a poll into the queues, and release those that nothing holds back."""
+        """Queue the records of a poll, and deliver the records that do not have to wait."""
         poll = self.poll
         if poll is None:
             return
@@ -173,19 +183,19 @@ class RecordIntake(EpochListener):
                 poll.mark_finished(run.partition, len(run), run.size_bytes)
                 continue
             at = self.inputs.add_run(run)
-            self._ingest_run(at, run)
+            self._ingest_records(at, run)
             if self._needs_backpressure(at, poll):
                 self._pause_fetching(at, poll)
 
-    def _ingest_run(self, at: InputPartition, run: RecordRun) -> None:
-        """Queue a run that was polled, or that is reprocessed after an abort."""
+    def _ingest_records(self, at: InputPartition, run: RecordRun) -> None:
+        """Queue records that were just polled, or that are reprocessed after an abort."""
         update = self.context.metrics.update
         update(catalogue.RECORDS_CONSUMED, len(run), run.topic, run.number)
         update(catalogue.RUNS_CONSUMED, 1, run.topic, run.number)
         for part in self.misrouted.split_out_special_records(run):
-            self._enqueue_run(at, part)
+            self._enqueue_records(at, part)
 
-    def _enqueue_run(self, at: InputPartition, run: RecordRun) -> None:
+    def _enqueue_records(self, at: InputPartition, run: RecordRun) -> None:
         # A paused agent's async calls do not start either.
         lacking, queue = (
             self.schemas.request_missing_schemas(run) | self._find_paused_agents(at),
@@ -193,13 +203,15 @@ class RecordIntake(EpochListener):
         )
         if queue:
             lacking |= queue[-1].lacking  # neither it nor its async calls may overtake that run
-        queue.append(QueuedRun(run, self.waits.get_arrival_time(), lacking))
+        queue.append(QueuedRecordRun(run, self.waits.get_arrival_time(), lacking))
         if not lacking:
-            self._prepare_run(run)
+            self._extract_times_and_start_calls(run)
         self.deliver_queued(at)
 
     def _find_paused_agents(self, at: InputPartition) -> set[bytes]:
-        """Return the paused agents that read the partition, as entries of `QueuedRun.lacking`."""
+        """Return the paused agents that read the partition, as entries of
+        `QueuedRecordRun.lacking`.
+        """
         if not self.paused:
             return set()
         readers = {cursor.owner for cursor in self.get_cursors(at.partition)}
@@ -210,10 +222,13 @@ class RecordIntake(EpochListener):
         resumed, self.paused = self.paused - agents, agents
         for agent in resumed:
             self._on_dependency_ready(_encode_pause_token(agent))
-        self.deliver_held_partitions(HoldReason.PAUSED)
+        self.deliver_waiting_records(DeliveryWaitReason.PAUSED)
 
-    def _prepare_run(self, run: RecordRun) -> None:
-        """Extract event times and start async calls for a queued run whose schemas are known."""
+    def _extract_times_and_start_calls(self, run: RecordRun) -> None:
+        """Extract the event times of queued records, and start their async calls.
+
+        The schemas of the records must already be known.
+        """
         assign_event_times(run, self._times)
         self.calls.add_run(run)
 
@@ -227,28 +242,34 @@ class RecordIntake(EpochListener):
         flight = poll.flight
         if (
             at.held_by not in _LONG_HOLDS
-            or self._compute_hold_ratio(flight.records, flight.size_bytes) <= 1
+            or self._compute_queue_usage(flight.records, flight.size_bytes) <= 1
         ):
             return False  # without scanning the queues, which may be thousands of small runs
-        return self._compute_total_hold_ratio() - self._compute_runs_hold_ratio([at.queue[-1]]) > 1
+        return (
+            self._compute_total_queue_usage() - self._compute_queue_usage_of_records([at.queue[-1]])
+            > 1
+        )
 
-    def _compute_hold_ratio(self, records: int, size_bytes: int) -> float:
-        """Return this amount as a fraction of the limit for held records; above 1 exceeds it."""
+    def _compute_queue_usage(self, records: int, size_bytes: int) -> float:
+        """Return the fraction of the limit for waiting records that this amount would use.
+
+        A result above 1 means that the limit is exceeded.
+        """
         settings = self.context.settings
         records_share = records / settings.in_flight_records
         return max(records_share, size_bytes / int(settings.in_flight_bytes)) / _HELD_SHARE
 
-    def _compute_runs_hold_ratio(self, queued: Iterable[QueuedRun]) -> float:
-        """Return the size of these runs as a fraction of the limit for held records."""
+    def _compute_queue_usage_of_records(self, queued: Iterable[QueuedRecordRun]) -> float:
+        """Return the fraction of the limit for waiting records that these records use."""
         runs = [each.run for each in queued]
-        return self._compute_hold_ratio(
+        return self._compute_queue_usage(
             sum([len(run) for run in runs]), sum([run.size_bytes for run in runs])
         )
 
-    def _compute_total_hold_ratio(self) -> float:
+    def _compute_total_queue_usage(self) -> float:
         """Return the size of all long-waiting records, as a fraction of their limit."""
-        return self._compute_runs_hold_ratio(
-            [each for at in self.get_held_partitions(*_LONG_HOLDS) for each in at.queue]
+        return self._compute_queue_usage_of_records(
+            [each for at in self.get_waiting_partitions(*_LONG_HOLDS) for each in at.queue]
         )
 
     def _pause_fetching(self, at: InputPartition, poll: PollThread) -> None:
@@ -258,11 +279,11 @@ class RecordIntake(EpochListener):
         stays, because its event time decides when the partition may continue.
         """
         last = at.queue[-1]
-        part = 1 / len(self.inbox.machine.committed_offsets) - self._compute_runs_hold_ratio(
+        part = 1 / len(self.inbox.machine.committed_offsets) - self._compute_queue_usage_of_records(
             [*at.queue][:-1]
         )
-        allowed = int(part / self._compute_runs_hold_ratio([last]) * len(last.run))
-        last.run, dropped = split_run(last.run, max(allowed, 1))
+        allowed = int(part / self._compute_queue_usage_of_records([last]) * len(last.run))
+        last.run, dropped = split_record_run(last.run, max(allowed, 1))
         if dropped is not None:
             poll.pause([at.partition])
             poll.mark_finished(at.partition, len(dropped), dropped.size_bytes)
@@ -270,26 +291,26 @@ class RecordIntake(EpochListener):
 
     # -- in the queues --
 
-    def get_held_partitions(self, *reasons: HoldReason) -> list[InputPartition]:
-        """Return the partitions that are held back for one of these reasons."""
+    def get_waiting_partitions(self, *reasons: DeliveryWaitReason) -> list[InputPartition]:
+        """Return the partitions whose queued records wait for any of the given reasons."""
         return [at for at in self.inputs.busy if at.held_by in reasons]
 
     def on_epoch_opened(self) -> None:
         """Reset the epoch's counters, and plan how the new epoch isolates suspect records."""
         self.records = self.size_bytes = 0
-        held = self.get_held_partitions(HoldReason.SUSPECTS, HoldReason.READERS)
+        held = self.get_waiting_partitions(DeliveryWaitReason.SUSPECTS, DeliveryWaitReason.READERS)
         self.isolation.plan_epoch({at.partition: Offset(at.queue[0].run.offsets[0]) for at in held})
 
-    def deliver_held_partitions(self, *reasons: HoldReason) -> None:
-        """Release the partitions that were held back for one of these reasons."""
-        for at in self.get_held_partitions(*reasons):
+    def deliver_waiting_records(self, *reasons: DeliveryWaitReason) -> None:
+        """Try again to deliver the queued records that wait for any of the given reasons."""
+        for at in self.get_waiting_partitions(*reasons):
             self.deliver_queued(at)
 
     def deliver_queued(self, at: InputPartition) -> None:
         """Deliver a partition's queued records to its agents, until one has to wait."""
-        while at.queue and self._trim_to_deliverable(at):
+        while at.queue and self._split_off_deliverable_records(at):
             run = at.queue.popleft().run
-            skipping = self.isolation.on_run_released(run, self._get_excluded_agents(run))
+            skipping = self.isolation.on_records_delivered(run, self._get_excluded_agents(run))
             if len(readers := self.get_cursors(at.partition)) > 1:
                 reader_lockstep.make_readers_wait_for_priority(at.partition, readers)
                 if not (
@@ -298,31 +319,36 @@ class RecordIntake(EpochListener):
                 ):
                     reader_lockstep.start_lockstep_slice(at, run)
             self._push_to_cursors(at, run, skipping)
-        if at.paused_at is not None and not (at.queue and self._compute_total_hold_ratio() > 1 / 2):
+        if at.paused_at is not None and not (
+            at.queue and self._compute_total_queue_usage() > 1 / 2
+        ):
             offset, at.paused_at = at.paused_at, None
             self.resume_fetching({at.partition: offset})
-        if at.held_by is HoldReason.TABLES and self._timer is None:
+        if at.held_by is DeliveryWaitReason.TABLES and self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(
                 _TABLE_CHECK_S, self._recheck_table_waits
             )
 
-    def _trim_to_deliverable(self, at: InputPartition) -> bool:
-        """Split the deliverable records off the first queued run. Return False if all must wait."""
+    def _split_off_deliverable_records(self, at: InputPartition) -> bool:
+        """Split the first queue entry so that it holds only records that can be delivered now.
+
+        Return False if all of its records must wait.
+        """
         first = at.queue[0]
         for reason, ready in self._reasons.items():
-            if reason is HoldReason.TABLES is not first.held_by:
+            if reason is DeliveryWaitReason.TABLES is not first.held_by:
                 continue
             first.held_by = reason
             records = ready(at)
             if not records:
                 return False
-            first.run, rest = split_run(first.run, records)
+            first.run, rest = split_record_run(first.run, records)
             if rest is not None:
                 at.queue.insert(1, replace(first, run=rest, lacking={*first.lacking}))
         return True
 
     def _count_ready_for_tables(self, at: InputPartition) -> int:
-        """Return how many records of a partition's first run need not wait for a table."""
+        """Count the records of a partition's first queue entry that need not wait for a table."""
         first, topic = at.queue[0], at.partition.topic
         if first.lacking and topic in self._times and topic in self.waits.waits:
             return 0  # their times are not known yet
@@ -341,11 +367,13 @@ class RecordIntake(EpochListener):
 
     def _on_table_progress(self) -> None:
         if self._timer is not None:
-            asyncio.get_running_loop().call_soon(self.deliver_held_partitions, HoldReason.TABLES)
+            asyncio.get_running_loop().call_soon(
+                self.deliver_waiting_records, DeliveryWaitReason.TABLES
+            )
 
     def _recheck_table_waits(self) -> None:
         self._timer = None
-        self.deliver_held_partitions(HoldReason.TABLES)
+        self.deliver_waiting_records(DeliveryWaitReason.TABLES)
 
     def _find_schema_waiters(self, schema: bytes) -> list[Partition]:
         """Return the partitions with queued records that lack a schema."""
@@ -357,13 +385,13 @@ class RecordIntake(EpochListener):
             if schema in each.lacking:
                 each.lacking.remove(schema)
                 if not each.lacking:
-                    self._prepare_run(each.run)
-        self.deliver_held_partitions(HoldReason.SCHEMAS)
+                    self._extract_times_and_start_calls(each.run)
+        self.deliver_waiting_records(DeliveryWaitReason.SCHEMAS)
 
     # -- out of the queues --
 
     def _push_to_cursors(
-        self, at: InputPartition, run: RecordRun, skipping: Sequence[Cursor] = ()
+        self, at: InputPartition, run: RecordRun, skipping: Sequence[SubscriptionCursor] = ()
     ) -> None:
         """Push records to the cursors of their agents, except those in ``skipping``."""
         readers, policy = self.get_cursors(run.partition), self.isolation.policy
@@ -377,11 +405,11 @@ class RecordIntake(EpochListener):
             else:
                 is_alone = len(readers) == 1
                 most = (
-                    self._count_until_skipped(rest)
+                    self._count_records_before_skipped(rest)
                     if is_alone
                     else self._count_same_recipients(rest)
                 )
-                run, rest = split_run(rest, most)
+                run, rest = split_record_run(rest, most)
                 if run.headers is not None:
                     subscribers = [each.owner for each in readers]
                     only = resolve_recipients(run, 0, subscribers, self.context.upgrade.lineage)
@@ -400,13 +428,13 @@ class RecordIntake(EpochListener):
                 cursor.push(batch)
             for cursor in skipping:
                 cursor.done[run.partition] = batch.next_offset
-            self.progress.on_run_delivered(at, run)
+            self.progress.on_records_delivered(at, run)
             self._began_s[id(run)] = env.monotonic()
             if not batch.readers_left:
-                self.on_run_finished(run)
+                self.on_records_finished(run)
 
     def _get_excluded_agents(self, run: RecordRun) -> frozenset[str]:
-        """Return the agents that must not get the first record of a run because of an upgrade."""
+        """Return the agents that an upgrade excludes from receiving the first record of ``run``."""
         upgrade = self.context.upgrade
         excluded = frozenset(upgrade.plan.idle_agents if upgrade.is_shadow else ())
         if left_out := upgrade.left_out.get(run.partition):
@@ -414,13 +442,14 @@ class RecordIntake(EpochListener):
         return excluded
 
     def _count_same_recipients(self, run: RecordRun) -> int:
-        """Return the number of a run's leading records that go to the same agents."""
-        return min(count_leading_same_recipients(run), self._count_until_skipped(run))
+        """Count the records at the start of ``run`` that are addressed to the same agents."""
+        return min(count_leading_same_recipients(run), self._count_records_before_skipped(run))
 
-    def _count_until_skipped(self, run: RecordRun) -> int:
-        """Return the number of records before the first that an agent must skip, at least 1.
+    def _count_records_before_skipped(self, run: RecordRun) -> int:
+        """Count the records that precede the first record that an agent must skip.
 
-        Such a record has exhausted its retries, has no event time, or is excluded by an upgrade.
+        A record must be skipped if it has exhausted its retries, has no event time, or is excluded
+        by an upgrade. If the very first record must be skipped, the result is 1.
         """
         exhausted = self.isolation.policy.get_exhausted_records(run.partition)
         left_out = self.context.upgrade.left_out.get(run.partition, ())
@@ -433,8 +462,11 @@ class RecordIntake(EpochListener):
         )
         return next(ending, len(run)) or 1
 
-    def on_run_finished(self, run: RecordRun) -> None:
-        """Free the back-pressure share of a finished or dropped run; request a commit if due."""
+    def on_records_finished(self, run: RecordRun) -> None:
+        """Stop counting finished or dropped records towards the backpressure limit.
+
+        Also request a commit if the epoch has reached its record or byte limit.
+        """
         if self.poll is not None:
             self.poll.mark_finished(run.partition, len(run), run.size_bytes)
         began_s = self._began_s.pop(id(run), None)
@@ -459,7 +491,7 @@ class RecordIntake(EpochListener):
     # -- aborts, and partitions that come and go --
 
     def resume_fetching(self, offsets: Mapping[Partition, Offset]) -> None:
-        """Fetch partitions from these offsets, unless the upgrade role suspends them."""
+        """Resume fetching partitions at these offsets, unless an upgrade has suspended them."""
         is_fetched = self.context.upgrade.should_consume_topic
         self.suspended.difference_update(offsets)
         self.suspend_fetching(
@@ -489,7 +521,7 @@ class RecordIntake(EpochListener):
     def start_fetching(self, offsets: Mapping[Partition, Offset]) -> None:
         """Start fetching, at these offsets, the partitions that are not being read yet."""
         paused = {each for each, at in self.inputs.items() if at.paused_at is not None}
-        read = self.progress.delivering | paused
+        read = self.progress.fetched_partitions | paused
         self.resume_fetching({each: at for each, at in offsets.items() if each not in read})
 
     async def _wait_for_seek(self, started: Coroutine[Any, Any, int]) -> None:
@@ -501,7 +533,7 @@ class RecordIntake(EpochListener):
                 raise
 
     def on_abort(self, ended: EpochEnded) -> None:
-        """Empty all queues. `requeue_uncommitted` follows."""
+        """Empty all queues after an abort. `requeue_uncommitted` refills them afterwards."""
         del ended
         self.waits.on_abort()
         self.isolation.clear_plan()
@@ -511,21 +543,22 @@ class RecordIntake(EpochListener):
     def requeue_uncommitted(self) -> None:
         """Queue all uncommitted records again, after the readers have dropped them.
 
-        Records that may wait for long are fetched again later instead, to save memory: those of a
-        partition that a sink holds back, that has a suspect, or whose agent is paused.
+        To save memory, records that may wait a long time are dropped and fetched again later. This
+        applies to a partition that a sink blocks, that has a suspected poison pill, or whose agent
+        is paused.
         """
         poll = self.poll
         if poll is None:
             return
-        suspected = self.isolation.policy.suspect_partitions
+        suspected = self.isolation.policy.partitions_with_failing_records
         for at in [*self.inputs.busy]:
             if at.is_held_by_sink or at.partition in suspected or self._find_paused_agents(at):
                 at.paused_at = None
                 poll.pause([at.partition])
             elif at.partition in poll.started_partitions or at.paused_at is not None:
-                for run in at.unfinished.get_runs(at.paused_at):
+                for run in at.unfinished.get_record_runs(at.paused_at):
                     poll.mark_finished(run.partition, -len(run), -run.size_bytes)
-                    self._ingest_run(at, run)
+                    self._ingest_records(at, run)
 
     def drop_queues(self, partitions: Iterable[Partition]) -> None:
         """Drop the queues of partitions. Their records are fetched again after the next seek."""
@@ -538,7 +571,7 @@ class RecordIntake(EpochListener):
         at.piece = None
         queue, at.queue = at.queue, deque()
         for queued in queue:
-            self.on_run_finished(queued.run)
+            self.on_records_finished(queued.run)
 
     def drop_partitions(self, partitions: frozenset[Partition]) -> None:
         """Stop reading partitions that this worker lost. `TaskManager.close` forgets them."""

@@ -1,4 +1,4 @@
-"""Prefetches the schemas that records queued in `RecordIntake` need from the Schema Registry.
+"""Fetches schemas from the Schema Registry while their records wait in `RecordIntake`.
 
 Agents therefore never wait for the registry, and no record fails if it is unavailable: records that
 need a schema wait in order, and all others continue. Event loop only.
@@ -14,11 +14,11 @@ from faust.types import AppT, SchemaT
 
 from onceflow.engine.clients.context import WorkerContext
 from onceflow.engine.clients.topic_creation import get_topic_plans
-from onceflow.engine.execution.epoch_inbox import EpochInbox
+from onceflow.engine.execution.epoch_inbox import CommitEventInbox
 from onceflow.engine.serde.schema_codec import (
     SchemaAwareCodec,
     SchemaSerde,
-    TopicSchemas,
+    TopicSchemaSerdes,
     get_schema_aware_codec,
 )
 from onceflow.engine.topology.dataflow_graph import DataflowGraph
@@ -30,7 +30,7 @@ from onceflow.observe.logs import EventLogger
 from onceflow.schemas.registered_schema import (
     KEY_HEADER,
     VALUE_HEADER,
-    SchemaUsage,
+    SchemaAccessMode,
     prepend_header_schema_ids,
 )
 from onceflow.schemas.registry import RETRY_S
@@ -42,7 +42,9 @@ _CONCURRENT_REQUESTS: Final = 4
 
 
 class RegistryCodecs(NamedTuple):
-    """The Schema Registry codecs of a topic's keys and values; None for a part that has none.
+    """The Schema Registry codecs of a topic's keys and values.
+
+    A codec is None if the keys or values do not use the Schema Registry.
 
     Fields:
         described: the topic's types and serializers, by its first declaration.
@@ -69,22 +71,23 @@ def register_registry_codecs(
 
 def iter_schema_uses(
     app: AppT, graph: DataflowGraph, codecs: Mapping[str, RegistryCodecs]
-) -> Iterator[tuple[SchemaSerde, frozenset[SchemaUsage]]]:
+) -> Iterator[tuple[SchemaSerde, frozenset[SchemaAccessMode]]]:
     """Yield each key and value serde that uses the Schema Registry, with its usage.
 
-    Topics that no agent is known to write to count as only read: a first send checks again.
+    A topic counts as read-only unless an agent is known to write to it. The first send to such a
+    topic checks its schemas again.
     """
     plans = get_topic_plans(app)
-    found = [graph.get_connections(agent) for agent in app.agents.values()]
+    found = [graph.get_agent_topics_and_tables(agent) for agent in app.agents.values()]
     read = {name for each in found for name in each.reads}
     written = {name for each in found for name in each.sends}
     for topic, naming in sorted(codecs.items()):
         if topic in plans and plans[topic].is_internal:
             continue  # Records are sent there unchanged.
-        uses = frozenset({SchemaUsage.WRITE} if topic in written else {SchemaUsage.READ})
+        uses = frozenset({SchemaAccessMode.WRITE} if topic in written else {SchemaAccessMode.READ})
         if topic in read:
-            uses |= {SchemaUsage.READ}
-        for part in TopicSchemas.from_faust_schema(app, naming.described, topic) or ():
+            uses |= {SchemaAccessMode.READ}
+        for part in TopicSchemaSerdes.from_faust_schema(app, naming.described, topic) or ():
             if part is not None:
                 yield part, uses
 
@@ -97,7 +100,7 @@ class SchemaPrefetcher:
         context: WorkerContext,
         graph: DataflowGraph,
         codecs: dict[str, RegistryCodecs],
-        inbox: EpochInbox,
+        inbox: CommitEventInbox,
         lacking: Callable[[bytes], list[Partition]],
         on_fetched: Callable[[bytes], None],
     ) -> None:
@@ -149,7 +152,7 @@ class SchemaPrefetcher:
             schemas.check_no_required_data_rules(part.build_writer_spec(), uses)
 
     def request_missing_schemas(self, run: RecordRun) -> set[bytes]:
-        """Return the unknown schemas of a run, and start fetching them."""
+        """Start fetching the unknown schemas that these records need, and return their ids."""
         codecs = self._codecs.get(run.topic)
         if codecs is None:
             return set()

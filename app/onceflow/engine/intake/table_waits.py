@@ -1,8 +1,8 @@
 """Decides how long records wait for the tables that their agents read: ``after=[prices]``.
 
 The records wait in the queues of `RecordIntake`, and `decisions.table_waits` decides when they are
-delivered. If the agent waited instead, its epoch would stay open, and could not get the changes
-that it needs.
+delivered. The agent itself cannot wait: its epoch would stay open, and the table changes that it
+needs could not arrive.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from onceflow.decisions.table_waits import (
     check_circular_waits,
     count_deliverable_records,
 )
-from onceflow.engine.clients.components import components_of
+from onceflow.engine.clients.components import get_component_registry
 from onceflow.engine.clients.context import WorkerContext, wall_ms
 from onceflow.engine.execution.input_partition import ArrivalTime, InputPartitions
 from onceflow.environment import env
@@ -30,7 +30,7 @@ from onceflow.observe.logs import EventLogger
 if TYPE_CHECKING:
     from faust.types import AppT
 
-    from onceflow.engine.execution.gate import Cursor
+    from onceflow.engine.execution.gate import SubscriptionCursor
     from onceflow.engine.execution.read_progress import ReadProgress
 
 log = EventLogger(__name__)
@@ -52,8 +52,10 @@ class TableWaitRule(NamedTuple):
     wait_ms: float
 
 
-class TableWaits:
-    """The tables that records of this worker wait for, and how far these tables have read.
+class TableWaitTracker:
+    """Delays records until the tables named in ``after=`` have caught up.
+
+    It tracks which tables each topic waits for, and how far those tables have read.
 
     Fields:
         waits: the tables that records wait for, by the records' topic.
@@ -64,7 +66,7 @@ class TableWaits:
         self,
         context: WorkerContext,
         progress: ReadProgress,
-        cursors: Callable[[Partition], list[Cursor]],
+        cursors: Callable[[Partition], list[SubscriptionCursor]],
         changed: Callable[[], None],
     ) -> None:
         """Create the tracker. ``cursors`` returns the cursors of a partition, and ``changed`` is
@@ -127,7 +129,7 @@ class TableWaits:
         self._on_progress()
 
     def get_awaited_partitions(self, partition: Partition) -> list[Partition]:
-        """Return the partitions whose changes the records of a partition wait for."""
+        """Return the table source partitions that must catch up before a partition is read."""
         topics = self.waits[partition.topic].materializers
         return [Partition(topic, partition.number) for topic in topics]
 
@@ -137,7 +139,7 @@ class TableWaits:
             at.materialized_ms = None
 
     def count_deliverable(self, run: RecordRun, arrival: ArrivalTime) -> int:
-        """Return how many records of a run need not wait for a table any more."""
+        """Count the records at the start of ``run`` that no longer have to wait for a table."""
         wait = self.waits.get(run.topic)
         if wait is None:
             return len(run)
@@ -192,6 +194,6 @@ class TableWaits:
         )
 
 
-def get_table_waits(app: AppT) -> TableWaits:
-    """Return the `TableWaits` of an app whose broker is ``onceflow://``."""
-    return components_of(app)[TableWaits]
+def get_table_wait_tracker(app: AppT) -> TableWaitTracker:
+    """Return the `TableWaitTracker` of an app whose broker is ``onceflow://``."""
+    return get_component_registry(app)[TableWaitTracker]

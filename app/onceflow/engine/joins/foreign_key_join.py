@@ -29,17 +29,17 @@ from faust.types.models import FieldDescriptorT
 from onceflow.decisions.joins.stream_join import JoinKind
 from onceflow.decisions.joins.table_join import (
     STALE,
+    ForeignKeySubscription,
     JoinedPair,
     KeyRange,
-    Subscription,
     SubscriptionResponseStatus,
     SubscriptionState,
-    ValueChange,
+    TableValueChange,
     last_emitted_result,
-    plan_foreign_key_effects,
-    restart_notification_ranges,
+    plan_foreign_key_join_actions,
+    plan_subscriber_ranges_to_notify,
 )
-from onceflow.engine.clients.components import components_of
+from onceflow.engine.clients.components import get_component_registry
 from onceflow.engine.clients.faust_internals import model_fields
 from onceflow.engine.execution.event import current_record
 from onceflow.engine.intake.topic_registry import TopicRegistry
@@ -55,8 +55,8 @@ from onceflow.engine.joins.table_join import (
 )
 from onceflow.engine.serde.topic_codecs import TopicCodecs
 from onceflow.engine.stores.stored_table import StoredTable
-from onceflow.engine.stores.table_cell import TableCell
-from onceflow.engine.stores.table_codec import PlainTableCodec
+from onceflow.engine.stores.table_cell import TableCacheEntry
+from onceflow.engine.stores.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.stores.topic_materialization import build_misplaced_key_error
 from onceflow.environment import env
@@ -72,12 +72,12 @@ from onceflow.state.foreign_key_rows import (
     ForeignKeySubscriber,
     is_same_subscription,
     pack_key_ranges,
-    pack_pending_key,
+    pack_pending_notification_key,
     pack_subscriber,
     pack_subscription_state,
     subscriber_key_range,
     unpack_key_ranges,
-    unpack_pending_key,
+    unpack_pending_notification_key,
     unpack_subscriber,
     unpack_subscription_state,
 )
@@ -86,8 +86,9 @@ if TYPE_CHECKING:
     from onceflow.engine.event_time.task_watermarks import TaskWatermarks
 
 RESPONSE_BYTES_MAX: Final = 4_000_000
-"""Maximum size of the change notifications that a partition sends per epoch: about 10,000, or 50 ms
-of work, during which no record is processed.
+"""The maximum size of the change notifications that one partition sends per epoch.
+
+This is about 10,000 notifications, or 50 ms of work. No record is processed during that time.
 """
 
 _RESPONSE_OVERHEAD_BYTES: Final = 200
@@ -103,10 +104,12 @@ A few entries are enough, because a different partitioner misplaces most keys.
 """
 
 _PENDING_KEYS_MAX: Final = 1_000
-"""The maximum number of right keys whose overdue notifications one epoch sends."""
+"""The maximum number of right-table keys for which one epoch sends notifications that earlier
+epochs left pending.
+"""
 
 
-class ForeignKeyPartition(TablePartition):
+class ForeignKeyLeftTablePartition(TablePartition):
     """A left table's partition, which tracks the foreign keys written in this epoch."""
 
     __slots__ = ("subscriptions",)
@@ -115,12 +118,12 @@ class ForeignKeyPartition(TablePartition):
         self, joins: Iterable[ForeignKeyJoin], codec: Any, number: int, store: Any
     ) -> None:
         super().__init__(codec, number, store)
-        self.subscriptions: dict[ForeignKeyJoin, dict[bytes, Subscription | None]] = {
+        self.subscriptions: dict[ForeignKeyJoin, dict[bytes, ForeignKeySubscription | None]] = {
             join: {} for join in joins
         }
 
-    def write(self, cell: TableCell, value: Any) -> None:
-        """Set a cell's value. If its foreign key is invalid, the current record fails."""
+    def write(self, cell: TableCacheEntry, value: Any) -> None:
+        """Set the value of a table entry. An invalid foreign key fails the current record."""
         extracted = [
             (subscriptions, join.build_subscription(value))
             for join, subscriptions in self.subscriptions.items()
@@ -135,8 +138,10 @@ class ForeignKeyPartition(TablePartition):
             subscriptions.clear()
 
 
-class SubscriberPartition(BackfillingPartition):
-    """The subscribers of the entries in one partition of the right table.
+class ForeignKeySubscriberPartition(BackfillingPartition):
+    """Stores which left-table entries reference each entry of a right-table partition.
+
+    These left-table entries are called subscribers.
 
     Fields:
         is_behind: whether notifications from earlier epochs may still be pending.
@@ -158,9 +163,10 @@ class SubscriberPartition(BackfillingPartition):
         return self.is_behind or super().is_dirty
 
     def next_backfill_subscribers(self) -> list[tuple[bytes, bytes]]:
-        """Return the next batch of subscribers to notify even though their entry is unchanged.
+        """Return the next batch of subscribers that the backfill must notify.
 
-        This is needed if a version without the join may have changed entries.
+        They are notified although this epoch did not change the right-table entry. This is needed
+        because a version of the app without the join may have changed the entry.
         """
         if self.backfill_position is None:
             return []
@@ -170,8 +176,11 @@ class SubscriberPartition(BackfillingPartition):
         )
         return [(key, row) for key, row in self.take_backfill_batch(rows) if key not in changed]
 
-    def read_pending_ranges(self) -> dict[bytes, tuple[KeyRange, ...]]:
-        """Return the subscriber ranges still to notify, by right key, up to the epoch's limit."""
+    def read_pending_subscriber_ranges(self) -> dict[bytes, tuple[KeyRange, ...]]:
+        """Return the key ranges of the subscribers that still have to be notified.
+
+        The result is keyed by right-table key, and has at most `_PENDING_KEYS_MAX` keys.
+        """
         if not self.is_behind:
             return {}
         for start in (self.resume_key, PENDING_RANGE[0]):
@@ -179,14 +188,17 @@ class SubscriberPartition(BackfillingPartition):
                 islice(self.store.scan(self.codec.name, start, PENDING_RANGE[1]), _PENDING_KEYS_MAX)
             )
             if rows:
-                return {unpack_pending_key(key): unpack_key_ranges(row) for key, row in rows}
+                return {
+                    unpack_pending_notification_key(key): unpack_key_ranges(row)
+                    for key, row in rows
+                }
         return {}
 
-    def get_pending_ranges(self, right_key: bytes) -> tuple[KeyRange, ...]:
+    def get_pending_subscriber_ranges(self, right_key: bytes) -> tuple[KeyRange, ...]:
         """Return the subscriber ranges with pending notifications for one right key."""
         if not self.is_behind:
             return ()
-        row = self.store.get(self.codec.name, pack_pending_key(right_key))
+        row = self.store.get(self.codec.name, pack_pending_notification_key(right_key))
         return () if row is None else unpack_key_ranges(row)
 
     def has_subscribers(self, right_key: bytes) -> bool:
@@ -206,8 +218,8 @@ class _SubscriptionResponseBatch:
         self._number = number
 
     def add(self, subscriber: ForeignKeySubscriber, version: bytes, right: bytes | None) -> None:
-        """Add a response with the right value for one subscriber."""
-        subscription = Subscription(subscriber.wanted, self._number, int(version))
+        """Add a response that carries the right table's value to one subscriber."""
+        subscription = ForeignKeySubscription(subscriber.wanted, self._number, int(version))
         status = (
             SubscriptionResponseStatus.MISSING
             if right is None
@@ -220,7 +232,7 @@ class _SubscriptionResponseBatch:
 
     def notify_subscribers(
         self,
-        subscribers: SubscriberPartition,
+        subscribers: ForeignKeySubscriberPartition,
         key_ranges: tuple[KeyRange, ...],
         right: bytes | None,
     ) -> tuple[KeyRange, ...]:
@@ -239,9 +251,9 @@ class _SubscriptionResponseBatch:
 
 
 def _find_changed_subscribed_keys(
-    right: TablePartition, subscribers: SubscriberPartition
+    right: TablePartition, subscribers: ForeignKeySubscriberPartition
 ) -> list[bytes]:
-    """Return the right keys that this epoch changed and that already had subscribers."""
+    """Return the right-table keys that changed in this epoch and already had subscribers."""
     if subscribers.store.first_key(subscribers.codec.name) is None:
         return []
     keys = [cell.store_key for cell in right.dirty]
@@ -250,7 +262,7 @@ def _find_changed_subscribed_keys(
 
 
 def _decode_subscription_states(
-    row: ValueChange,
+    row: TableValueChange,
 ) -> tuple[SubscriptionState | None, SubscriptionState | None]:
     """Decode a left entry's subscription state as of the last commit and as of now."""
     before = None if row.before is None else unpack_subscription_state(row.before)
@@ -283,20 +295,24 @@ class ForeignKeyJoin(TableJoin):
         self._locations: dict[str, tuple[bytes, int]] = {}
         self.subscription_topic = self.add_internal_topic("questions", right)
         self.response_topic = self.add_internal_topic("answers", left)
-        self.subscribers = self.add_internal_table(f"{name}-askers", right, SubscriberPartition)
+        self.subscribers = self.add_internal_table(
+            f"{name}-askers", right, ForeignKeySubscriberPartition
+        )
         self.witnesses.append((self.subscription_topic, self.subscribers))
         left.set_kind(left.kind._replace(part=self._create_left_partition))
         right.is_foreign_key_target = True
         self._register_agents()
 
-    def _create_left_partition(self, codec: Any, number: int, store: Any) -> ForeignKeyPartition:
+    def _create_left_partition(
+        self, codec: Any, number: int, store: Any
+    ) -> ForeignKeyLeftTablePartition:
         """Create a partition of the left table, which several joins may share."""
         joins = [
             join
             for join in self.registry
             if isinstance(join, ForeignKeyJoin) and join.left is self.left
         ]
-        return ForeignKeyPartition(joins, codec, number, store)
+        return ForeignKeyLeftTablePartition(joins, codec, number, store)
 
     def _register_agents(self) -> None:
         """Register the agents that consume subscriptions and responses."""
@@ -332,7 +348,7 @@ class ForeignKeyJoin(TableJoin):
                 "Materialize the table from a topic: "
                 f'app.Table("{self.right.name}").follow(changes). See app/docs/joins.md.'
             )
-        naming = components_of(self.right.app)[TopicRegistry].schema_topics
+        naming = get_component_registry(self.right.app)[TopicRegistry].schema_topics
         named = {
             topic
             for topic in self.right.materialized_topics
@@ -358,7 +374,7 @@ class ForeignKeyJoin(TableJoin):
     def has_pending_output(self) -> bool:
         return super().has_pending_output() or self.subscribers.is_dirty()
 
-    def build_subscription(self, value: Any) -> Subscription | None:
+    def build_subscription(self, value: Any) -> ForeignKeySubscription | None:
         """Return the subscription for a left value, or None if it has no foreign key.
 
         Raises:
@@ -376,7 +392,7 @@ class ForeignKeyJoin(TableJoin):
                 if len(self._locations) > _CACHED_LOCATIONS_MAX:
                     self._locations.clear()
                 self._locations[key] = location
-        return Subscription(*location, version)
+        return ForeignKeySubscription(*location, version)
 
     def _locate_right_key(self, key: Any) -> tuple[bytes, int]:
         """Return the stored form of a key of the right table, and its partition."""
@@ -395,7 +411,7 @@ class ForeignKeyJoin(TableJoin):
         return self._right_codec.store_key(found), number
 
     def _check_right_key_partitioning(self, right: TablePartition) -> None:
-        """Check that a sample of the right table's existing entries is in the right partition."""
+        """Check that a sample of the right table's entries is stored in the correct partition."""
         keys = self.right.materialized_key_type
         if keys not in PLAIN_KEYS:
             return
@@ -407,7 +423,7 @@ class ForeignKeyJoin(TableJoin):
 
     def _get_stored_subscription(
         self, row: bytes, state: SubscriptionState | None
-    ) -> Subscription | None:
+    ) -> ForeignKeySubscription | None:
         """Return the subscription of a left entry that this epoch has not changed."""
         if state is not None:
             return state.subscription
@@ -421,7 +437,7 @@ class ForeignKeyJoin(TableJoin):
             ) from error
 
     @cached_property
-    def _left_codec(self) -> PlainTableCodec:
+    def _left_codec(self) -> UnwindowedTableCodec:
         return self.left.create_codec()
 
     @cached_property
@@ -429,7 +445,7 @@ class ForeignKeyJoin(TableJoin):
         return self.right.get_source_codecs()
 
     @cached_property
-    def _right_codec(self) -> PlainTableCodec:
+    def _right_codec(self) -> UnwindowedTableCodec:
         return self.right.create_codec()
 
     async def emit_changes(self, out: JoinResultProducer, watermarks: TaskWatermarks) -> None:
@@ -449,7 +465,7 @@ class ForeignKeyJoin(TableJoin):
         self, out: JoinResultProducer, number: int, at_ms: int | None
     ) -> None:
         """Send the subscription changes and join results of one partition of the left table."""
-        left = cast("ForeignKeyPartition", self.left.parts[number])
+        left = cast("ForeignKeyLeftTablePartition", self.left.parts[number])
         state = cast("JoinStatePartition", self.state.parts[number])
         changed = {cell.store_key for cell in (*left.dirty, *state.dirty)}
         touched, unsure = state.find_affected_keys(changed, [left])
@@ -472,7 +488,7 @@ class ForeignKeyJoin(TableJoin):
                 last_result = None if unsure[key] is None else STALE
             else:
                 last_result = last_emitted_result(self.kind, row.before, before)
-            after = plan_foreign_key_effects(
+            after = plan_foreign_key_join_actions(
                 self.kind, row.now, subscription, before, now, last_result
             )
             if after.state != now:
@@ -495,7 +511,7 @@ class ForeignKeyJoin(TableJoin):
     def _collect_responses(self, number: int) -> _SubscriptionResponseBatch:
         """Return the responses to new subscriptions, and the notifications for changed entries."""
         right = self.right.parts[number]
-        subscribers = cast("SubscriberPartition", self.subscribers.parts[number])
+        subscribers = cast("ForeignKeySubscriberPartition", self.subscribers.parts[number])
         is_first = not subscribers.is_checked
         if is_first:
             self._check_right_key_partitioning(right)
@@ -507,23 +523,24 @@ class ForeignKeyJoin(TableJoin):
         rows = right.read_changes([subscriber.wanted for subscriber, _ in new])
         for (subscriber, version), row in zip(new, rows, strict=True):
             responses.add(subscriber, version, row.now)
-        pending = subscribers.read_pending_ranges()
+        pending = subscribers.read_pending_subscriber_ranges()
         before, unfinished = dict(pending), 0
         for right_key in _find_changed_subscribed_keys(right, subscribers):
-            before[right_key] = pending.pop(right_key, ()) or subscribers.get_pending_ranges(
-                right_key
-            )
-            pending[right_key] = restart_notification_ranges(
+            before[right_key] = pending.pop(
+                right_key, ()
+            ) or subscribers.get_pending_subscriber_ranges(right_key)
+            pending[right_key] = plan_subscriber_ranges_to_notify(
                 before[right_key], subscriber_key_range(right_key)
             )
         for right_key, row in zip(pending, right.read_changes(list(pending)), strict=True):
             remaining = responses.notify_subscribers(subscribers, pending[right_key], row.now)
             if remaining != before[right_key]:
                 subscribers.put(
-                    pack_pending_key(right_key), pack_key_ranges(remaining) if remaining else None
+                    pack_pending_notification_key(right_key),
+                    pack_key_ranges(remaining) if remaining else None,
                 )
             if remaining and not unfinished:
-                subscribers.resume_key = pack_pending_key(right_key) + b"\x00"
+                subscribers.resume_key = pack_pending_notification_key(right_key) + b"\x00"
             unfinished += bool(remaining)
         if is_first or subscribers.is_behind or unfinished:
             label = format_task_name(TaskId(self.right.partition_count, number))

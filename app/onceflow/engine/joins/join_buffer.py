@@ -1,11 +1,11 @@
 """One partition of a stream-stream join's buffer, organized by side and block of time.
 
 `decisions.joins.stream_join` decides which records match, and in which time blocks they are
-buffered. The records of one key, side and block form one row, or several if there are many, so that
-a record of a busy key rewrites only a small row. All rows of one side and block form a *time
-segment*. Records that are close in time use the same segments, so the rows of all their keys are
-read from the store together. With one row per record, each lookup would be a range scan, which
-costs five times as much.
+buffered. Records with the same key, side and block are stored in one row. If there are many such
+records, they are split over several rows, so that adding a record rewrites only a small row. All
+rows of one side and block form a *time segment*. Records that are close in time use the same
+segments, so the rows of all their keys are read from the store together. With one row per record,
+each lookup would be a range scan, which costs five times as much.
 
 Expired blocks are deleted as a whole, without a callback.
 """
@@ -25,27 +25,27 @@ from onceflow.decisions.joins.stream_join import (
     JoinKind,
     JoinSide,
     block_starts_between,
-    find_aligned_range,
+    find_block_aligned_range,
 )
-from onceflow.engine.event_time.due_rows import DueWindows
+from onceflow.engine.event_time.due_rows import ClosedWindowCollector
 from onceflow.engine.event_time.grace_window_table import GraceWindowPartition
-from onceflow.engine.stores.epoch_seal import SealedRows
+from onceflow.engine.stores.epoch_seal import PartitionRowChanges
 from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.state.join_buffer_rows import (
     BufferedRecord,
     BufferedRecordBlock,
-    pack_block,
-    unpack_block,
+    pack_buffered_records,
+    unpack_buffered_records,
 )
 from onceflow.state.keys import (
     BOUNDS_BYTES,
     GRACE_KEY,
     SIDES_KEY,
+    encode_window_bounds,
     split_window_key,
     to_changelog_key,
     to_changelog_keys,
-    window_bounds,
 )
 from onceflow.state.task_store import TaskStore
 
@@ -61,8 +61,8 @@ its own row.
 """
 
 _CACHE_BYTES_MAX: Final = 8_000_000
-"""Memory for a partition's cached rows between epochs. `trim_cell_caches` limits the total over all
-partitions.
+"""Memory for a partition's cached rows between epochs. `trim_partition_caches` limits the total
+over all partitions.
 """
 
 _RECORD_BYTES: Final = 300
@@ -81,11 +81,16 @@ _BLOOM_MASK: Final = _BLOOM_BYTES * 8 - 1
 """The bit mask of a segment's Bloom filter: about 10 % false positives at 200,000 keys."""
 
 _AFTER: Final = b"\xff"
-"""A suffix that sorts after every continuation of a key prefix, since keys are JSON."""
+"""A suffix for the upper bound of a prefix scan.
+
+Keys are JSON, so this suffix sorts after anything that can follow a key prefix.
+"""
 
 
-class JoinRole(NamedTuple):
-    """The role of a topic's records in a join. In a self-join, a topic has two roles.
+class JoinSideSpec(NamedTuple):
+    """Describes how the records of a topic take part in one side of a stream-stream join.
+
+    In a self-join, the topic takes part in both sides.
 
     Fields:
         side: the side of the records.
@@ -100,11 +105,11 @@ class JoinRole(NamedTuple):
     last_ms: int
 
 
-def build_join_role(side: JoinSide, kind: JoinKind, interval: JoinInterval) -> JoinRole:
-    return JoinRole(side, kind.emits_unmatched(side), *interval.match_range_ms(side))
+def build_join_side_spec(side: JoinSide, kind: JoinKind, interval: JoinInterval) -> JoinSideSpec:
+    return JoinSideSpec(side, kind.emits_unmatched(side), *interval.match_range_ms(side))
 
 
-class TimeSegment:
+class JoinBufferTimeSegment:
     """The buffered records of one side in one block of time.
 
     Fields:
@@ -149,7 +154,10 @@ class TimeSegment:
         return found
 
     def buffer_records(self, texts: list[bytes], records: Iterable[BufferedRecord]) -> None:
-        """Buffer records for later matches. ``texts`` may have more keys than there are records."""
+        """Buffer records so that later records can match them.
+
+        ``texts`` holds the encoded key of each record. Surplus keys at its end are ignored.
+        """
         rows = self.rows
         for text, record in zip(texts, records, strict=False):
             block, size_bytes = rows.get(text), len(record[2])
@@ -201,25 +209,27 @@ def is_row_full(block: BufferedRecordBlock) -> bool:
     return len(block) >= _ROWS_MAX or block.size_bytes >= _ROWS_BYTES_MAX
 
 
-class JoinSegmentSearch(NamedTuple):
-    """The parts of a join's buffer that the records of one side use. The records are stored in
-    ``own``, and their matches are searched for in ``others``.
+class JoinSideLookupPlan(NamedTuple):
+    """Specifies where one side of a join stores its records and looks for their matches.
+
+    The records are stored in the time segment ``own``. Their matches are looked up in the time
+    segments ``others``.
     """
 
-    role: JoinRole
-    own: TimeSegment
-    others: tuple[TimeSegment, ...]
+    role: JoinSideSpec
+    own: JoinBufferTimeSegment
+    others: tuple[JoinBufferTimeSegment, ...]
 
 
 class JoinLookupPlan(NamedTuple):
-    """The parts of a join's buffer that all records of one time range write and search."""
+    """Specifies where the records of one time range are buffered and matched in a join."""
 
     time_range: BlockAlignedRange
-    searches: tuple[JoinSegmentSearch, ...]
+    searches: tuple[JoinSideLookupPlan, ...]
 
 
 class JoinBufferPartition(GraceWindowPartition):
-    """One partition of a join.
+    """One partition of the buffer in which a stream-stream join keeps its records.
 
     Fields:
         segments: the cached time segments, by store key prefix.
@@ -252,19 +262,19 @@ class JoinBufferPartition(GraceWindowPartition):
             _check_join_sides_unchanged(codec.name, store.get(codec.name, SIDES_KEY), sides)
         lengths_ms = {interval.block_ms, *stored}
         super().__init__(replace(interval, longest_ms=max(lengths_ms)), codec, number, store)
-        self.segments: dict[bytes, TimeSegment] = {}
+        self.segments: dict[bytes, JoinBufferTimeSegment] = {}
         self._sides = orjson.dumps(sides)
         self._block_ms = interval.block_ms
         self._lengths_ms = lengths_ms
         self._stored_blocks = stored
-        self._plans: dict[tuple[tuple[JoinRole, ...], BlockAlignedRange], JoinLookupPlan] = {}
+        self._plans: dict[tuple[tuple[JoinSideSpec, ...], BlockAlignedRange], JoinLookupPlan] = {}
         self._cached_bytes = 0
         """Size of the rows that were read or written since memory was last freed."""
 
     # -- lookups and buffering --
 
     def plan_lookups(
-        self, roles: tuple[JoinRole, ...], times_ms: list[int]
+        self, roles: tuple[JoinSideSpec, ...], times_ms: list[int]
     ) -> list[tuple[JoinLookupPlan, int]]:
         """Determine which parts of the buffer the records with these timestamps use. Return (plan,
         count) pairs, where ``count`` consecutive records share the plan.
@@ -284,9 +294,9 @@ class JoinBufferPartition(GraceWindowPartition):
             found.append((plan, len(times_ms) - start))
         return found
 
-    def _get_lookup_plan(self, roles: tuple[JoinRole, ...], at_ms: int) -> JoinLookupPlan:
+    def _get_lookup_plan(self, roles: tuple[JoinSideSpec, ...], at_ms: int) -> JoinLookupPlan:
         distances_ms = [each for role in roles for each in (role.first_ms, role.last_ms)]
-        time_range = find_aligned_range(at_ms, distances_ms, self._lengths_ms)
+        time_range = find_block_aligned_range(at_ms, distances_ms, self._lengths_ms)
         plan = self._plans.get((roles, time_range))
         if plan is None:
             if len(self._plans) > _CACHED_PLANS_MAX:
@@ -295,7 +305,7 @@ class JoinBufferPartition(GraceWindowPartition):
             plan = self._plans[roles, time_range] = JoinLookupPlan(time_range, searches)
         return plan
 
-    def _build_segment_search(self, role: JoinRole, at_ms: int) -> JoinSegmentSearch:
+    def _build_segment_search(self, role: JoinSideSpec, at_ms: int) -> JoinSideLookupPlan:
         first_ms, last_ms = at_ms + role.first_ms, at_ms + role.last_ms
         own = self._get_segment(role.side, at_ms - at_ms % self._block_ms, self._block_ms)
         others = [
@@ -308,20 +318,20 @@ class JoinBufferPartition(GraceWindowPartition):
                 starts_ms = block_starts_between(first_ms, last_ms, block_ms)
                 found = [each for each in starts if each in starts_ms]
                 others += [self._get_segment(role.side.other, each, block_ms) for each in found]
-        return JoinSegmentSearch(role, own, tuple(others))
+        return JoinSideLookupPlan(role, own, tuple(others))
 
-    def _get_segment(self, side: JoinSide, start_ms: int, block_ms: int) -> TimeSegment:
-        bounds = window_bounds(start_ms / 1000, (start_ms + block_ms) / 1000)
+    def _get_segment(self, side: JoinSide, start_ms: int, block_ms: int) -> JoinBufferTimeSegment:
+        bounds = encode_window_bounds(start_ms / 1000, (start_ms + block_ms) / 1000)
         begin = b'%b["%b",' % (bounds, side.encode())
         segment = self.segments.get(begin)
         if segment is None:
             stored = next(self.store.scan_keys(self.codec.name, begin, begin + _AFTER), None)
-            segment = self.segments[begin] = TimeSegment(begin, is_new=stored is None)
+            segment = self.segments[begin] = JoinBufferTimeSegment(begin, is_new=stored is None)
         return segment
 
     def prefetch_rows(self, plans: list[tuple[JoinLookupPlan, int]], texts: list[bytes]) -> None:
-        """Load the stored rows of these keys into the segments that their records use."""
-        wanted: dict[TimeSegment, set[bytes]] = {}
+        """Load the stored rows of these keys into the cache, before their records are joined."""
+        wanted: dict[JoinBufferTimeSegment, set[bytes]] = {}
         start = 0
         for plan, count in plans:
             present = texts[start : start + count]
@@ -339,13 +349,13 @@ class JoinBufferPartition(GraceWindowPartition):
                 number += 1
 
     def _cache_rows(
-        self, segment: TimeSegment, found: Iterable[tuple[bytes, bytes, bytes | None]]
+        self, segment: JoinBufferTimeSegment, found: Iterable[tuple[bytes, bytes, bytes | None]]
     ) -> list[bytes]:
         """Add fetched rows to their segment, and return the keys that may have more rows."""
         more: list[bytes] = []
         for text, tail, row in found:
             if row is not None:
-                block = segment.rows[tail] = unpack_block(row)
+                block = segment.rows[tail] = unpack_buffered_records(row)
                 self._cached_bytes += len(row) + _RECORD_BYTES * len(block)
                 if is_row_full(block):
                     more.append(text)
@@ -358,17 +368,17 @@ class JoinBufferPartition(GraceWindowPartition):
         """Whether the epoch changed anything, or expired blocks have yet to be deleted."""
         return bool(self.changed_bytes or self.expired.keys or self.expiry.backlog)
 
-    def changed_rows(self) -> SealedRows:
+    def changed_rows(self) -> PartitionRowChanges:
         """Return the rows to which this epoch added records."""
-        rows = SealedRows()
+        rows = PartitionRowChanges()
         for segment in self.segments.values():
             rows.store_keys += [b"%b%b]" % (segment.prefix, tail) for tail in segment.changed]
-            rows.values += [pack_block(segment.rows[tail]) for tail in segment.changed]
+            rows.values += [pack_buffered_records(segment.rows[tail]) for tail in segment.changed]
         rows.changelog_keys = to_changelog_keys(rows.store_keys)
         return rows
 
-    def seal(self) -> SealedRows:
-        """Return the changed rows and the expired ones."""
+    def seal(self) -> PartitionRowChanges:
+        """Return the rows that this epoch changed or expired, for the changelog."""
         rows = super().seal()
         if len(rows) and self.store.get(self.codec.name, SIDES_KEY) != self._sides:
             rows.add(SIDES_KEY, to_changelog_key(SIDES_KEY), self._sides)
@@ -428,11 +438,11 @@ class JoinBufferPartition(GraceWindowPartition):
         if found:
             self.expired.keys += found
             self.expired.stop = found[-1] + b"\x00"
-            self.expiry.advance_on_commit(self.expired.stop)
+            self.expiry.advance_scan_start_on_commit(self.expired.stop)
         return len(found)
 
 
-class DueJoinBlocks(DueWindows):
+class ExpiredJoinBufferBlocks(ClosedWindowCollector):
     """The expired blocks of one join partition. They are deleted without a callback."""
 
     part: JoinBufferPartition

@@ -1,8 +1,8 @@
 """The base class of table-table joins, and the join on equal keys.
 
-The changes of an epoch are known when it is sealed. So at most one result per key and commit goes
-to a topic of the application, in the same transaction. Agents read the join from that topic. If a
-result stays as it was, nothing is sent.
+Join results are computed just before a commit, when all changes of the epoch are known. So each
+commit sends at most one result per key. The results go to a topic of the application, in the same
+transaction. Agents read the join from that topic. If a result stays as it was, nothing is sent.
 
 A join may be added to tables that already have entries, or be re-added after a version without it
 has changed them. It then backfills all entries in key order, a limited number per epoch. It keeps a
@@ -21,26 +21,29 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from faust.serializers.codecs import Codec
 
-from onceflow.decisions.commit.events import StartPosition
+from onceflow.decisions.commit.events import PartitionStartPosition
 from onceflow.decisions.joins.stream_join import JoinKind
 from onceflow.decisions.joins.table_join import JoinedPair, join_values
-from onceflow.engine.clients.components import components_of
+from onceflow.engine.clients.components import get_component_registry
 from onceflow.engine.clients.context import DeclaredJoin
-from onceflow.engine.clients.topic_creation import REPARTITION_CONFIG, unpin_partition_counts
-from onceflow.engine.output.sender import Sender
+from onceflow.engine.clients.topic_creation import (
+    REPARTITION_CONFIG,
+    clear_declared_partition_counts,
+)
+from onceflow.engine.output.sender import OutputRecordSender
 from onceflow.engine.serde.typed_json import read_leading_hint
 from onceflow.engine.stores.epoch_seal import produce_timestamped_results
-from onceflow.engine.stores.stored_table import StoredTable, TableKind
-from onceflow.engine.stores.table_cell import TableCell
-from onceflow.engine.stores.table_codec import PlainTableCodec
+from onceflow.engine.stores.stored_table import StoredTable, TableKindBehavior
+from onceflow.engine.stores.table_cell import TableCacheEntry
+from onceflow.engine.stores.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.table_partition import TablePartition
-from onceflow.engine.topology.dataflow_graph import graph_of
+from onceflow.engine.topology.dataflow_graph import get_dataflow_graph
 from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.ids import Incarnation, Partition, TaskId
 from onceflow.observe import catalogue
-from onceflow.state.join_buffer_rows import pack_pair, unpack_pair
-from onceflow.state.restore import KeyLayout
+from onceflow.state.join_buffer_rows import pack_joined_values, unpack_joined_values
+from onceflow.state.restore import StoreKeyLayout
 
 if TYPE_CHECKING:
     from onceflow.engine.event_time.task_watermarks import TaskWatermarks
@@ -57,7 +60,7 @@ class _TableBackedCodec(Codec):
         self._tables = tables
 
     @cached_property
-    def _codecs(self) -> list[PlainTableCodec]:
+    def _codecs(self) -> list[UnwindowedTableCodec]:
         return [table.create_codec() for table in self._tables]
 
 
@@ -76,7 +79,7 @@ class JoinPairCodec(_TableBackedCodec):
     """Decodes the values of join results into (left, right) pairs."""
 
     def _loads(self, s: bytes) -> tuple[Any, ...]:
-        rows = zip(self._codecs, unpack_pair(s), strict=True)
+        rows = zip(self._codecs, unpack_joined_values(s), strict=True)
         return tuple([None if row is None else codec.decode_value(row) for codec, row in rows])
 
 
@@ -87,7 +90,7 @@ PLAIN_KEYS: Final = frozenset({str, int, bytes})
 class JoinResultProducer:
     """Produces and counts the records that a join emits in one epoch."""
 
-    def __init__(self, transaction: TransactionalProducer, sender: Sender) -> None:
+    def __init__(self, transaction: TransactionalProducer, sender: OutputRecordSender) -> None:
         self._rules = sender.timestamps
         self.produced: Counter[str] = Counter()
         self.pairs = self.unmatched = 0
@@ -108,7 +111,7 @@ class JoinResultProducer:
 def check_tables_joinable(name: str, *tables: Any) -> None:
     """Raise `ConfigError` unless all these tables are plain and not global."""
     for table in tables:
-        if table.is_global or table.layout is not KeyLayout.PLAIN:
+        if table.is_global or table.layout is not StoreKeyLayout.PLAIN:
             raise ConfigError(
                 f"Join {name}: {table.name} is not a plain table. Windowed, set, versioned and "
                 "global tables cannot be joined. No records were processed. Use a plain table. A "
@@ -127,7 +130,7 @@ def check_copartitioned(name: str, left: StoredTable, right: StoredTable) -> Non
         )
 
 
-class BackfillRecord(NamedTuple):
+class JoinBackfillRestartRecord(NamedTuple):
     """A changelog record that makes a table-table join recompute all its results."""
 
     topic: str
@@ -137,14 +140,19 @@ class BackfillRecord(NamedTuple):
 
 
 def restart_stale_backfills(
-    joins: Sequence[TableJoin], counts: Mapping[str, int], starts: Mapping[Partition, StartPosition]
+    joins: Sequence[TableJoin],
+    counts: Mapping[str, int],
+    starts: Mapping[Partition, PartitionStartPosition],
 ) -> None:
-    """Restart a join's backfill where a version without the join may have changed its tables.
+    """Restart a join's backfill if its tables may have changed while the join was absent.
 
-    A version with the join commits all topics of a task together. So if the other topics name a
-    different last owner than the join's topic, a version without the join has run since. This claim
-    makes the owners equal again, so it also commits a record to the join's changelog that restarts
-    the backfill. The first epoch writes the same entry, so that the store gets it too.
+    A version of the app that has the join commits all topics of a task together. All those topics
+    then name the same last owner. If the join's topic names a different last owner, a version
+    without the join has run in between.
+
+    The takeover's first transaction makes the owners equal again, which erases that evidence. So
+    the same transaction also writes a record to the join's changelog that restarts the backfill.
+    The first epoch writes the same entry, so that the state store gets it too.
     """
     of_joins = {str(topic) for join in joins for topic in join.topics}
     owners: dict[TaskId, set[Incarnation | None]] = defaultdict(set)
@@ -161,7 +169,7 @@ def restart_stale_backfills(
                 is_known = part.store.first_key(table.name) is not None
                 if own is not None and is_known and others - {own.last_owner}:
                     part.restart_backfill()
-                    record = BackfillRecord(
+                    record = JoinBackfillRestartRecord(
                         table.changelog_topic_name, BACKFILL_PREFIX, BACKFILL_KEY, number
                     )
                     join.backfill_records.append(record)
@@ -187,8 +195,8 @@ class TableJoin(ABC):
     def __init__(self, left: StoredTable, right: StoredTable, kind: JoinKind, name: str) -> None:
         self.name = name
         self.left, self.right, self.kind = left, right, kind
-        self.context, self.graph = left.context, graph_of(left.app)
-        self.registry = components_of(left.app)[JoinRegistry]
+        self.context, self.graph = left.context, get_dataflow_graph(left.app)
+        self.registry = get_component_registry(left.app)[JoinRegistry]
         self.topics: list[Any] = []
         self.parts: list[str] = []
         tables = left, right
@@ -202,7 +210,7 @@ class TableJoin(ABC):
         self._has_unknown_sources = False
         self.state = self.add_internal_table(name, left, self._create_state_partition)
         self.witnesses = [(self.pairs, self.state)]
-        self.backfill_records: list[BackfillRecord] = []
+        self.backfill_records: list[JoinBackfillRestartRecord] = []
         self._terms = b""
         self._sent: JoinResultProducer | None = None
         self.registry.append(self)
@@ -222,7 +230,7 @@ class TableJoin(ABC):
     def add_internal_topic(self, purpose: str, like: StoredTable, **options: Any) -> Any:
         """Declare an internal topic of the join, whose records are deleted once processed.
 
-        It has the partitions of the table ``like``.
+        The topic has the same partition count as the table ``like``.
         """
         app = self.left.app
         topic: Any = app.topic(
@@ -231,7 +239,7 @@ class TableJoin(ABC):
             config=REPARTITION_CONFIG,
             **options,
         )
-        unpin_partition_counts(app, topic.topics, like.changelog_topic_name)
+        clear_declared_partition_counts(app, topic.topics, like.changelog_topic_name)
         self.context.repartition_topics.update(topic.topics)
         self.topics.append(topic)
         return topic
@@ -239,10 +247,10 @@ class TableJoin(ABC):
     def add_internal_table(self, name: str, like: StoredTable, make_part: Any) -> Any:
         """Declare an internal table of the join, co-partitioned with the table ``like``."""
         table: Any = self.left.app.Table(name, value_type=bytes)
-        unpin_partition_counts(
+        clear_declared_partition_counts(
             self.left.app, [table.changelog_topic_name], like.changelog_topic_name
         )
-        table.set_kind(TableKind(make_part))
+        table.set_kind(TableKindBehavior(make_part))
         table.split_keys = None  # each partition has its own rows
         self.parts.append(f"table:{name}")
         return table
@@ -292,7 +300,7 @@ class TableJoin(ABC):
         at_ms: int | None,
     ) -> None:
         """Send a partition's results by key. None retracts the previous result."""
-        records = {key: pair and pack_pair(*pair) for key, pair in results.items()}
+        records = {key: pair and pack_joined_values(*pair) for key, pair in results.items()}
         alone = sum([None in pair for pair in results.values() if pair is not None])
         out.unmatched += alone
         out.pairs += len(records) - list(records.values()).count(None) - alone
@@ -301,7 +309,8 @@ class TableJoin(ABC):
     def result_timestamp_ms(self, watermarks: TaskWatermarks, task: TaskId) -> int | None:
         """Return the timestamp for a task's results, or None if it is unknown.
 
-        It is that of the newest record, so it is never late for tables that follow the same topics.
+        The timestamp of the newest input record is used. The results are therefore never late for
+        tables that are fed by the same topics.
         """
         last_s = watermarks.progress.get_last_event_time_s
         # Perhaps only subscriptions or responses of other workers were read since the start.
@@ -377,7 +386,7 @@ A digest's key is ``_SENT`` followed by the key of the result.
 """
 
 BACKFILL_ROWS_MAX: Final = 2_000
-"""The number of entries per table that a join backfills in one epoch (about 50 ms)."""
+"""The maximum number of entries per table that a join backfills in one epoch (about 50 ms)."""
 
 
 def prefix_key_with_type_hint(key: bytes, *rows: bytes | None) -> bytes:
@@ -387,7 +396,7 @@ def prefix_key_with_type_hint(key: bytes, *rows: bytes | None) -> bytes:
 
 
 def _digest_pair(pair: JoinedPair) -> bytes:
-    return b'"%b"' % blake2b(pack_pair(*pair), digest_size=10).hexdigest().encode()
+    return b'"%b"' % blake2b(pack_joined_values(*pair), digest_size=10).hexdigest().encode()
 
 
 class RawRowPartition(TablePartition):
@@ -399,7 +408,7 @@ class RawRowPartition(TablePartition):
         """Write a row, or delete it if ``row`` is None."""
         cell = self.by_store_key.get(store_key)
         if cell is None:
-            cell = self.by_store_key[store_key] = TableCell(store_key, None)
+            cell = self.by_store_key[store_key] = TableCacheEntry(store_key, None)
         self.delete(cell)
         if row is not None:
             cell.row, cell.value, cell.fresh = row, None, False

@@ -1,8 +1,11 @@
-"""The results of sends: `AcceptedSend` if a send is made for a record, else a `PendingSend`.
+"""The objects that a send returns, and the throttling of sends.
 
-Pending sends come from tasks, timers, commands and loaders. They wait for a commit or in the
-client's queue, both of which are limited, and awaiting one need not yield to the event loop. So
-`SendThrottle` slows them down. The sends of agents are bounded by their epoch.
+A send that an agent makes for an input record returns an `AcceptedSendResult`. The size of the
+epoch limits the number of these sends.
+
+Any other send is a `PendingSend`. Such sends come from tasks, timers, commands and loaders. They
+wait for a commit, or in the Kafka client's queue, and the space for both is limited. Awaiting such
+a send does not always yield to the event loop. `SendThrottle` therefore slows these sends down.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from onceflow.limits import PENDING_SENDS_MAX
 
 if TYPE_CHECKING:
     from onceflow.engine.execution.gate import EpochAbortFlag
-    from onceflow.kafka.idempotent_producer import PlainProducer
+    from onceflow.kafka.idempotent_producer import NonTransactionalProducer
     from onceflow.kafka.producer import TransactionalProducer
 
 
@@ -36,7 +39,7 @@ _QUEUE_POLL_S = 0.01
 """The interval at which a full queue is polled, since nothing signals free space."""
 
 
-class AcceptedSend:
+class AcceptedSendResult:
     """The result of a send that an agent makes for an input record.
 
     Awaiting it returns at once, because the commit itself waits for the record. The offset is -1:
@@ -67,17 +70,17 @@ class AcceptedSend:
         yield
 
 
-class AcceptedSendCache(dict[str, AcceptedSend]):
-    """One shared `AcceptedSend` per topic, for sends without an explicit partition."""
+class AcceptedSendCache(dict[str, AcceptedSendResult]):
+    """One shared `AcceptedSendResult` per topic, for sends without an explicit partition."""
 
-    def __missing__(self, topic: str) -> AcceptedSend:
-        made = self[topic] = AcceptedSend(topic, None)
+    def __missing__(self, topic: str) -> AcceptedSendResult:
+        made = self[topic] = AcceptedSendResult(topic, None)
         return made
 
 
 @dataclass(slots=True, eq=False)
 class PendingSend:
-    """A send without an input record (from a timer, task or web view), until it is committed.
+    """An uncommitted send from a timer, task or web view, which has no input record.
 
     Fields:
         abort_flag: the abort flag of the causing record's epoch, if a value on an in-memory channel
@@ -141,12 +144,12 @@ class PendingSend:
         return not (self.future.done() or self.future.get_loop().is_closed())
 
     def fail(self, error: BaseException) -> None:
-        """Complete its future with an error."""
+        """Complete the send's future with an error."""
         if self._is_awaitable:
             self.future.set_exception(error)
 
     def resolve(self) -> None:
-        """Complete its future with the committed partition and offset."""
+        """Complete the send's future with the committed partition and offset."""
         if self._is_awaitable:
             partition, offset = self.position
             self.future.set_result(
@@ -155,13 +158,13 @@ class PendingSend:
 
 
 class SendThrottle:
-    """Slows down one app's sends outside of agents.
+    """Slows down the sends that an app makes outside of agents.
 
-    ``outside`` is the producer of sends outside of transactions, once there is one.
+    ``outside`` is the non-transactional producer. It is None until that producer has been created.
     """
 
     def __init__(self, waiting: deque[PendingSend]) -> None:
-        self.outside: PlainProducer | None = None
+        self.outside: NonTransactionalProducer | None = None
         self._waiting = waiting
         self._in_turn = 0
 

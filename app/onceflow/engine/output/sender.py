@@ -22,35 +22,35 @@ from weakref import ref
 from faust.types import TP, AppT, FutureMessage
 from faust.types.tuples import RecordMetadata
 
-from onceflow.engine.clients.components import components_of
+from onceflow.engine.clients.components import get_component_registry
 from onceflow.engine.execution.channel_event import ChannelEvent
 from onceflow.engine.execution.effect_admission import (
     SEND,
-    admit_effect,
+    admit_send_or_write,
     mark_attempt_uncommittable,
-    reject_outside_transaction,
+    reject_write_outside_transaction,
 )
 from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
 from onceflow.engine.execution.event import (
     AgentContextMarker,
+    CurrentRecordWeakRef,
     RecordEvent,
-    RecordRef,
-    check_effect_allowed,
+    check_send_or_write_allowed,
     current_record,
     get_current_ref,
 )
-from onceflow.engine.execution.gate import EpochAbortFlag, Gate
+from onceflow.engine.execution.gate import EpochAbortFlag, RecordDeliveryGate
 from onceflow.engine.execution.savepoints import Savepoint
 from onceflow.engine.execution.timestamp_propagation import (
     EventTimeHeader,
-    InheritedTime,
-    TimeOrigin,
-    TimestampRules,
+    InheritedEventTime,
+    OutputTimestampOrigin,
+    OutputTimestampPolicy,
     strip_time_header,
 )
 from onceflow.engine.output.pending_sends import (
-    AcceptedSend,
     AcceptedSendCache,
+    AcceptedSendResult,
     PendingSend,
     SendThrottle,
 )
@@ -73,14 +73,14 @@ from onceflow.limits import PENDING_SENDS_MAX, TIMESTAMP_AHEAD_MAX_MS
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.topic_creation import TopicCreator
-    from onceflow.kafka.idempotent_producer import PlainProducer
+    from onceflow.kafka.idempotent_producer import NonTransactionalProducer
     from onceflow.kafka.producer import TransactionalProducer
 
 _TRANSACTION_ERRORS: Final = (ProducerFull, TransactionAborted, Fenced, OutcomeUnknown)
 """The send errors that are caused by the transaction rather than by the record."""
 
 
-class Sender(EpochListener):
+class OutputRecordSender(EpochListener):
     """Routes every send of the application into a transaction, or to a plain producer.
 
     Fields:
@@ -103,8 +103,8 @@ class Sender(EpochListener):
 
     def __init__(
         self,
-        gate: Gate,
-        plain: Callable[[str], PlainProducer],
+        gate: RecordDeliveryGate,
+        plain: Callable[[str], NonTransactionalProducer],
         topic_creator: TopicCreator,
         read: Container[str] = (),
     ) -> None:
@@ -114,7 +114,7 @@ class Sender(EpochListener):
         self.existing = topic_creator.existing
         self.compacted = topic_creator.compacted
         self.behind_max_ms = topic_creator.behind_max_ms
-        self.timestamps = TimestampRules(topic_creator, read)
+        self.timestamps = OutputTimestampPolicy(topic_creator, read)
         self._inheriting_topics, self._safe_age_ms = (
             self.timestamps.inheriting_topics,
             topic_creator.safe_age_ms,
@@ -156,7 +156,7 @@ class Sender(EpochListener):
             StaleAttempt: its attempt was aborted; the send is dropped.
         """
         if topic not in self.existing:
-            self._ensure_topic_soon(topic)
+            self._create_topic_in_background(topic)
         if key is None and topic in self.compacted:
             raise self._missing_key_error(topic)
         timestamp_ms = None
@@ -173,15 +173,15 @@ class Sender(EpochListener):
         reference = get_current_ref(None)
         event: Any = reference() if reference is not None else None
         if event.__class__ is not RecordEvent:
-            if event is None and reference.__class__ is RecordRef:
+            if event is None and reference.__class__ is CurrentRecordWeakRef:
                 raise _record_finished_error(topic)
-            check_effect_allowed(event, f"sends to {topic}")
+            check_send_or_write_allowed(event, f"sends to {topic}")
             self._check_agent_context(reference, topic)
             abort_flag = event.abort_flag if isinstance(event, ChannelEvent) else None
             return self._queue_pending_send(
                 topic, key, value, partition, timestamp_ms, headers, abort_flag
             )
-        transaction = self._admit_send(event, topic, _take_savepoint)
+        transaction = self._check_send_and_get_producer(event, topic, _take_savepoint)
         try:
             try:
                 transaction.produce(topic, value, key, partition, timestamp_ms, headers)
@@ -194,7 +194,7 @@ class Sender(EpochListener):
         self.sent += 1
         self.sent_bytes += (len(value) if value else 0) + (len(key) if key else 0)
         self.produced[topic] = self.produced.get(topic, 0) + 1
-        return self._accepted[topic] if partition is None else AcceptedSend(topic, partition)
+        return self._accepted[topic] if partition is None else AcceptedSendResult(topic, partition)
 
     def _resolve_timestamp(
         self, topic: str, timestamp: float | None, headers: Any
@@ -214,7 +214,7 @@ class Sender(EpochListener):
         if 0 <= age_ms < self._safe_age_ms.get(topic, now_ms):
             return at_ms, headers
         origin = _classify_time_origin(None if timestamp is None else timestamp.__class__)
-        if not self.timestamps.needs_header(topic, age_ms, origin):
+        if not self.timestamps.needs_event_time_header(topic, age_ms, origin):
             self._check_timestamp(topic, -age_ms)
             return at_ms, headers
         self.timestamps.warn_timestamp_replaced(topic, origin)
@@ -222,7 +222,7 @@ class Sender(EpochListener):
         return None, [*listed, EventTimeHeader(at_ms).to_header(topic)]
 
     def _can_use_as_timestamps(
-        self, topic: str, times_ms: Sequence[int], origin: TimeOrigin
+        self, topic: str, times_ms: Sequence[int], origin: OutputTimestampOrigin
     ) -> bool:
         """Return whether all times of a batch can be Kafka timestamps. If so, validate them."""
         first_ms, last_ms = min(times_ms), max(times_ms)
@@ -233,7 +233,9 @@ class Sender(EpochListener):
                 return True
             first_ms = min(at_ms for at_ms in times_ms if at_ms >= 0)
         ages_ms = [env.time() * 1000 - at_ms for at_ms in (first_ms, last_ms)]
-        if any(self.timestamps.needs_header(topic, age_ms, origin) for age_ms in ages_ms):
+        if any(
+            self.timestamps.needs_event_time_header(topic, age_ms, origin) for age_ms in ages_ms
+        ):
             return False
         for age_ms in ages_ms:
             self._check_timestamp(topic, -age_ms)
@@ -266,14 +268,14 @@ class Sender(EpochListener):
     ) -> int:
         """Send encoded records on behalf of the current record. Return the number accepted.
 
-        ``time_class`` is `InheritedTime` if the times are those of input records.
+        ``time_class`` is `InheritedEventTime` if the times are those of input records.
 
         Raises:
             SerializationError, OutsideRecord, StaleAttempt, ConfigError: as for `send`. If a record
                 is too large, the records before it are already in the epoch.
         """
         if topic not in self.existing:
-            self._ensure_topic_soon(topic)
+            self._create_topic_in_background(topic)
         if topic in self.compacted and None in keys:
             raise self._missing_key_error(topic)
         record, given_ms = cast("RecordEvent", current_record()), timestamps_ms
@@ -287,7 +289,7 @@ class Sender(EpochListener):
                 at_s = time_class(at_ms / 1000) if at_ms >= 0 else None
                 self.send(topic, key, value, partition, at_s)
             return min(len(keys), _SINGLE_SENDS_MAX)
-        transaction = self._admit_send(record, topic, None)
+        transaction = self._check_send_and_get_producer(record, topic, None)
         # Counted first: even after an error the epoch may contain some of them.
         self.sent += len(values)
         try:
@@ -318,31 +320,31 @@ class Sender(EpochListener):
         self.existing.discard(topic)
         return SerializationError(why)
 
-    def _ensure_topic_soon(self, topic: str) -> None:
+    def _create_topic_in_background(self, topic: str) -> None:
         error = self.topic_creator.creation_errors.pop(topic, None)
         if error is not None:
             raise error
         self.topic_creator.ensure_in_background(topic)
 
     @contextmanager
-    def override_delivery(self, delivery: str) -> Generator[None]:
-        """Use this delivery for the sends that Faust's own code makes inside the block."""
+    def override_delivery_guarantee(self, delivery: str) -> Generator[None]:
+        """Set the ``delivery=`` guarantee of the sends that Faust makes inside the block."""
         token = self._delivery.set(delivery)
         try:
             yield
         finally:
             self._delivery.reset(token)
 
-    def _admit_send(
+    def _check_send_and_get_producer(
         self, record: RecordEvent, topic: str, savepoint_of: Callable[[Any], Savepoint] | None
     ) -> TransactionalProducer:
         """Check that a record may still send, and return the open transaction's producer."""
         transaction = self.transaction
         if transaction is None:
-            admit_effect(self.gate, record, SEND, topic)
-            raise reject_outside_transaction(self.gate, f"{SEND} {topic}")
+            admit_send_or_write(self.gate, record, SEND, topic)
+            raise reject_write_outside_transaction(self.gate, f"{SEND} {topic}")
         try:
-            admit_effect(self.gate, record, SEND, topic, transaction, savepoint_of)
+            admit_send_or_write(self.gate, record, SEND, topic, transaction, savepoint_of)
         except _TRANSACTION_ERRORS as error:  # a savepoint flushes the producer's buffer
             mark_attempt_uncommittable(self.gate, error)
             raise
@@ -420,7 +422,7 @@ class Sender(EpochListener):
             raise self.ended
         self.pace.outside = plain = self._plain(topic)
         delivery_report = plain.send(topic, value, key, partition, timestamp_ms, headers)
-        return asyncio.ensure_future(_await_metadata(delivery_report))
+        return asyncio.ensure_future(_await_record_metadata(delivery_report))
 
     def _queue_pending_send(
         self,
@@ -433,7 +435,7 @@ class Sender(EpochListener):
         abort_flag: EpochAbortFlag | None,
     ) -> Awaitable[RecordMetadata]:
         if abort_flag is not None and abort_flag.is_aborted:
-            return AcceptedSend(topic, partition)
+            return AcceptedSendResult(topic, partition)
         if self.ended is not None:
             raise self.ended
         if not self.in_worker:
@@ -455,7 +457,7 @@ class Sender(EpochListener):
         entry = PendingSend(topic, key, value, partition, timestamp_ms, headers, future, abort_flag)
         future.add_done_callback(partial(self._withdraw_if_cancelled, entry))
         self.waiting.append(entry)
-        self.produce_pending()
+        self.produce_pending_sends()
         if self.waiting:
             self.on_send_waiting()
         else:
@@ -494,7 +496,7 @@ class Sender(EpochListener):
             if message.message.callback:
                 message.message.callback(message)
 
-        if isinstance(sent, (AcceptedSend, asyncio.Future)):
+        if isinstance(sent, (AcceptedSendResult, asyncio.Future)):
             sent.add_done_callback(complete)
         else:
             asyncio.ensure_future(sent).add_done_callback(complete)
@@ -503,9 +505,9 @@ class Sender(EpochListener):
         """Direct sends into a new transaction, starting with the pending sends."""
         self.transaction = transaction
         self.is_pending_rejected = False
-        self.produce_pending()
+        self.produce_pending_sends()
 
-    def produce_pending(self) -> None:
+    def produce_pending_sends(self) -> None:
         """Produce pending sends into the open transaction, if there is one."""
         transaction = self.transaction
         if transaction is None:
@@ -554,7 +556,7 @@ class Sender(EpochListener):
             SerializationError: the record is too large.
         """
         try:
-            admit_effect(self.gate, None, SEND, topic)
+            admit_send_or_write(self.gate, None, SEND, topic)
             try:
                 transaction.produce(topic, value, key, *at, headers, on_delivery)
             except ProducerFull:
@@ -565,11 +567,12 @@ class Sender(EpochListener):
             return False
         return True
 
-    def check_pending_rejected(self, *, is_alone: bool) -> bool:
+    def check_for_rejected_pending_sends(self, *, is_alone: bool) -> bool:
         """Return whether a broker rejected a pending send of the current attempt.
 
-        The send is retried once, then its future fails. If it ``is_alone`` (nothing else was
-        rejected) and a reprocessed record would repeat it forever, the worker stops.
+        A rejected send is retried once, and then its future fails. ``is_alone`` means that nothing
+        else was rejected. In that case the worker stops if reprocessing would repeat the send
+        forever.
         """
         rejected = [entry for entry in self.in_epoch if entry.rejection is not None]
         for entry in rejected if is_alone else ():
@@ -602,9 +605,9 @@ class Sender(EpochListener):
             entry.resolve()
 
     def on_abort(self, ended: EpochEnded | None = None) -> None:
-        """Queue the pending sends of the aborted attempt again, in order; drop all other sends.
+        """Requeue the aborted attempt's pending sends in order, and drop all other sends.
 
-        Pending sends for values on channels in memory are dropped too if reprocessing repeats them.
+        A pending send that an in-memory channel caused is also dropped if reprocessing repeats it.
         """
         del ended
         self.sent = 0
@@ -660,23 +663,23 @@ def _take_savepoint(transaction: TransactionalProducer) -> Savepoint:
     return Savepoint(transaction.savepoint())
 
 
-def _classify_time_origin(time_class: type[float] | None) -> TimeOrigin:
+def _classify_time_origin(time_class: type[float] | None) -> OutputTimestampOrigin:
     """Return the origin of a ``timestamp=`` from its class; None means none was passed."""
     if time_class is None:
-        return TimeOrigin.EVENT
-    if time_class is not InheritedTime:
-        return TimeOrigin.PROGRAM
+        return OutputTimestampOrigin.EVENT
+    if time_class is not InheritedEventTime:
+        return OutputTimestampOrigin.PROGRAM
     record = current_record()
     if record is None:
-        return TimeOrigin.EVENT
+        return OutputTimestampOrigin.EVENT
     run, index = record.batch.run, record.index
     is_kafkas = run.event_times[index] == run.kafka_timestamps[index]
-    return TimeOrigin.KAFKA if is_kafkas else TimeOrigin.EVENT
+    return OutputTimestampOrigin.KAFKA if is_kafkas else OutputTimestampOrigin.EVENT
 
 
-def can_send_batch(sender: Sender) -> bool:
-    """Return whether `Sender.send_batch` may be used. It requires a current record of this app's
-    attempt, and no ``on_produce_message`` receivers, which may add headers.
+def can_send_batch(sender: OutputRecordSender) -> bool:
+    """Return whether `OutputRecordSender.send_batch` may be used. It requires a current record of
+    this app's attempt, and no ``on_produce_message`` receivers, which may add headers.
     """
     record = current_record()
     return (
@@ -686,9 +689,9 @@ def can_send_batch(sender: Sender) -> bool:
     )
 
 
-def sender_of(app: AppT) -> Sender:
+def get_sender(app: AppT) -> OutputRecordSender:
     """Return the sender of an app whose broker is ``onceflow://``."""
-    return components_of(app)[Sender]
+    return get_component_registry(app)[OutputRecordSender]
 
 
 def _record_finished_error(topic: str) -> OutsideRecord:
@@ -720,12 +723,13 @@ def _noop_send_waiting_callback() -> None:
 
 
 _SINGLE_SENDS_MAX = 1_000
-"""The most records of a batch that are sent singly before yielding to the event loop."""
+"""How many records of a batch are sent one by one before yielding to the event loop."""
 
 _QUEUE_POLL_S = 0.01
 _QUEUE_POLLS_MAX = 500
-"""The most polls of a full producer queue, 5 s in total. After that the broker is presumably
-unreachable, and the epoch's own timeouts apply.
+"""How often a full producer queue is polled, for 5 s in total.
+
+After that, the broker is presumably unreachable, and the epoch's timeouts apply.
 """
 _QUEUED_RECORDS_MAX = 400_000
 
@@ -754,7 +758,7 @@ def _normalize_headers(topic: str, headers: Any) -> list[tuple[str, bytes | None
     return listed or None
 
 
-async def _await_metadata(delivery: Awaitable[Any]) -> RecordMetadata:
+async def _await_record_metadata(delivery: Awaitable[Any]) -> RecordMetadata:
     delivered = await delivery
     place = TP(delivered.topic, delivered.number)
     return RecordMetadata(place.topic, place.partition, place, delivered.offset)

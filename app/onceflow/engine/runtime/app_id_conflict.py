@@ -22,13 +22,13 @@ from onceflow.engine.tables.global_table import list_non_global_changelogs
 from onceflow.environment import env
 from onceflow.errors import TopologyError
 from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
-from onceflow.kafka.offsets import OffsetStability
+from onceflow.kafka.offsets import OffsetReadConsistency
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.commit.membership import GroupMembership
-    from onceflow.engine.tables.state_registry import StateRegistry
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 
 _RECHECK_S = 1.0
 
@@ -38,17 +38,17 @@ _MARGIN_S = 5.0
 """The extra time that a killed worker may stay in the group after its session expires."""
 
 _SESSIONS_TO_WAIT = 3
-"""How many session timeouts a running worker tolerates an app id conflict. The delay lets the newly
-started program exit first.
+"""How long a running worker tolerates an app id conflict, in session timeouts. The delay lets the
+newly started program exit first.
 """
 
 
 @dataclass(eq=False)
 class AppIdConflictDetector:
-    """Detects whether another program also owns this worker's tasks."""
+    """Detects another program that uses the same app id and owns the same tasks."""
 
     context: WorkerContext
-    state_registry: StateRegistry
+    state_registry: StatefulOperatorRegistry
     clients: KafkaClients
     offset_backup: OffsetBackup
     membership: GroupMembership
@@ -126,14 +126,15 @@ class AppIdConflictDetector:
     async def _find_partitions_of_other_writers(
         self, partitions: set[Partition], tables: frozenset[str]
     ) -> set[Partition]:
-        """Return the partitions whose last owner is another worker that writes any of ``tables``.
+        """Return the partitions last owned by another worker that writes any of ``tables``.
 
-        Owners that have released a partition count too, because a rebalance revokes all partitions
-        from both programs. A program that never owned its partitions does not count: it must exit.
+        A worker still counts after it has released a partition, because a rebalance revokes all
+        partitions from both programs. A program that has never owned its partitions does not count,
+        because that program is the one that must exit.
         """
         if not partitions:
             return set()
-        markers = await self.clients.read_offsets(partitions, OffsetStability.LATEST)
+        markers = await self.clients.read_offsets(partitions, OffsetReadConsistency.LATEST)
         workers = (await self.offset_backup.read_worker_directory()).workers
         writing: set[Partition] = set()
         for partition, at in markers.items():

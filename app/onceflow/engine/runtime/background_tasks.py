@@ -25,21 +25,24 @@ _FRAMEWORKS: Final = ("faust.", "mode.", "onceflow.engine.")
 """The module prefixes of the framework services that make up a worker."""
 
 _until_active: ContextVar[Callable[[], Awaitable[None]] | None] = ContextVar("active", default=None)
-"""The function that `wait_until_active` calls. It is set in the tasks, timers and crontabs that
-keep running while their application version is not active.
+"""The function that `wait_until_active` calls.
+
+Some tasks, timers and crontabs keep running while their application version is not active. This
+context variable is set inside them.
 """
 
 
 async def wait_until_active() -> None:
     """In a task, timer or crontab, wait until this version is active.
 
-    Otherwise its request to an agent would be discarded, and it would wait for the reply forever.
+    An inactive version discards requests to agents. Without this wait, the caller would wait for a
+    reply forever.
     """
     if (wait := _until_active.get()) is not None:
         await wait()
 
 
-class BackgroundTasks:
+class BackgroundTaskController:
     """Controls ``@app.task``, ``@app.timer``, ``@app.crontab`` and service tasks.
 
     Attributes:
@@ -84,7 +87,7 @@ class BackgroundTasks:
         return run
 
     def apply_role(self) -> None:
-        """Start or cancel the leader's tasks, as the role of the application requires."""
+        """Start or cancel the leader-only tasks when an upgrade changes this version's role."""
         self._role_changed.set()
 
     async def _wait_for_role(self, condition: Callable[[], bool]) -> None:

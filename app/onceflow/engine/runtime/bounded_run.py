@@ -7,7 +7,8 @@ left are closed.
 Their results may go to topics that the application reads. Usually the agents there only forward
 them, for example to sinks, and then everything can close at once. But a table that counts these
 results, and closes windows as well, has to wait for them. `DownstreamWindowFinder` finds such
-tables, and `ChainedTables` keeps their watermarks behind those of the tables that they wait for.
+tables, and `DownstreamWatermarkLimiter` keeps their watermarks behind those of the tables that they
+wait for.
 
 A single worker closes everything. Several would have to agree on each step, because windows close
 in the order of event time over all partitions. So the other workers exit once all input is read,
@@ -27,24 +28,24 @@ from faust.types import AgentT, TopicT
 from onceflow.decisions.event_time.bounded_run import (
     EACH_SECOND,
     BoundedRunTracker,
-    ClosingTarget,
     WindowClosingSchedule,
+    WindowClosingTargetWatermark,
     WorkerExitCondition,
 )
-from onceflow.decisions.event_time.grace_period import GraceWindows
+from onceflow.decisions.event_time.grace_period import WindowsWithGracePeriod
 from onceflow.decisions.event_time.watermarks import FeedingTopics
 from onceflow.engine.clients.end_offsets import EndOffsetTracker
-from onceflow.engine.event_time.session_table import SessionPartition
-from onceflow.engine.runtime.chained_tables import ChainedTables
+from onceflow.engine.event_time.session_table import SessionTablePartition
+from onceflow.engine.runtime.chained_tables import DownstreamWatermarkLimiter
 from onceflow.engine.tables.aggregate import WindowedAggregate
-from onceflow.engine.tables.join_table import JoinTable
+from onceflow.engine.tables.join_table import StreamJoinBufferTable
 from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.engine.topology.dataflow_graph import is_onceflow_function
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, StandsStill
 from onceflow.ids import Partition
-from onceflow.kafka.offsets import OffsetStability
+from onceflow.kafka.offsets import OffsetReadConsistency
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
@@ -52,10 +53,10 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.context import WorkerContext
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.delivery.outbox_sinks import OutboxSinks
-    from onceflow.engine.execution.epoch_inbox import EpochInbox
-    from onceflow.engine.execution.gate import Gate
+    from onceflow.engine.execution.epoch_inbox import CommitEventInbox
+    from onceflow.engine.execution.gate import RecordDeliveryGate
     from onceflow.engine.stores.store_manager import StoreManager
-    from onceflow.engine.tables.state_registry import StateRegistry
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
@@ -67,8 +68,10 @@ STALL_TIMEOUT_S = 300.0
 """How long a bounded run waits without any progress. A restart of brokers takes less."""
 
 _WATERMARK_WAIT_S = 10.0
-"""How long to wait for the watermarks of internal topics, each a few seconds behind its sources.
-Without this wait, closing takes longer but has the same results.
+"""How long to wait for the watermarks of internal topics to catch up.
+
+The watermark of each internal topic lags a few seconds behind its sources. Without this wait,
+closing the windows takes longer but gives the same results.
 """
 
 
@@ -77,9 +80,9 @@ class DownstreamWindowFinder:
     """Finds the windows, sessions and timers that the records of each topic can reach."""
 
     context: WorkerContext
-    state_registry: StateRegistry
+    state_registry: StatefulOperatorRegistry
     graph: DataflowGraph
-    gate: Gate
+    gate: RecordDeliveryGate
 
     def __post_init__(self) -> None:
         self._agents: Mapping[str, Any] = self.context.app.agents
@@ -117,13 +120,13 @@ class DownstreamWindowFinder:
                     return frozenset({EACH_SECOND})
                 for each in reached:
                     waiting += _get_output_topics(each)
-                    if not isinstance(each, TopicT | AgentT) and not self._is_private_table(
+                    if not isinstance(each, TopicT | AgentT) and not self._is_used_by_single_agent(
                         each, owner
                     ):
                         found.add(_get_closing_schedule(each))
         return frozenset(found)
 
-    def _is_private_table(self, table: Any, owner: str) -> bool:
+    def _is_used_by_single_agent(self, table: Any, owner: str) -> bool:
         """Return whether a table is used only by one agent that reads a single topic."""
         if (
             table in self.state_registry.aggregates
@@ -159,27 +162,29 @@ def _get_closing_schedule(table: Any) -> WindowClosingSchedule:
         spec = table.spec
         is_fixed = spec.gap_ms is None and table.follows_clock
         return (
-            WindowClosingSchedule(spec.close_time_ms(0), spec.step_ms) if is_fixed else EACH_SECOND
+            WindowClosingSchedule(spec.compute_window_close_time_ms(0), spec.step_ms)
+            if is_fixed
+            else EACH_SECOND
         )
-    if not isinstance(table.grace, GraceWindows):
+    if not isinstance(table.grace, WindowsWithGracePeriod):
         return EACH_SECOND
     return WindowClosingSchedule(table.grace.due_ms(0.0), int(table.grace.windows.step_s) * 1000)
 
 
 @dataclass(eq=False, kw_only=True)
-class BoundedRun:
-    """Drives one worker to the end of its input.
+class BoundedRunDriver:
+    """Runs one worker until all its input is processed and all windows are closed.
 
     Fields:
         produced: the topics written to lately; `StatusCollector` adds to this shared set.
     """
 
     context: WorkerContext
-    state_registry: StateRegistry
+    state_registry: StatefulOperatorRegistry
     graph: DataflowGraph
     clients: KafkaClients
-    gate: Gate
-    inbox: EpochInbox
+    gate: RecordDeliveryGate
+    inbox: CommitEventInbox
     stores: StoreManager
     tasks: TaskManager
     outbox_sinks: OutboxSinks
@@ -201,7 +206,7 @@ class BoundedRun:
     async def run_to_end(self) -> None:
         """Wait until all input is processed, windows are closed and sinks are written."""
         self.context.is_bounded = True
-        await self._wait_until_read()
+        await self._wait_until_input_is_read()
         # A standby must not advance its stream time: the records after the cutover would be late.
         may_close = self.context.has_event_time and not self.context.upgrade.is_shadow
         if self.until is WorkerExitCondition.CLOSED and may_close:
@@ -211,7 +216,7 @@ class BoundedRun:
         self.is_over, self.context.is_bounded = True, False
         log.info(LogEvent.RUN_OVER)
 
-    async def _wait_until_read(self, topics: Collection[str] | None = None) -> None:
+    async def _wait_until_input_is_read(self, topics: Collection[str] | None = None) -> None:
         """Wait until all records and their results are read, optionally only in ``topics``."""
         reading = BoundedRunTracker()
         while True:
@@ -239,7 +244,7 @@ class BoundedRun:
         """Return the number of unread records, by partition or join name."""
         clients = self.clients
         try:
-            committed = await clients.read_offsets(ends, OffsetStability.LATEST)
+            committed = await clients.read_offsets(ends, OffsetReadConsistency.LATEST)
             offsets = {p: at.offset for p, at in committed.items() if at.offset is not None}
             # For this worker's partitions, count only offsets already applied to the stores.
             offsets |= self.inbox.machine.committed_offsets
@@ -247,7 +252,12 @@ class BoundedRun:
             left = {
                 f"{partition.topic}[{partition.number}]": end - at
                 for partition, end in ends.items()
-                if (at := self._ends.skip_empty_tail(partition, offsets.get(partition, 0))) < end
+                if (
+                    at := self._ends.skip_offsets_without_records(
+                        partition, offsets.get(partition, 0)
+                    )
+                )
+                < end
             }
             busy = [
                 each.name for each in self.state_registry.table_joins if each.has_pending_output()
@@ -258,7 +268,10 @@ class BoundedRun:
             return {"Kafka is unavailable": 1}
 
     async def _find_pending_sinks(self) -> dict[str, int]:
-        """Return the sinks that still have rows to write; earlier steps ignore them."""
+        """Return the sinks that still have rows to write.
+
+        The earlier steps of a bounded run do not wait for sinks.
+        """
         appliers = self.outbox_sinks.appliers.items()
         try:
             left = {f"sink {name}": 1 for name, each in appliers if not await each.is_drained()}
@@ -274,7 +287,7 @@ class BoundedRun:
         is_whole = False
         while not is_whole:
             await self._wait_for_all_partitions()
-            await self._wait_until_read()  # records that came while other workers left
+            await self._wait_until_input_is_read()  # records that came while other workers left
             await self._close_local_windows()
             is_whole = not self._find_unowned_partitions()
 
@@ -285,7 +298,7 @@ class BoundedRun:
             )
 
     def _find_unowned_partitions(self) -> frozenset[Partition]:
-        """Return the subscribed partitions that this worker has not claimed yet."""
+        """Return the subscribed partitions that this worker has not taken over yet."""
         return self.context.subscribed_partitions - self.inbox.machine.committed_offsets.keys()
 
     async def _close_local_windows(self) -> None:
@@ -305,7 +318,7 @@ class BoundedRun:
             was_behind = True
             await self._wait_for_progress({"watermarks of internal topics": 1})
         if was_behind:
-            await self._wait_until_read()
+            await self._wait_until_input_is_read()
         has_feedback = self._may_have_chained_tables() or self._has_feedback_topic()
         downstream = DownstreamWindowFinder(
             context=self.context,
@@ -321,11 +334,11 @@ class BoundedRun:
             if last is None:
                 if is_read:
                     return
-                await self._wait_until_read()
+                await self._wait_until_input_is_read()
             is_read = last is None
             last_ms = max(last.last_ms, self._last_session_end_ms()) if last else 0
             await self._wait_for_all_partitions()
-            chained = ChainedTables(self.context, self.tasks.watermarks, self.graph)
+            chained = DownstreamWatermarkLimiter(self.context, self.tasks.watermarks, self.graph)
             while (
                 last
                 and (due_range := watermarks.due_time_range(*watermarks.tasks_with_watermarks()))
@@ -335,7 +348,7 @@ class BoundedRun:
                 awaited = downstream.find_closing_schedules(
                     own if has_feedback else own - self.graph.origins.keys()
                 )
-                closing = ClosingTarget(
+                closing = WindowClosingTargetWatermark(
                     due_range.last_ms,
                     awaited,
                     await self._drain_and_get_watermark_limits(chained, awaited),
@@ -344,30 +357,30 @@ class BoundedRun:
                 _limit_closing_to_first_results(closing, chained)
                 watermarks.closing = closing
                 while any(
-                    at_ms <= closing.get_limit_ms(f)
+                    at_ms <= closing.get_watermark_limit_ms(f)
                     for _, f, at_ms in chained.iter_first_due_times()
                 ):
                     await self._wait_for_progress(self._count_open_windows(due_range.last_ms))
                 has_feedback = has_feedback or self._has_feedback_topic()
                 if self.produced & awaited.keys():
-                    await self._wait_until_read(awaited)
-        await self._wait_until_read()
+                    await self._wait_until_input_is_read(awaited)
+        await self._wait_until_input_is_read()
 
     async def _drain_and_get_watermark_limits(
-        self, chained: ChainedTables, awaited: Collection[str]
+        self, chained: DownstreamWatermarkLimiter, awaited: Collection[str]
     ) -> dict[FeedingTopics, int]:
         """Process in-flight results, then return the watermark limits of downstream tables.
 
         Windows may still be closing while the results are read, and each result may open a window
         in the next table of a chain. So the limits from before the last read apply as well.
         """
-        if not chained.has_chains or not awaited:
+        if not chained.has_downstream_tables or not awaited:
             return {}
         before = dict[FeedingTopics, int]()
         for _ in self.context.partition_counts:  # No chain has more topics.
             before = chained.compute_watermark_limits_ms()
             self.produced.clear()
-            await self._wait_until_read(awaited)
+            await self._wait_until_input_is_read(awaited)
             await self._wait_for_all_partitions()  # A missing upstream task would set no limit.
             if self.produced.isdisjoint(awaited):
                 break
@@ -383,7 +396,7 @@ class BoundedRun:
             part.close_delay_ms
             for table in self.state_registry.list_tables()
             for part in table.parts.values()
-            if isinstance(part, SessionPartition)
+            if isinstance(part, SessionTablePartition)
         ]
         tasks = self.tasks.watermarks.tasks_with_watermarks()
         watermarks_ms = [
@@ -412,7 +425,9 @@ class BoundedRun:
             for each in self.state_registry.list_state_sources()
             if each.follows_clock and not isinstance(each, VersionedTable)
         ]
-        of_joins = {id(each.unmatched_timers) for each in tables if isinstance(each, JoinTable)}
+        of_joins = {
+            id(each.unmatched_timers) for each in tables if isinstance(each, StreamJoinBufferTable)
+        }
         return len([each for each in tables if id(each) not in of_joins]) > 1
 
     def _has_feedback_topic(self) -> bool:
@@ -446,14 +461,18 @@ class BoundedRun:
         await asyncio.sleep(POLL_S)
 
 
-def _limit_closing_to_first_results(closing: ClosingTarget, chained: ChainedTables) -> None:
-    """Stop advancing the watermark where an aggregate first emits results that a downstream window
-    needs.
+def _limit_closing_to_first_results(
+    closing: WindowClosingTargetWatermark, chained: DownstreamWatermarkLimiter
+) -> None:
+    """Stop the watermark at the first aggregate result that a downstream window needs.
 
-    Aggregates send all results together when the epoch ends, too late to shorten the step.
+    The limit must be set in advance. An aggregate sends all its results when the epoch ends, and by
+    then the watermark has already advanced.
     """
     for table, feeds, first_ms in chained.iter_first_due_times():
-        if isinstance(table, WindowedAggregate) and first_ms <= closing.get_limit_ms(feeds):
+        if isinstance(table, WindowedAggregate) and first_ms <= closing.get_watermark_limit_ms(
+            feeds
+        ):
             closing.limit_after_callback(
                 first_ms, [e for e in closing.awaited if table.sends_results_to({e})]
             )

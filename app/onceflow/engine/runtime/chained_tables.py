@@ -28,8 +28,8 @@ the end as its timestamp.
 """
 
 
-class ChainedTables:
-    """The tables of this worker whose results reach other tables through topics."""
+class DownstreamWatermarkLimiter:
+    """Limits the watermarks of tables that receive the results of other tables."""
 
     def __init__(
         self, context: WorkerContext, watermarks: TaskWatermarks, graph: DataflowGraph
@@ -55,8 +55,8 @@ class ChainedTables:
         }
 
     @property
-    def has_chains(self) -> bool:
-        """Whether any table has to wait for another."""
+    def has_downstream_tables(self) -> bool:
+        """Whether any table has to wait for the results of another table."""
         return any(self._receivers.values())
 
     def iter_first_due_times(self) -> Iterator[tuple[Any, FeedingTopics, int]]:

@@ -1,4 +1,7 @@
-"""Reads commit markers from Kafka for interactive queries, one request for many queries."""
+"""Reads commit markers (the metadata of committed offsets) for interactive queries.
+
+One request to Kafka serves many queries.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from onceflow.environment import env
 from onceflow.errors import OnceflowError
 from onceflow.gil_switch_interval import short_switch_interval
 from onceflow.ids import Partition
-from onceflow.kafka.offsets import OffsetStability
+from onceflow.kafka.offsets import OffsetReadConsistency
 from onceflow.limits import STATE_MARKERS_EVERY_S
 
 if TYPE_CHECKING:
@@ -26,7 +29,7 @@ class CommitMarkerReader:
     when the request starts.
     """
 
-    def __init__(self, clients: KafkaClients, stability: OffsetStability) -> None:
+    def __init__(self, clients: KafkaClients, stability: OffsetReadConsistency) -> None:
         self._clients = clients
         self._stability = stability
         self._requested: set[Partition] = set()
@@ -34,7 +37,11 @@ class CommitMarkerReader:
         self._reading: asyncio.Task[None] | None = None
 
     async def read(self, partitions: Iterable[Partition]) -> Mapping[Partition, CommittedOffset]:
-        """Return the markers of at least these partitions, from a read started after this call."""
+        """Return the committed offsets of these partitions, with their metadata.
+
+        The request to Kafka starts after this call, so the result is never older than the call. The
+        result may include other partitions too.
+        """
         return await asyncio.shield(self.schedule_read(partitions))
 
     def schedule_read(self, partitions: Iterable[Partition]) -> MarkerReading:

@@ -14,7 +14,7 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Never, cast
 
-from onceflow.engine.clients.faust_internals import mark_crashed
+from onceflow.engine.clients.faust_internals import mark_app_crashed
 from onceflow.environment import env
 from onceflow.errors import ApplicationEnded, InvariantViolation, OnceflowError
 from onceflow.safe_text import format_error_message
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from faust.types import AppT
 
     from onceflow.engine.clients.context import WorkerContext
-    from onceflow.engine.execution.epoch_inbox import EpochInbox
-    from onceflow.engine.output.sender import Sender
+    from onceflow.engine.execution.epoch_inbox import CommitEventInbox
+    from onceflow.engine.output.sender import OutputRecordSender
 
 
 class RaisingCrashEvent(asyncio.Event):
@@ -41,7 +41,11 @@ class RaisingCrashEvent(asyncio.Event):
 
 
 def exit_on_fatal_error(
-    context: WorkerContext, sender: Sender, inbox: EpochInbox, error: BaseException, exit_code: int
+    context: WorkerContext,
+    sender: OutputRecordSender,
+    inbox: CommitEventInbox,
+    error: BaseException,
+    exit_code: int,
 ) -> None:
     """Exit the process, or stop only the application if it is embedded in a host."""
     if not context.is_embedded:
@@ -55,7 +59,7 @@ def exit_on_fatal_error(
     sender.gate.close(())
     sender.shut_down(context.ended)
     inbox.halt()
-    mark_crashed(app, error)
+    mark_app_crashed(app, error)
     for agent in app.agents.values():
         for actor in agent.get_live_actors():
             actor.actor_task.cancel()

@@ -10,21 +10,21 @@ from typing import Any
 from onceflow.decisions.query_routing import ReadConsistency
 from onceflow.engine.event_time.windowed_table import WindowedCodec, to_unix_seconds
 from onceflow.engine.execution.external_call_guard import unguarded
-from onceflow.engine.serde.key_identity import KeyEncodingCount, pack_key
+from onceflow.engine.serde.key_identity import KeyEncodingCount, serialize_key_structure
 from onceflow.engine.stores.query_lookup import Found, FoundRow, LookupRequest
 from onceflow.engine.stores.stored_table import StoredTable
-from onceflow.engine.stores.table_codec import PlainTableCodec
-from onceflow.engine.stores.window_type import RowFormat, WindowType
+from onceflow.engine.stores.table_codec import UnwindowedTableCodec
+from onceflow.engine.stores.window_type import WindowRowFormat, WindowType
 from onceflow.engine.tables.row_layouts import (
     SET_LAYOUTS,
     AggregateRowDecoder,
     create_row_decoder,
-    with_hex_values,
+    make_decoder_return_hex_values,
 )
 from onceflow.errors import Unanswered
 from onceflow.http.query_api import InputPosition, StateQuery
 from onceflow.limits import STATE_RESPONSE_MARGIN_S, STATE_ROWS_MAX
-from onceflow.state.restore import KeyLayout
+from onceflow.state.restore import StoreKeyLayout
 
 
 async def look_up_key(
@@ -77,10 +77,10 @@ async def _query_other_key_encodings(
     """Query for other encodings of an equal key; return None if there can be none."""
     if isinstance(create_row_decoder(source), AggregateRowDecoder):
         return None
-    if PlainTableCodec(source).variety(key) is not KeyEncodingCount.MANY:
+    if UnwindowedTableCodec(source).variety(key) is not KeyEncodingCount.MANY:
         return None
     try:
-        return await execute(query._replace(equal_to=pack_key(key).hex()))
+        return await execute(query._replace(equal_to=serialize_key_structure(key).hex()))
     except Unanswered as error:
         if error.status != HTTPStatus.BAD_REQUEST:
             raise
@@ -103,8 +103,8 @@ def _window_to_seconds(window: dict[str, int] | None) -> tuple[float, float] | N
 def _encode_key(source: Any, key: Any) -> bytes:
     if isinstance(create_row_decoder(source), AggregateRowDecoder):
         return key if isinstance(key, bytes) else str(key).encode()
-    codec = PlainTableCodec(source)
-    if source.layout is KeyLayout.PLAIN:
+    codec = UnwindowedTableCodec(source)
+    if source.layout is StoreKeyLayout.PLAIN:
         return codec.store_key(key)
     of_key = codec if source.layout in SET_LAYOUTS else WindowedCodec(codec)
     return of_key.encode_inner_key(key)
@@ -113,10 +113,10 @@ def _encode_key(source: Any, key: Any) -> bytes:
 def _get_value_decoder(source: Any) -> Callable[[Any], Any]:
     """Return a function that decodes the values of a response into the application's types."""
     shape = create_row_decoder(source)
-    if with_hex_values(shape) is shape:
+    if make_decoder_return_hex_values(shape) is shape:
         return lambda shown: shown
-    codec = PlainTableCodec(source)
-    if _window_type(source).row_format is RowFormat.BLOCK:
+    codec = UnwindowedTableCodec(source)
+    if _window_type(source).row_format is WindowRowFormat.BLOCK:
         decode = source.create_codec().decode_value
     else:
         decode = codec.decode_member if shape.has_members else codec.decode_value

@@ -1,9 +1,11 @@
-"""Chooses the partition for which a worker commits the probes of strong reads (`kafka.offsets`).
+"""Chooses the partition for which a strong read commits its probe offset.
 
-Earlier versions take every offset of the group for an input position, except those of Kafka's
-internal topics: ``lag`` counts it, and ``rescale`` may add partitions to its topic. So probes go to
-``__consumer_offsets`` wherever the ACLs allow it. Otherwise they go to the offset backup topic, the
-only one that needs no additional ACL.
+Reading the probe offset back shows that the fetched offsets are current; see `kafka.offsets`.
+
+Earlier releases treat every offset of the group as an input position, unless its topic is one of
+Kafka's internal topics. Their ``lag`` command would count a probe, and their ``rescale`` command
+might add partitions to the probe's topic. So probes go to ``__consumer_offsets`` wherever the ACLs
+allow it. Otherwise they go to the offset backup topic, the only one that needs no additional ACL.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.ids import Partition
-from onceflow.kafka.offsets import INTERNAL_WITNESS, ProbeOffsetPartition
+from onceflow.kafka.offsets import INTERNAL_WITNESS, CoordinatorProbePartition
 from onceflow.limits import OFFSETS_S_MAX
 
 if TYPE_CHECKING:
@@ -37,7 +39,7 @@ class ProbePartitionSelector:
         self._is_internal_allowed: bool | None = None
         """Whether the ACLs allow ``__consumer_offsets``; None until the first strong read."""
 
-    async def choose_probe_partition(self) -> ProbeOffsetPartition:
+    async def choose_probe_partition(self) -> CoordinatorProbePartition:
         """Return the partition for the probe offset of the next strong read."""
         witness = self._get_backup_probe_partition()
         if witness is None:
@@ -46,7 +48,9 @@ class ProbePartitionSelector:
                 "a strong read."
             )
         if self._is_internal_allowed is None:
-            self._is_internal_allowed = await self._is_readable(INTERNAL_WITNESS.partition.topic)
+            self._is_internal_allowed = await self._is_topic_readable(
+                INTERNAL_WITNESS.partition.topic
+            )
         if self._is_internal_allowed:
             return INTERNAL_WITNESS._replace(commit_probe=witness.commit_probe)
         return witness
@@ -61,15 +65,15 @@ class ProbePartitionSelector:
                 clients.config.group, witness, OFFSETS_S_MAX
             )
 
-    def _get_backup_probe_partition(self) -> ProbeOffsetPartition | None:
+    def _get_backup_probe_partition(self) -> CoordinatorProbePartition | None:
         poll, backup = self._membership.intake.poll, self._offset_backup
         if poll is None or not backup.is_enabled:
             return None
-        return ProbeOffsetPartition(
+        return CoordinatorProbePartition(
             Partition(backup.topic, 0), backup.end_offset, poll.commit_probe
         )
 
-    async def _is_readable(self, topic: str) -> bool:
+    async def _is_topic_readable(self, topic: str) -> bool:
         with suppress(ConfigError):  # The ACLs do not even allow describing it.
             found = await self._clients.admin.describe_topics([topic])
             return topic in found and found[topic].is_readable

@@ -31,7 +31,7 @@ def build_response(shape: RowDecoder, query: StateQuery, parts: list[ResponseJso
     having = [part for part in parts if part["rows"]] or parts[:1]
     following = [f"{part['partition']}.{part['next']}" for part in parts if part["next"]]
     is_split = len(having) > 1
-    if shape.is_single and not is_split:
+    if shape.has_one_value_per_key and not is_split:
         row = rows[0] if rows else {"value": None, "partition": None}
         return build_value_response(query, row["value"], row["partition"], having[0]["as_of"])
     return {

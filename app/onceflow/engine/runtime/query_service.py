@@ -16,16 +16,16 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from onceflow.decisions.query_routing import (
-    OwnershipProof,
     PartitionAvailability,
-    QueryAction,
+    PartitionOwnershipStatus,
+    QueryRoutingAction,
     ReadConsistency,
     choose_query_action,
     evaluate_partition_ownership,
     list_partitions_left_to_query,
 )
 from onceflow.engine.clients.context import wall_ms
-from onceflow.engine.clients.offset_backup import WorkerDirectory, WorkerEndpoint
+from onceflow.engine.clients.offset_backup import QueryRoutingDirectory, WorkerEndpoint
 from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
 from onceflow.engine.runtime.commit_marker_reader import CommitMarkerReader
 from onceflow.engine.runtime.query_responses import (
@@ -34,12 +34,12 @@ from onceflow.engine.runtime.query_responses import (
     build_value_response,
     to_client_error,
 )
-from onceflow.engine.serde.key_identity import unpack_key
+from onceflow.engine.serde.key_identity import deserialize_key_structure
 from onceflow.engine.tables.query_reads import (
     FormattedRow,
     RowPage,
     StoredTablePartition,
-    iter_equal_key_forms,
+    iter_stored_equal_key_encodings,
     read_page_of_rows,
     read_single_value,
 )
@@ -50,15 +50,15 @@ from onceflow.engine.tables.row_layouts import (
     VersionedRowDecoder,
     create_row_decoder,
     iter_key_encodings,
+    make_decoder_return_hex_values,
     prefix_encodings,
-    with_hex_values,
 )
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unanswered
 from onceflow.http.query_api import InputPosition, QueryClient, StateQuery
 from onceflow.http.query_handoff import PendingQuery
 from onceflow.ids import LEADER_SUFFIX, Incarnation, Partition, TaskId
-from onceflow.kafka.offsets import OffsetStability
+from onceflow.kafka.offsets import OffsetReadConsistency
 from onceflow.kafka.partitioner import partition_for
 from onceflow.limits import STATE_OWNER_CHECK_S, STATE_WAIT_S_MAX
 
@@ -69,9 +69,9 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.commit.epoch_driver import EpochDriver
     from onceflow.engine.commit.membership import GroupMembership
-    from onceflow.engine.execution.epoch_inbox import EpochInbox
+    from onceflow.engine.execution.epoch_inbox import CommitEventInbox
     from onceflow.engine.stores.global_replica import GlobalReplicaManager
-    from onceflow.engine.tables.state_registry import StateRegistry
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager
     from onceflow.state.task_store import TaskStore
 
@@ -95,20 +95,20 @@ class QueryService(EpochListener):
     """Serves the interactive queries that this worker receives."""
 
     context: WorkerContext
-    state_registry: StateRegistry
+    state_registry: StatefulOperatorRegistry
     clients: KafkaClients
     offset_backup: OffsetBackup
-    inbox: EpochInbox
+    inbox: CommitEventInbox
     replicas: GlobalReplicaManager
     tasks: TaskManager
     membership: GroupMembership
     get_epochs: Callable[[], EpochDriver]
 
     def __post_init__(self) -> None:
-        self.stable = CommitMarkerReader(self.clients, OffsetStability.PROVEN)
-        self._latest = CommitMarkerReader(self.clients, OffsetStability.LATEST)
+        self.stable = CommitMarkerReader(self.clients, OffsetReadConsistency.PROVEN)
+        self._latest = CommitMarkerReader(self.clients, OffsetReadConsistency.LATEST)
         self._owners: dict[TaskId, Incarnation] = {}
-        self.directory = WorkerDirectory({}, frozenset())
+        self.directory = QueryRoutingDirectory({}, frozenset())
         self.workers: QueryClient | None = None
         """The client for other workers; None unless a setting enables queries."""
         self._epoch_ended: asyncio.Future[None] | None = None
@@ -119,8 +119,8 @@ class QueryService(EpochListener):
         """Each store's committed input positions in ``after=`` format, cached per epoch.
         """
         self._owner_searches: dict[TaskId, asyncio.Task[None]] = {}
-        """The background searches for the new owners of reassigned tasks. A search ends when the
-        new owner responds.
+        """The background searches for the new owners of reassigned tasks, until each owner
+        responds.
         """
         self._running_queries: set[asyncio.Task[ResponseJson]] = set()
 
@@ -215,27 +215,27 @@ class QueryService(EpochListener):
         committed = self.inbox.machine.committed_offsets
         if (
             store is None
-            or not target.shape.is_single
-            or not self.is_local(target, task.number)
+            or not target.shape.has_one_value_per_key
+            or not self.is_partition_local(target, task.number)
             or self.is_scattered(target.name)
             or any(committed.get(Partition(*at[:2]), 0) <= at.offset for at in query.after)
         ):
             return None
         copy = StoredTablePartition(store, target.name)
-        shape = with_hex_values(target.shape) if query.is_encoded else target.shape
+        shape = make_decoder_return_hex_values(target.shape) if query.is_encoded else target.shape
         row = read_single_value(copy, shape, get_key_encodings(query))
         if row is None:
             return None
-        as_of = self.build_as_of(copy, task, is_here=True)
+        as_of = self.build_freshness_info(copy, task, is_here=True)
         return build_value_response(query, row[1], task.number, as_of)
 
     async def _dispatch_query(
         self, target: QueryTarget, query: StateQuery, until_s: float
     ) -> ResponseJson:
-        if query.is_simple_lookup and target.shape.is_single:
+        if query.is_simple_lookup and target.shape.has_one_value_per_key:
             count = target.partition_count
             task = TaskId(count, get_key_partition(target.shape, query, count))
-            is_proven = query.read is ReadConsistency.WEAK or await self._prove_ownership(
+            is_proven = query.read is ReadConsistency.WEAK or await self._verify_task_ownership(
                 task, until_s
             )
             found = self._read_local_value(query) if is_proven else None
@@ -356,7 +356,7 @@ class QueryService(EpochListener):
         self, target: QueryTarget, query: StateQuery, numbers: Collection[int], until_s: float
     ) -> list[ResponseJson]:
         """Return the response of each partition's owner, in order, retrying until the deadline."""
-        if len(numbers) == 1 and self.is_local(target, *numbers):
+        if len(numbers) == 1 and self.is_partition_local(target, *numbers):
             part = await self._query_local_store(target, query, *numbers, until_s=until_s)
             if part is not None:
                 return [part]
@@ -388,7 +388,9 @@ class QueryService(EpochListener):
         for number in numbers:
             task = TaskId(target.partition_count, number)
             if not (
-                number in found or task in self._owner_searches or self.is_local(target, number)
+                number in found
+                or task in self._owner_searches
+                or self.is_partition_local(target, number)
             ):
                 self._owner_searches[task] = asyncio.create_task(self._search_owner(target, number))
         return found
@@ -436,37 +438,38 @@ class QueryService(EpochListener):
         for number in numbers:
             task = TaskId(count, number)
             ownership = PartitionAvailability(
-                is_here=self.is_local(target, number),
+                is_here=self.is_partition_local(target, number),
                 has_copy=self._get_readable_store(target, number, query.read) is not None,
                 has_owner=task in self._owners,
                 was_passed_on=bool(query.owner),
             )
             action = choose_query_action(query.read, ownership)
-            if action in {QueryAction.ANSWER, QueryAction.VERIFY_OWNERSHIP}:
+            if action in {QueryRoutingAction.ANSWER, QueryRoutingAction.VERIFY_OWNERSHIP}:
                 here.append(number)
-            elif action is QueryAction.FORWARD:
+            elif action is QueryRoutingAction.FORWARD:
                 others[self._owners[task]].append(number)
-            elif action is QueryAction.REJECT:
+            elif action is QueryRoutingAction.REJECT:
                 raise Unanswered(421, "This worker does not own the partition.")
         return here, others
 
-    def is_local(self, target: QueryTarget, number: int) -> bool:
-        """Return whether a partition is open, claimed and still assigned to this worker.
+    def is_partition_local(self, target: QueryTarget, number: int) -> bool:
+        """Return whether this worker has taken over a partition and is still assigned to it.
 
-        A store is opened before the claim, but has no committed positions to report until then.
+        An open store is not enough: it has no committed offsets to report until the takeover
+        commits.
         """
         task = self.tasks.open.get(TaskId(target.partition_count, number))
         if task is None or number not in target.source.parts:
             return False
         inputs = task.partitions
-        return inputs <= self.membership.assigned and self.inbox.machine.has_claimed(inputs)
+        return inputs <= self.membership.assigned and self.inbox.machine.owns_partitions(inputs)
 
     def _get_readable_store(
         self, target: QueryTarget, number: int, read: ReadConsistency
     ) -> StoredTablePartition | None:
-        """Return the local store of a partition; a stale copy qualifies only for eventual reads."""
+        """Return a partition's local store. Only eventual reads may use a stale copy."""
         store = self.tasks.get_store(TaskId(target.partition_count, number))
-        if store is not None and self.is_local(target, number):
+        if store is not None and self.is_partition_local(target, number):
             return StoredTablePartition(store, target.name)
         if read is ReadConsistency.EVENTUAL:
             replica = self.replicas.by_table.get(target.name)
@@ -483,14 +486,16 @@ class QueryService(EpochListener):
         task = TaskId(target.partition_count, number)
         if not await self._wait_until_committed(query.after, until_s):
             return None
-        if query.read is ReadConsistency.STRONG and not await self._prove_ownership(task, until_s):
+        if query.read is ReadConsistency.STRONG and not await self._verify_task_ownership(
+            task, until_s
+        ):
             return None
         copy = self._get_readable_store(target, number, query.read)
         if copy is None:
             return None
         shape = target.shape
         if query.is_encoded:
-            shape = with_hex_values(shape)
+            shape = make_decoder_return_hex_values(shape)
         options = _extend_filter_to_equal_keys(_build_row_filter(query), query, copy, shape)
         if query.at_ms is None:
             page = await read_page_of_rows(
@@ -506,10 +511,12 @@ class QueryService(EpochListener):
             "rows": [_format_row(row, task.number) for row in page.rows],
             "next": None if page.next_key is None else page.next_key.hex(),
             # A later query with these positions never returns older data than these rows.
-            "as_of": self.build_as_of(copy, task, is_here=self.is_local(target, number)),
+            "as_of": self.build_freshness_info(
+                copy, task, is_here=self.is_partition_local(target, number)
+            ),
         }
 
-    def build_as_of(
+    def build_freshness_info(
         self, copy: StoredTablePartition, task: TaskId, *, is_here: bool
     ) -> ResponseJson:
         """Return the ``as_of`` part of a response: how current the store was when read."""
@@ -558,16 +565,18 @@ class QueryService(EpochListener):
         # worker's transaction, and delay all strong queries.
         return (await self._latest.read([partition]))[partition].offset or 0
 
-    async def _prove_ownership(self, task: TaskId, until_s: float) -> bool:
+    async def _verify_task_ownership(self, task: TaskId, until_s: float) -> bool:
         """Check with Kafka that this worker owns a task and has all its committed state."""
         source = self.get_ownership_check_partition(task)
         marker = None if source is None else (await self.stable.read([source]))[source].marker
-        while (proof := self.evaluate_marker(marker)) is OwnershipProof.UNAPPLIED:
+        while (
+            proof := self.get_ownership_from_marker(marker)
+        ) is PartitionOwnershipStatus.UNAPPLIED:
             if not await self._wait_for_epoch_end(until_s):
                 return False
-        if proof is OwnershipProof.OTHER_OWNER and marker is not None:
+        if proof is PartitionOwnershipStatus.OTHER_OWNER and marker is not None:
             self._owners[task] = marker.incarnation
-        return proof is OwnershipProof.OURS
+        return proof is PartitionOwnershipStatus.OURS
 
     def get_ownership_check_partition(self, task: TaskId) -> Partition | None:
         """Return the input partition whose commit marker identifies the task's owner. Return None
@@ -576,7 +585,7 @@ class QueryService(EpochListener):
         here = self.tasks.open.get(task)
         return None if here is None else min(here.partitions)
 
-    def evaluate_marker(self, marker: CommitMarker | None) -> OwnershipProof:
+    def get_ownership_from_marker(self, marker: CommitMarker | None) -> PartitionOwnershipStatus:
         """Return which worker owns a task according to a commit marker."""
         return evaluate_partition_ownership(
             marker, self.context.incarnation, self.get_epochs().transactions.begun
@@ -599,7 +608,10 @@ class QueryService(EpochListener):
         found = await self._latest.read(inputs)
         for partition, task in inputs.items():
             marker = found[partition].marker
-            if marker is not None and self.evaluate_marker(marker) is OwnershipProof.OTHER_OWNER:
+            if (
+                marker is not None
+                and self.get_ownership_from_marker(marker) is PartitionOwnershipStatus.OTHER_OWNER
+            ):
                 self._owners[task] = marker.incarnation
 
     async def find_owner_endpoint(self, task: TaskId) -> WorkerEndpoint:
@@ -727,14 +739,16 @@ def _build_row_filter(query: StateQuery) -> RowFilter:
 def _extend_filter_to_equal_keys(
     row_filter: RowFilter, query: StateQuery, copy: StoredTablePartition, shape: RowDecoder
 ) -> RowFilter:
-    """Return a filter for the other encodings of a key, if the query requests them."""
+    """Extend a row filter to all encodings of a key, if the query has ``equal_to=``."""
     if not query.equal_to:
         return row_filter
     try:
-        key = unpack_key(bytes.fromhex(query.equal_to))
+        key = deserialize_key_structure(bytes.fromhex(query.equal_to))
     except (ValueError, TypeError, LookupError, AttributeError):
         raise Unanswered(400, "Invalid value for query parameter equal_to=.") from None
-    return replace(row_filter, keys=frozenset(iter_equal_key_forms(copy, shape, row_filter, key)))
+    return replace(
+        row_filter, keys=frozenset(iter_stored_equal_key_encodings(copy, shape, row_filter, key))
+    )
 
 
 def _read_version_at(

@@ -28,7 +28,7 @@ from onceflow.name_suffix import has_name_suffix
 if TYPE_CHECKING:
     from onceflow.engine.clients.context import WorkerContext
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.runtime.wiring import Components
+    from onceflow.engine.runtime.wiring import EngineComponents
 
 FORM_VARIABLE: Final = "ONCEFLOW_GROUP_BY_NAMES"
 """The environment variable ("long" or "short") that overrides the form of the names."""
@@ -49,8 +49,10 @@ def get_group_by_topic_prefixes(context: WorkerContext) -> tuple[str, str]:
 
 
 def _find_required_name_form(context: WorkerContext, existing: Collection[str]) -> str:
-    """Return "long" or "short" if the existing repartition topics use that other naming scheme.
-    Return "" if the current scheme fits.
+    """Return the naming scheme to which the repartition topics must switch, or "".
+
+    The result is "long" or "short" if the topics already exist in Kafka under that scheme. It is ""
+    if the current scheme fits.
     """
     names = context.other_names
     others = {*names.values()} - context.repartition_topics
@@ -75,7 +77,7 @@ async def check_repartition_names(context: WorkerContext, clients: KafkaClients)
         )
 
 
-def adopt_repartition_names(components: Components, command: Sequence[str] = ()) -> None:
+def adopt_repartition_names(components: EngineComponents, command: Sequence[str] = ()) -> None:
     """Make a CLI process use the repartition topics that exist in Kafka. Blocks.
 
     If the application has to be imported again, the process is replaced by ``command``, or by its

@@ -1,4 +1,7 @@
-"""Starts and stops the engine of an application. Exactly-once depends on the order."""
+"""Starts and stops the engine of an application.
+
+The exactly-once guarantee depends on the order of the steps.
+"""
 
 from __future__ import annotations
 
@@ -14,15 +17,15 @@ from faust.types import AppT
 
 from onceflow.columns.arrow import preload_arrow_if_imported
 from onceflow.decisions.rescale import RescaleStage
-from onceflow.engine.clients.components import components_of
+from onceflow.engine.clients.components import get_component_registry
 from onceflow.engine.clients.concurrency import run_concurrently
 from onceflow.engine.clients.topic_creation import DEAD_LETTER_PLAN
-from onceflow.engine.event_time.punctuation import Punctuator
+from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
 from onceflow.engine.execution.external_call_guard import ExternalCallGuard
-from onceflow.engine.execution.input_partition import HoldReason
+from onceflow.engine.execution.input_partition import DeliveryWaitReason
 from onceflow.engine.failures.failure_handler import resolve_failure_options
-from onceflow.engine.runtime.background_tasks import BackgroundTasks
-from onceflow.engine.runtime.bounded_run import BoundedRun
+from onceflow.engine.runtime.background_tasks import BackgroundTaskController
+from onceflow.engine.runtime.bounded_run import BoundedRunDriver
 from onceflow.engine.runtime.query_lookup import look_up_key
 from onceflow.engine.runtime.query_service import QueryService
 from onceflow.engine.runtime.repartition_names import check_repartition_names
@@ -32,16 +35,16 @@ from onceflow.engine.runtime.topology_description import (
     find_blocked_input_topics,
     warn_of_orphaned_records,
 )
-from onceflow.engine.runtime.wiring import Components
+from onceflow.engine.runtime.wiring import EngineComponents
 from onceflow.engine.stores.query_lookup import LookupClient
-from onceflow.engine.stores.topic_materialization import declare_table_waits
+from onceflow.engine.stores.topic_materialization import make_agent_wait_for_tables
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.environment import env
 from onceflow.errors import ApplicationEnded, ConfigError, DataAtRisk
 from onceflow.http.access_control import HttpSecurity
 from onceflow.http.query_api import QueryClient
-from onceflow.http.query_handoff import QueryEndpoint
-from onceflow.http.server import AddressOrigin, HttpAddress, HttpDataSources, HttpServer
+from onceflow.http.query_handoff import WorkerQueryReceiver
+from onceflow.http.server import HttpAddress, HttpDataSources, HttpServer, ListenAddressOrigin
 from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.kafka.admin import MetadataCache
 from onceflow.kafka.configuration import librdkafka_version
@@ -69,10 +72,12 @@ _METRICS_FRESH_S = 1.0
 """How long measurements are reused for metrics and status requests."""
 
 _METRICS_REFRESH_S = 60.0
-"""How often to measure without requests, so that recent values exist if the event loop hangs."""
+"""How often metrics are updated when nothing requests them. Recent values then exist even if the
+event loop hangs.
+"""
 
 
-def get_punctuator(app: AppT) -> Punctuator | None:
+def get_punctuator(app: AppT) -> DueCallbackPunctuator | None:
     """Return the component that fires due windows and timers between records. Return None if the
     app needs no such component.
     """
@@ -80,16 +85,16 @@ def get_punctuator(app: AppT) -> Punctuator | None:
     return punctuator if punctuator.is_needed else None
 
 
-def get_runtime(app: AppT) -> Runtime:
+def get_runtime(app: AppT) -> EngineRuntime:
     """Return the runtime of an app whose broker is ``onceflow://``."""
-    return components_of(app)[Runtime]
+    return get_component_registry(app)[EngineRuntime]
 
 
-class Runtime(Components):
+class EngineRuntime(EngineComponents):
     """Starts, measures and stops the engine of one app in this process.
 
-    It extends `Components` because it uses nearly all of them, and so that commands and tests reach
-    each one directly as an attribute of `get_runtime(app)`. It overrides no method.
+    It extends `EngineComponents` because it uses nearly all of them, and so that commands and tests
+    reach each one directly as an attribute of `get_runtime(app)`. It overrides no method.
     """
 
     def __init__(
@@ -101,7 +106,7 @@ class Runtime(Components):
     ) -> None:
         super().__init__(app, bootstrap_servers, settings, replication_factor)
         self.tune_process: Callable[[], None] = _tune_gc
-        self.bounded_run = BoundedRun(
+        self.bounded_run = BoundedRunDriver(
             context=self.context,
             state_registry=self.state_registry,
             graph=self.graph,
@@ -138,7 +143,7 @@ class Runtime(Components):
             get_epochs=self.get_epochs,
         )
         self.call_guard = ExternalCallGuard(self.context, self.gate.loop)
-        self.background = BackgroundTasks(self.context)
+        self.background = BackgroundTaskController(self.context)
         self.lookup_client = LookupClient(
             self.gate.loop, partial(look_up_key, self.queries.execute)
         )
@@ -225,7 +230,7 @@ class Runtime(Components):
             if self.context.has_event_time and _may_repartition(agent):
                 self.context.pending_repartitions.add(name)
             if agent.after:
-                declare_table_waits(
+                make_agent_wait_for_tables(
                     agent, self.state_registry.list_state_sources(), self.intake.waits
                 )
             if agent.ahead is not None:
@@ -268,7 +273,7 @@ class Runtime(Components):
                 "records were processed. Run 'onceflow rescale' again with --execute to finish the "
                 "rescale first. See app/docs/rescaling.md."
             )
-        self.clients.admin.counts = rescale.active_counts
+        self.clients.admin.counts = rescale.old_partition_counts_in_use
         if self.context.is_rescale_moving_state:
             log.warning(
                 LogEvent.PARTITIONS_SETTLING,
@@ -301,7 +306,7 @@ class Runtime(Components):
         if address is None:
             return
         explicit = self.context.settings.is_explicit("http")
-        origin = AddressOrigin.EXPLICIT if explicit else AddressOrigin.DEFAULT
+        origin = ListenAddressOrigin.EXPLICIT if explicit else ListenAddressOrigin.DEFAULT
         settings = self.context.settings
         protection = HttpSecurity.from_settings(
             token=settings.http_token,
@@ -324,8 +329,10 @@ class Runtime(Components):
                 self.context.metrics,
                 self.context.health,
                 self.context.status_board,
-                QueryEndpoint(loop := asyncio.get_running_loop(), self.queries.handle_http_query),
-                lambda: asyncio.run_coroutine_threadsafe(self._measure_on_request(), loop),
+                WorkerQueryReceiver(
+                    loop := asyncio.get_running_loop(), self.queries.handle_http_query
+                ),
+                lambda: asyncio.run_coroutine_threadsafe(self._update_metrics_on_request(), loop),
             ),
             protection,
         )
@@ -355,7 +362,7 @@ class Runtime(Components):
             await run_concurrently(
                 *[s.changelog_topic.maybe_declare() for s in changelogs.values()]
             )
-            await self.stores.fetch_identity()
+            await self.stores.fetch_cluster_and_topic_ids()
 
         topic_creator.plans[self.context.dead_letter_topic] = DEAD_LETTER_PLAN
         if self.app.conf.topic_allow_declare:
@@ -420,14 +427,14 @@ class Runtime(Components):
         self.tasks.heartbeat()
         self.stall_detector.check(now_s)
         self.status.sample_lag()
-        self._measure_if_stale(_METRICS_REFRESH_S)
+        self._update_metrics_if_stale(_METRICS_REFRESH_S)
 
-    async def _measure_on_request(self) -> None:
+    async def _update_metrics_on_request(self) -> None:
         """Refresh the measurements for a metrics or status request."""
         if self.inbox.is_running:
-            self._measure_if_stale(_METRICS_FRESH_S)
+            self._update_metrics_if_stale(_METRICS_FRESH_S)
 
-    def _measure_if_stale(self, age_s: float) -> None:
+    def _update_metrics_if_stale(self, age_s: float) -> None:
         if env.monotonic() - self._measured_s > age_s:
             self.measure()
 
@@ -447,7 +454,7 @@ class Runtime(Components):
         for watermark in self.tasks.watermarks.iter_watermark_statuses():
             if watermark.watermark_s is not None:
                 update(catalogue.EVENT_CLOCK, watermark.watermark_s, *watermark.partition)
-        held = self.intake.get_held_partitions(HoldReason.TABLES)
+        held = self.intake.get_waiting_partitions(DeliveryWaitReason.TABLES)
         for topic in self.intake.waits.waits:
             records = sum([at.queued_records for at in held if at.partition.topic == topic])
             update(catalogue.RECORDS_WAITING, records, topic)

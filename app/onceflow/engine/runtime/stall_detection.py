@@ -17,10 +17,10 @@ from onceflow.decisions.stall_detection import (
     StallDetector,
     StalledItem,
     WaitCause,
-    WaitState,
+    WaitingItemStatus,
     compute_stall_timeout_s,
 )
-from onceflow.engine.execution.input_partition import HoldReason, InputPartition
+from onceflow.engine.execution.input_partition import DeliveryWaitReason, InputPartition
 from onceflow.errors import OnceflowError, StandsStill, Unreachable
 from onceflow.ids import Offset, Partition
 from onceflow.kafka.backpressure import BackpressureState
@@ -35,11 +35,11 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.commit.epoch_driver import EpochDriver
     from onceflow.engine.commit.membership import GroupMembership
-    from onceflow.engine.execution.epoch_inbox import EpochInbox
-    from onceflow.engine.execution.gate import Gate
+    from onceflow.engine.execution.epoch_inbox import CommitEventInbox
+    from onceflow.engine.execution.gate import RecordDeliveryGate
     from onceflow.engine.failures.failure_handler import FailureHandler
     from onceflow.engine.intake.record_intake import RecordIntake
-    from onceflow.engine.output.sender import Sender
+    from onceflow.engine.output.sender import OutputRecordSender
     from onceflow.engine.stores.store_manager import StoreManager
 
 log = EventLogger(__name__)
@@ -54,9 +54,9 @@ class WorkerStallMonitor:
 
     context: WorkerContext
     clients: KafkaClients
-    gate: Gate
-    inbox: EpochInbox
-    sender: Sender
+    gate: RecordDeliveryGate
+    inbox: CommitEventInbox
+    sender: OutputRecordSender
     stores: StoreManager
     intake: RecordIntake
     failures: FailureHandler
@@ -89,7 +89,7 @@ class WorkerStallMonitor:
         if stall is not None and stall.should_exit and self._exit_task is None:
             self._exit_task = asyncio.ensure_future(self._exit_if_brokers_respond(why))
 
-    def _collect_waiting_work(self) -> dict[Partition | str, WaitState]:
+    def _collect_waiting_work(self) -> dict[Partition | str, WaitingItemStatus]:
         """Return all waiting work with its progress and the reason for waiting."""
         intake = self.intake
         if intake.poll is None or self.context.is_stopping:
@@ -102,30 +102,33 @@ class WorkerStallMonitor:
             if isinstance(error, (Unreachable, OffsetsPending))
             else WaitCause.UNKNOWN
         )
-        waiting: dict[Partition | str, WaitState] = {}
+        waiting: dict[Partition | str, WaitingItemStatus] = {}
         if not self.membership.is_member:
-            waiting[_GROUP] = WaitState(None, reason)
+            waiting[_GROUP] = WaitingItemStatus(None, reason)
         # A restore that advances counts as progress of all waiting work.
         restored = self.stores.restored
         if self.sender.in_epoch or self.sender.waiting:
-            waiting[_SENDS] = WaitState((self.inbox.commits, restored), reason)
+            waiting[_SENDS] = WaitingItemStatus((self.inbox.commits, restored), reason)
         committed = self.inbox.machine.committed_offsets
-        self._credit_indirect_progress(committed)
+        self._count_progress_of_awaited_partitions(committed)
         for partition in self.membership.assigned:
             at = committed.get(partition)
             if at is None:
-                waiting[partition] = WaitState((None, restored), reason)
-            elif intake.inputs[partition].held_by is HoldReason.PAUSED:
+                waiting[partition] = WaitingItemStatus((None, restored), reason)
+            elif intake.inputs[partition].held_by is DeliveryWaitReason.PAUSED:
                 continue
             elif self._has_pending_input(known := intake.inputs[partition], at):
                 progress = at, restored, known.moved
-                waiting[partition] = WaitState(progress, self._classify_wait(known, at, reason))
+                waiting[partition] = WaitingItemStatus(
+                    progress, self._classify_wait(known, at, reason)
+                )
         return waiting
 
-    def _credit_indirect_progress(self, committed: Mapping[Partition, Offset]) -> None:
-        """Count a waiting partition as advancing if the partitions that it waits for advance.
+    def _count_progress_of_awaited_partitions(self, committed: Mapping[Partition, Offset]) -> None:
+        """Treat a waiting partition as making progress while the partitions it waits for do.
 
-        An agent reads batches in the order of arrival, and back-pressure stops all fetching.
+        One partition can wait for others because an agent reads batches in their order of arrival.
+        Backpressure has the same effect, because it stops fetching for all partitions.
         """
         intake = self.intake
         if intake.poll is not None and intake.poll.flow is not BackpressureState.OPEN:
@@ -133,7 +136,7 @@ class WorkerStallMonitor:
             for partition, at in committed.items():
                 if intake.inputs[partition].reached <= at:
                     intake.inputs[partition].moved = moved
-        for held in intake.get_held_partitions(HoldReason.TABLES):
+        for held in intake.get_waiting_partitions(DeliveryWaitReason.TABLES):
             awaited = intake.waits.get_awaited_partitions(held.partition)
             held.moved = sum(committed.get(each, 0) for each in awaited)
         for cursor in self.gate.cursors:
@@ -162,7 +165,7 @@ class WorkerStallMonitor:
         )
         if known.is_held_by_sink or (is_tried_often and known.retry is not None):
             return WaitCause.EXTERNAL
-        if known.held_by is HoldReason.CALLS:
+        if known.held_by is DeliveryWaitReason.CALLS:
             return WaitCause.AGENT
         for cursor in self.intake.get_cursors(known.partition):
             if any(h.partition == known.partition and h.offset <= at for h in cursor.collected):

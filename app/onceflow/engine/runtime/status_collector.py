@@ -21,7 +21,7 @@ from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.clients.broker_features import DENIED_BACKOFF_S
 from onceflow.engine.clients.context import wall_ms
 from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
-from onceflow.engine.execution.input_partition import HoldReason, InputPartition
+from onceflow.engine.execution.input_partition import DeliveryWaitReason, InputPartition
 from onceflow.engine.execution.read_progress import compute_lag
 from onceflow.engine.runtime.topology_description import TopicRole, Topology, describe_topology
 from onceflow.environment import env
@@ -42,23 +42,23 @@ from onceflow.observe.status_snapshot import (
     CoordinatorClusterRow,
     DiagramEdge,
     DiagramNode,
-    InDoubtRow,
-    NodeKind,
-    PartitionRow,
+    DiagramNodeKind,
+    GroupMemberStatusRow,
+    InDoubtTransactionRow,
     PartitionState,
+    PartitionStatusRow,
     TopologyDiagram,
-    WorkerFacts,
     WorkerIdentity,
-    WorkerRow,
+    WorkerStatusValues,
     redact_and_truncate,
     truncate_rows,
 )
 
 if TYPE_CHECKING:
-    from onceflow.coordinator.client import ClusterView
+    from onceflow.coordinator.client import CoordinatorClusterStatus
     from onceflow.coordinator.connection_options import ClientOptions
     from onceflow.engine.runtime.query_service import QueryService
-    from onceflow.engine.runtime.wiring import Components
+    from onceflow.engine.runtime.wiring import EngineComponents
 
 _GROUP_POLL_S = 10.0
 """How often a worker fetches the consumer group's description. The interval is long because every
@@ -100,9 +100,9 @@ def summarize_consumer_group(
 ) -> ConsumerGroupRow:
     """Describe a consumer group for the status page."""
 
-    def build_worker_row(member: GroupMember) -> WorkerRow:
+    def build_worker_row(member: GroupMember) -> GroupMemberStatusRow:
         is_named = worker_id is not None and member.instance_id == worker_id
-        return WorkerRow(
+        return GroupMemberStatusRow(
             worker_id=member.instance_id or "",
             client_id=member.client_id,
             host=member.host.removeprefix("/"),
@@ -125,14 +125,14 @@ def summarize_consumer_group(
 class StatusCollector(EpochListener):
     """Collects one worker's status without modifying the other components.
 
-    It takes `Components` as a whole, because the status page reports on most of them.
+    It takes `EngineComponents` as a whole, because the status page reports on most of them.
     """
 
-    def __init__(self, runtime: Components, queries: QueryService) -> None:
+    def __init__(self, runtime: EngineComponents, queries: QueryService) -> None:
         self._runtime = runtime
         self._queries = queries
         self.consumer_group: ConsumerGroupRow | None = None
-        self.coordinator_view: ClusterView | None = None
+        self.coordinator_view: CoordinatorClusterStatus | None = None
         self._watching: list[asyncio.Task[None]] = []
         self._committing: tuple[int, float] | None = None
         self._role_labels: dict[str, str] = {}
@@ -205,11 +205,11 @@ class StatusCollector(EpochListener):
             )
 
     async def _watch_coordinator(self, options: ClientOptions) -> None:
-        from onceflow.coordinator.client import fetch_cluster_view  # noqa: PLC0415 - rarely configured
+        from onceflow.coordinator.client import fetch_coordinator_cluster_status  # noqa: PLC0415 - rarely configured
 
         scope = self._runtime.coordinator_reports.scope
         while True:
-            self.coordinator_view = await fetch_cluster_view(
+            self.coordinator_view = await fetch_coordinator_cluster_status(
                 options, "" if scope is None else scope.scope
             )
             await asyncio.sleep(CLUSTER_POLL_INTERVAL_S)
@@ -243,7 +243,7 @@ class StatusCollector(EpochListener):
         rows = sorted(self._build_partition_rows(), key=_partition_sort_key)
         runtime.context.status_board.set_topology(build_topology_diagram(runtime))
         runtime.context.status_board.publish(
-            WorkerFacts(
+            WorkerStatusValues(
                 partitions=truncate_rows(rows, PAGE_PARTITIONS_MAX),
                 held_partitions=sum(
                     row.state in {PartitionState.HELD, PartitionState.RETRYING} for row in rows
@@ -254,7 +254,10 @@ class StatusCollector(EpochListener):
                 commit_interval_s=round(runtime.epochs.pacer.interval_s, 3),
                 unmeasured_partitions=sum(row.offset_lag is None for row in rows),
                 in_doubt=truncate_rows(
-                    [*self._iter_local_in_doubt(), *self._iter_reported_in_doubt()]
+                    [
+                        *self._iter_local_in_doubt_transactions(),
+                        *self._iter_remote_in_doubt_transactions(),
+                    ]
                 ),
                 group=self._build_coordinator_row(),
                 crew=self.consumer_group,
@@ -286,7 +289,7 @@ class StatusCollector(EpochListener):
                 known = inputs.get(partition) or InputPartition(partition)
                 yield known, compute_lag(known, committed.get(partition))
 
-    def _build_partition_rows(self) -> Iterator[PartitionRow]:
+    def _build_partition_rows(self) -> Iterator[PartitionStatusRow]:
         runtime = self._runtime
         committed = runtime.inbox.machine.committed_offsets
         states = runtime.context.health.get_task_states()
@@ -303,7 +306,7 @@ class StatusCollector(EpochListener):
             at, end = committed.get(partition), known.end_offset
             lag, behind_s = waits or (None, None)
             watermark = watermarks.get(partition)
-            yield PartitionRow(
+            yield PartitionStatusRow(
                 topic=partition.topic,
                 partition=partition.number,
                 task=format_task_name(task),
@@ -329,7 +332,7 @@ class StatusCollector(EpochListener):
             return PartitionState.HELD, "a sink is not accepting its rows"
         if at.retry is not None:
             return PartitionState.RETRYING, _describe_retry(at)
-        if at.held_by is HoldReason.SUSPECTS:
+        if at.held_by is DeliveryWaitReason.SUSPECTS:
             return (
                 PartitionState.RETRYING,
                 "a record failed; records are being retried one at a time",
@@ -340,18 +343,18 @@ class StatusCollector(EpochListener):
                 "waiting for the other partitions of its task to be assigned",
             )
         why = ""
-        if at.held_by is HoldReason.TABLES:
+        if at.held_by is DeliveryWaitReason.TABLES:
             awaited = self._runtime.intake.waits.get_awaited_partitions(at.partition)
             names = ", ".join([f"{each.topic}[{each.number}]" for each in awaited])
             why = f"waiting for a table materialized from {names}"
-        elif at.held_by is HoldReason.PAUSED:
+        elif at.held_by is DeliveryWaitReason.PAUSED:
             names = ", ".join(sorted(self._runtime.intake.paused))
             return PartitionState.HELD, f"paused by 'onceflow agent pause': {names}"
-        elif at.held_by is HoldReason.SCHEMAS:
+        elif at.held_by is DeliveryWaitReason.SCHEMAS:
             why = "its next record is waiting for its schema from the Schema Registry"
-        elif at.held_by is HoldReason.CALLS:
+        elif at.held_by is DeliveryWaitReason.CALLS:
             why = "its next record is waiting for an async I/O call (ahead=)"
-        elif at.held_by is HoldReason.OTHER_VERSION:
+        elif at.held_by is DeliveryWaitReason.OTHER_VERSION:
             role = self._runtime.context.upgrade.role
             why = (
                 f"blue/green upgrade with {role.other}: this version is {_ROLES[role.stage]} "
@@ -371,11 +374,11 @@ class StatusCollector(EpochListener):
             return latest_s
         return self._runtime.intake.progress.get_last_event_time_s(partition)
 
-    def _iter_local_in_doubt(self) -> Iterator[InDoubtRow]:
+    def _iter_local_in_doubt_transactions(self) -> Iterator[InDoubtTransactionRow]:
         runtime, now_s = self._runtime, env.monotonic()
         for number, begun_s in sorted(runtime.epochs.two_phase.in_doubt.items()):
             txn_id = f"{number}@{runtime.context.incarnation}"
-            yield InDoubtRow(
+            yield InDoubtTransactionRow(
                 id=txn_id,
                 worker=runtime.context.settings.worker_id or runtime.context.incarnation,
                 is_own=True,
@@ -385,7 +388,7 @@ class StatusCollector(EpochListener):
                 command=f"onceflow txn show {txn_id} {self._format_coordinator_flags()}".strip(),
             )
 
-    def _iter_reported_in_doubt(self) -> Iterator[InDoubtRow]:
+    def _iter_remote_in_doubt_transactions(self) -> Iterator[InDoubtTransactionRow]:
         """Yield the in-doubt transactions of other workers from the transaction log."""
         if self.coordinator_view is None or self._runtime.coordinator_reports.scope is None:
             return
@@ -431,12 +434,15 @@ def _describe_retry(at: InputPartition) -> str:
     )
 
 
-def _partition_sort_key(row: PartitionRow) -> tuple[bool, int, str, int]:
-    """Sort key: partitions that are not running first, then by lag, the longest first."""
+def _partition_sort_key(row: PartitionStatusRow) -> tuple[bool, int, str, int]:
+    """Return the sort key of a partition on the status page.
+
+    Partitions that are not running come first. Within each group, the largest lag comes first.
+    """
     return row.state is PartitionState.RUNNING, -(row.offset_lag or 0), row.topic, row.partition
 
 
-def build_topology_diagram(runtime: Components) -> TopologyDiagram:
+def build_topology_diagram(runtime: EngineComponents) -> TopologyDiagram:
     """Build the status page's diagram of an app's topics, agents, tables and sinks.
 
     Internal topics are left out, except repartition topics that an agent reads now.
@@ -475,7 +481,7 @@ def build_topology_diagram(runtime: Components) -> TopologyDiagram:
 
 def _build_diagram_node(node_id: str, detail: str, label: str) -> DiagramNode:
     kind, _, name = node_id.partition(":")
-    return DiagramNode(node_id, NodeKind(kind), name, detail, label)
+    return DiagramNode(node_id, DiagramNodeKind(kind), name, detail, label)
 
 
 def _build_node_details(topology: Topology, partition_counts: dict[str, int]) -> dict[str, str]:

@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from onceflow.decisions.topic_identity import KnownTopic
+from onceflow.decisions.topic_identity import RecordedTopicIdentity
 from onceflow.engine.clients.concurrency import run_concurrently
 from onceflow.engine.clients.context import WorkerContext
 from onceflow.engine.delivery.outbox_sinks import check_outbox_topic_config
@@ -33,23 +33,24 @@ if TYPE_CHECKING:
     from onceflow.engine.runtime.app_id_conflict import AppIdConflictDetector
     from onceflow.engine.runtime.query_proof_partition import ProbePartitionSelector
     from onceflow.engine.stores.store_manager import StoreManager
-    from onceflow.engine.tables.state_registry import StateRegistry
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.kafka.admin import TopicDescription
 
 _Configs = Mapping[str, Mapping[str, str]]
 
 _LOOKUP_ATTEMPTS = 30
-"""How often to look up topics that the brokers do not report: a broker that has just started may
-not know them yet.
+"""How many times to look up a topic that the brokers do not report.
+
+A broker that has just started may not know the topic yet.
 """
 
 
 @dataclass(eq=False, kw_only=True)
-class TopicWatcher:
+class TopicChangeWatcher:
     """Checks a worker's input topics and the application's internal topics for changes."""
 
     context: WorkerContext
-    state_registry: StateRegistry
+    state_registry: StatefulOperatorRegistry
     clients: KafkaClients
     offset_backup: OffsetBackup
     stores: StoreManager
@@ -105,7 +106,7 @@ class TopicWatcher:
         topics = {name: found[name] for name in pinned}
         pins.check(cluster_id, topics, None if rescale is None else rescale.completed_topics)
         self.offset_backup.topics = {
-            name: KnownTopic(found[name].topic_id, found[name].partition_count)
+            name: RecordedTopicIdentity(found[name].topic_id, found[name].partition_count)
             for name in self._read | list_non_global_changelogs(self.state_registry)
         }
         for name in own:

@@ -1,7 +1,7 @@
 """Describes the topics, agents, tables and sinks of an imported application, without Kafka.
 
-The functions that build the description only read. They take `Components` as a whole, because the
-declarations are spread over the components.
+The functions that build the description only read. They take `EngineComponents` as a whole, because
+the declarations are spread over the components.
 """
 
 from __future__ import annotations
@@ -29,24 +29,24 @@ from onceflow.engine.commit.replay_checkpointer import COMPACTION_LAG_CONFIG, pl
 from onceflow.engine.tables.timers import DormantTimers
 from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.ids import LEADER_SUFFIX
-from onceflow.kafka.offsets import OffsetStability
+from onceflow.kafka.offsets import OffsetReadConsistency
 from onceflow.limits import ADMIN_ATTEMPT_S
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.state.restore import KeyLayout
+from onceflow.state.restore import StoreKeyLayout
 
 if TYPE_CHECKING:
     from onceflow.columns.aggregate_spec import AggregateSpec
     from onceflow.engine.clients.context import WorkerContext
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.runtime.wiring import Components
+    from onceflow.engine.runtime.wiring import EngineComponents
     from onceflow.errors import NameRefused
 
 log = EventLogger(__name__)
 
 
 class TopicRole(StrEnum):
-    """The purpose of a topic. If it has several roles, the first one in this order counts."""
+    """The purpose of a topic. A topic with several purposes gets the first matching member."""
 
     CHANGELOG = "changelog"
     REPARTITION = "repartition"
@@ -57,7 +57,7 @@ class TopicRole(StrEnum):
     MOMENTS = "moments"
     """The replay checkpoints, with the setting ``keep_past``."""
     LEADER = "leader"
-    """Faust's leader topic: the worker with its only partition is the leader."""
+    """Faust's leader election topic. It has one partition, whose owner is the leader."""
     REPLAYED = "replayed"
     """Lists the replayed dead letters; used by commands, not by workers."""
     SOURCE = "source"
@@ -94,7 +94,10 @@ class EdgeKind(StrEnum):
 
 @dataclass(frozen=True, slots=True, order=True)
 class TopologyEdge:
-    """A connection in the direction of the records; both ends are written ``kind:name``."""
+    """An edge of the topology, which points in the direction in which records flow.
+
+    Both ends are node ids of the form ``kind:name``.
+    """
 
     start: str
     end: str
@@ -243,28 +246,28 @@ def find_reachable_nodes(starts: Iterable[str], edges: Collection[TopologyEdge])
     return frozenset(found)
 
 
-def describe_topology(runtime: Components) -> Topology:
+def describe_topology(runtime: EngineComponents) -> Topology:
     return _TopologyBuilder(runtime).build()
 
 
-def get_group_by_topics(runtime: Components, agent: Any) -> dict[str, int | None]:
+def get_group_by_topics(runtime: EngineComponents, agent: Any) -> dict[str, int | None]:
     """Return the declared partition count of each repartition topic of an agent."""
     app_id = f"{runtime.app.conf.id}-" if runtime.context.has_other_version else ""
     return {
         ("" if agent.channel.has_prefix else f"{app_id}{agent.name}-")
         + f"{source}-{grouping.name}{REPARTITION_SUFFIX}": grouping.partitions
         for grouping in agent.referenced_objects.groupings
-        for source in runtime.graph.get_connections(agent).reads
+        for source in runtime.graph.get_agent_topics_and_tables(agent).reads
     }
 
 
-_OPERATIONS = frozenset({KeyLayout.SETS, KeyLayout.WINDOWED_SETS})
+_OPERATIONS = frozenset({StoreKeyLayout.SETS, StoreKeyLayout.WINDOWED_SETS})
 
 
 class _TopologyBuilder:
     """Builds the `Topology` of one application."""
 
-    def __init__(self, runtime: Components) -> None:
+    def __init__(self, runtime: EngineComponents) -> None:
         self._runtime = runtime
         self._app: Any = runtime.app
         self._sources = runtime.state_registry.list_state_sources()
@@ -275,7 +278,7 @@ class _TopologyBuilder:
         self._sinks: dict[str, SinkNode] = {}
 
     def build(self) -> Topology:
-        sources = self._runtime.graph.map_table_sources()
+        sources = self._runtime.graph.map_tables_to_input_topics()
         self._runtime.topic_creator.infer_partition_counts(self._sources, sources)
         tables = [self._add_table(source) for source in self._sources]
         agents = [self._add_agent(agent) for agent in self._app.agents.values()]
@@ -368,7 +371,7 @@ class _TopologyBuilder:
 
     def _add_agent(self, agent: Any) -> AgentNode:
         node = f"agent:{agent.name}"
-        connections = self._runtime.graph.get_connections(agent)
+        connections = self._runtime.graph.get_agent_topics_and_tables(agent)
         for name in connections.reads:
             self._edges.add(
                 TopologyEdge(self._add_topic(name, TopicRole.SOURCE), node, EdgeKind.READS)
@@ -456,7 +459,7 @@ async def warn_of_orphaned_records(context: WorkerContext, clients: KafkaClients
     if not others:
         return
     # Topics of other applications have no offset of this group.
-    committed = await clients.read_offsets(others, OffsetStability.LATEST)
+    committed = await clients.read_offsets(others, OffsetReadConsistency.LATEST)
     positions = {each: int(at.offset) for each, at in committed.items() if at.offset is not None}
     if not positions:
         return
@@ -491,7 +494,7 @@ def may_be_internal_topic(topic: str, own: str) -> bool:
     return topic.startswith(own) and (is_between or "." in topic[len(own) :])
 
 
-def find_orphaned_topics(runtime: Components, topics: Iterable[str]) -> frozenset[str]:
+def find_orphaned_topics(runtime: EngineComponents, topics: Iterable[str]) -> frozenset[str]:
     """Return the internal topics among ``topics`` that the application does not read."""
     topology, own = describe_topology(runtime), f"{runtime.app.conf.id}-"
     if topology.notes:  # some topics are known only when agents run
@@ -503,7 +506,7 @@ def find_orphaned_topics(runtime: Components, topics: Iterable[str]) -> frozense
 
 
 def find_blocked_input_topics(
-    runtime: Components, impossible: Mapping[str, NameRefused]
+    runtime: EngineComponents, impossible: Mapping[str, NameRefused]
 ) -> frozenset[str]:
     """Return the input topics of agents that cannot run. An agent cannot run if it needs a topic
     with an invalid name.

@@ -1,4 +1,7 @@
-"""Reads the dead letters of all versions; see `clients.upgrade_lineage` for the rules."""
+"""Reads the dead letters of all versions of an application during an upgrade.
+
+`clients.upgrade_lineage` has the rules.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ from onceflow.engine.clients.upgrade_lineage import (
     ObsoleteDeadLetters,
     find_former_versions,
     iter_retired_dead_letters,
-    select_inheritable_records,
+    select_records_kept_after_retirement,
 )
 from onceflow.engine.clients.upgrade_metadata import MetadataRecords, find_manifest
 from onceflow.engine.clients.upgrade_role import UpgradeState, find_version_info
@@ -38,7 +41,7 @@ MetadataReader: TypeAlias = Callable[[str], Awaitable[MetadataRecords]]
 """A function that reads a version's metadata records; empty if its topic is missing."""
 
 
-class LineageVersion(NamedTuple):
+class AppVersionHistoryEntry(NamedTuple):
     """An application version that is or was active. ``metadata`` is empty if the version's topics
     were deleted.
     """
@@ -67,7 +70,7 @@ def _read_to_end(
         return {each: reader.position(each) for each in starts}
 
 
-def get_former_versions(metadata: MetadataRecords) -> dict[str, AgentNames]:
+def get_previously_active_versions(metadata: MetadataRecords) -> dict[str, AgentNames]:
     """Return the formerly active versions according to a version's metadata records."""
     info, former = find_version_info(metadata), find_former_versions(metadata)
     if info.after:  # Release c43723ae records only the direct predecessor.
@@ -75,32 +78,36 @@ def get_former_versions(metadata: MetadataRecords) -> dict[str, AgentNames]:
     return former
 
 
-def load_lineage(context: WorkerContext, metadata: MetadataRecords) -> None:
+def load_version_history(context: WorkerContext, metadata: MetadataRecords) -> None:
     """Load the list of formerly active versions from this version's metadata records. Call it
     before the role in those records takes effect.
     """
     app, lineage = context.app, context.upgrade.lineage
     lineage.set_identity(str(app.conf.id), app.agents, metadata)
-    lineage.add_former_versions(get_former_versions(metadata) | lineage.former)
+    lineage.add_former_versions(get_previously_active_versions(metadata) | lineage.former)
 
 
-async def read_version_lineage(
+async def read_version_history(
     read: MetadataReader, version: str, metadata: MetadataRecords, renamed: AgentNames
-) -> dict[str, LineageVersion]:
-    """Return a version and all that were active before it, the most recent ones first.
+) -> dict[str, AppVersionHistoryEntry]:
+    """Return an application version and all versions that were active before it.
 
-    ``renamed`` maps that version's agent names to the caller's, where they differ.
+    The most recent version comes first. ``renamed`` maps the agent names of ``version`` to the
+    caller's agent names, for the agents that were renamed.
     """
-    found = {version: LineageVersion(_add_unrenamed_agents(renamed, metadata), metadata)}
+    found = {version: AppVersionHistoryEntry(_add_unrenamed_agents(renamed, metadata), metadata)}
     waiting = [version]
     while waiting:
         later = found[waiting.pop(0)]
-        info, former = find_version_info(later.metadata), get_former_versions(later.metadata)
+        info, former = (
+            find_version_info(later.metadata),
+            get_previously_active_versions(later.metadata),
+        )
         for name in [each for each in former if each not in found]:
             agents = {old: later.agents.get(new, new) for old, new in former[name].items()}
             if not agents.keys() - info.renamed.values():  # Its other agents are unknown.
                 agents = {old: new for old, new in later.agents.items() if old != new} | agents
-            found[name] = LineageVersion(agents, await read(name))
+            found[name] = AppVersionHistoryEntry(agents, await read(name))
             waiting.append(name)
     return found
 
@@ -131,18 +138,22 @@ class DeadLetterReader:
         starts = {each: known.get(each, LOG_START) for each in partitions}
         found: list[DeadLetterLocation] = []
 
-        def take(run: RecordRun) -> None:
+        def collect_dead_letters(run: RecordRun) -> None:
             found.extend(iter_agent_dead_letters(self.version, topic.topic_id, run))
 
         if await admin.fetch_end_offsets(starts) != starts:
-            self._positions = await asyncio.to_thread(_read_to_end, self._clients, starts, take)
+            self._positions = await asyncio.to_thread(
+                _read_to_end, self._clients, starts, collect_dead_letters
+            )
             self._queue_id = topic.topic_id
         return sorted(found, key=lambda each: each.place)
 
 
-class SkippedRecordTracker:
-    """Tracks the records that active versions dead-lettered, which a standby must skip. The result
-    is stored in `UpgradeState.left_out`.
+class StandbySkippedRecordTracker:
+    """Tracks the records that a standby version must skip during an upgrade.
+
+    These are the records that an active version dead-lettered. They are stored in
+    `UpgradeState.left_out`.
     """
 
     def __init__(self, clients: KafkaClients, upgrade: UpgradeState) -> None:
@@ -160,30 +171,33 @@ class SkippedRecordTracker:
         """
 
     async def refresh(self, other: str, other_metadata: MetadataRecords) -> None:
-        """Read the active version's new dead letters; initially also its predecessors'.
+        """Read the new dead letters of the active version.
 
-        Call it after reading that version's offsets, and after setting `UpgradeState.names`.
+        The first call also reads the dead letters of that version's predecessors.
+
+        Call this method after reading the active version's offsets, and after setting
+        `UpgradeState.names`.
 
         Raises:
             Unreachable: Kafka does not answer; the next call repeats the work.
         """
         agents = _add_unrenamed_agents(self._upgrade.names, other_metadata)
-        loaded = other, agents, get_former_versions(other_metadata)
+        loaded = other, agents, get_previously_active_versions(other_metadata)
         if self._active is None or loaded != self._loaded:
             self._active, self._loaded = (
-                await self._load_former_versions(other, other_metadata),
+                await self._read_inactive_version_dead_letters(other, other_metadata),
                 loaded,
             )
         new = await self._active.read_new_dead_letters()
         self._failures += new
-        permanent = {**self._inherited, **select_inheritable_records(other_metadata)}
+        permanent = {**self._inherited, **select_records_kept_after_retirement(other_metadata)}
         if permanent != self._permanent_records:
             self._permanent_records, self._upgrade.left_out = permanent, {}
             new = [*self._failures, *iter_retired_dead_letters(permanent)]
         if new:
-            self._mark_skipped(new, ObsoleteDeadLetters(permanent))
+            self._mark_records_to_skip(new, ObsoleteDeadLetters(permanent))
 
-    async def _load_former_versions(
+    async def _read_inactive_version_dead_letters(
         self, other: str, other_metadata: MetadataRecords
     ) -> DeadLetterReader:
         """Read the dead letters of all inactive versions. Return a reader for the active version's
@@ -191,19 +205,19 @@ class SkippedRecordTracker:
         """
         clients, upgrade = self._clients, self._upgrade
         read = partial(_read_version_metadata, clients)
-        relatives = await read_version_lineage(read, other, other_metadata, upgrade.names)
+        relatives = await read_version_history(read, other, other_metadata, upgrade.names)
         failures: list[DeadLetterLocation] = []
         inherited: dict[Partition, OffsetBackupRecord] = {}
         for name in [each for each in relatives if each != other]:
             failures += await DeadLetterReader(clients, name).read_new_dead_letters()
-            inherited |= select_inheritable_records(relatives[name].metadata)
+            inherited |= select_records_kept_after_retirement(relatives[name].metadata)
         if len(relatives) > 1:  # One of them may have been retired since its metadata was read.
-            inherited |= select_inheritable_records(await read(other))
+            inherited |= select_records_kept_after_retirement(await read(other))
         upgrade.lineage.add_former_versions({name: each.agents for name, each in relatives.items()})
         self._failures, self._inherited, self._permanent_records = failures, inherited, None
         return DeadLetterReader(clients, other)
 
-    def _mark_skipped(
+    def _mark_records_to_skip(
         self, failures: Iterable[DeadLetterLocation], obsolete: ObsoleteDeadLetters
     ) -> None:
         left_out, lineage = self._upgrade.left_out, self._upgrade.lineage

@@ -14,26 +14,26 @@ from onceflow.decisions.joins.stream_join import JoinInterval
 from onceflow.decisions.upgrade.manifest import TableDefinition
 from onceflow.decisions.upgrade.standby_planning import DataflowProcessor
 from onceflow.engine.serde.json_codec import is_json_serializer
-from onceflow.engine.stores.expiry import TimeSource
+from onceflow.engine.stores.expiry import ExpiryTimeSource
 from onceflow.engine.stores.stored_table import StoredTable
 from onceflow.engine.tables.aggregate import WindowedAggregate
-from onceflow.engine.tables.join_table import JoinTable
+from onceflow.engine.tables.join_table import StreamJoinBufferTable
 from onceflow.engine.tables.timers import DormantTimers, Timers
 from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.engine.topology.agent_inspection import find_reachable_objects, get_topic_names
 from onceflow.engine.topology.dataflow_graph import is_onceflow_function
-from onceflow.state.restore import KeyLayout
+from onceflow.state.restore import StoreKeyLayout
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.context import WorkerContext
-    from onceflow.engine.tables.state_registry import StateRegistry
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 _KINDS: Final = {
-    KeyLayout.PLAIN: "table",
-    KeyLayout.WINDOWED: "windows",
-    KeyLayout.SETS: "set",
-    KeyLayout.WINDOWED_SETS: "windowed set",
+    StoreKeyLayout.PLAIN: "table",
+    StoreKeyLayout.WINDOWED: "windows",
+    StoreKeyLayout.SETS: "set",
+    StoreKeyLayout.WINDOWED_SETS: "windowed set",
 }
 
 _FORMS: Final[tuple[tuple[type | tuple[type, ...], str], ...]] = (
@@ -46,7 +46,7 @@ _FORMS: Final[tuple[tuple[type | tuple[type, ...], str], ...]] = (
 
 
 def build_table_definitions(
-    context: WorkerContext, state: StateRegistry
+    context: WorkerContext, state: StatefulOperatorRegistry
 ) -> dict[str, TableDefinition]:
     """Return the definitions of all tables and aggregates, by name."""
     owners = _map_table_owners(context, state)
@@ -56,7 +56,7 @@ def build_table_definitions(
         name, owner = str(source.name), owners.get(source.name, "")
         if isinstance(source, WindowedAggregate):
             traits = _describe_aggregate(source)
-        elif owner in terms and source.layout is KeyLayout.PLAIN:
+        elif owner in terms and source.layout is StoreKeyLayout.PLAIN:
             traits = {"kind": "join state", "join": terms[owner]}
         else:
             traits = {
@@ -69,7 +69,7 @@ def build_table_definitions(
 
 
 def expand_renames(
-    renamed: Mapping[str, str], context: WorkerContext, state: StateRegistry
+    renamed: Mapping[str, str], context: WorkerContext, state: StatefulOperatorRegistry
 ) -> dict[str, str]:
     """Extend ``renamed`` with the internal tables of renamed tables and joins."""
     internal = {
@@ -80,8 +80,8 @@ def expand_renames(
     return internal | {**renamed}
 
 
-def _map_table_owners(context: WorkerContext, state: StateRegistry) -> dict[str, str]:
-    """Return the join or table that each internal table belongs to."""
+def _map_table_owners(context: WorkerContext, state: StatefulOperatorRegistry) -> dict[str, str]:
+    """Map each internal table to the join or table that owns it."""
     owners = {
         name: join.name
         for join in context.joins
@@ -105,14 +105,16 @@ def _get_topic_label(topic: str, context: WorkerContext) -> str:
 def _describe_table_kind(table: StoredTable, context: WorkerContext) -> dict[str, str]:
     if isinstance(table, Timers):
         return {
-            "kind": "wall-clock timers" if table.kind.time_source is TimeSource.WALL else "timers"
+            "kind": "wall-clock timers"
+            if table.kind.time_source is ExpiryTimeSource.WALL
+            else "timers"
         }
     if isinstance(table, VersionedTable):
         return {"kind": "versioned"}
     if (window_type := table.kind.window_type).name:
         return {"kind": window_type.name, **window_type.manifest_traits()}
     match table.grace:
-        case JoinInterval(first_ms, last_ms) if isinstance(table, JoinTable):
+        case JoinInterval(first_ms, last_ms) if isinstance(table, StreamJoinBufferTable):
             labels = [
                 f"{_get_topic_label(topic, context)} ({'/'.join(played)})"
                 for topic, played in table.sides.items()
@@ -132,7 +134,7 @@ def _describe_table_types(table: StoredTable, context: WorkerContext) -> dict[st
     """Describe a table's key and value types, serializers and source topics. The fields of a class
     are not part of the description.
     """
-    if isinstance(table, DormantTimers | JoinTable):
+    if isinstance(table, DormantTimers | StreamJoinBufferTable):
         return {}
     followed = sorted(_get_topic_label(topic, context) for topic in table.materialized_topics)
     traits = {
@@ -174,7 +176,7 @@ def _describe_aggregate(aggregate: WindowedAggregate) -> dict[str, str]:
 
 
 def build_dataflow_processors(
-    context: WorkerContext, state: StateRegistry, graph: DataflowGraph
+    context: WorkerContext, state: StatefulOperatorRegistry, graph: DataflowGraph
 ) -> list[DataflowProcessor]:
     """Return the agents, callbacks and joins of an application."""
     owners = _map_table_owners(context, state)
@@ -200,9 +202,9 @@ def build_dataflow_processors(
 
 
 def _build_agent_processor(
-    name: str, agent: Any, state: StateRegistry, graph: DataflowGraph
+    name: str, agent: Any, state: StatefulOperatorRegistry, graph: DataflowGraph
 ) -> DataflowProcessor:
-    named, sources = graph.get_connections(agent), state.list_state_sources()
+    named, sources = graph.get_agent_topics_and_tables(agent), state.list_state_sources()
     reached = [] if is_onceflow_function(agent.fun) else graph.reachable_by_agent[name]
     used = {id(each) for each in (*named.tables, *(sources if reached is None else reached))}
     sends = frozenset(named.sends) | _get_topic_names(reached or ())
@@ -223,13 +225,13 @@ def _build_agent_processor(
 
 
 def _build_callback_processors(
-    state: StateRegistry, graph: DataflowGraph
+    state: StatefulOperatorRegistry, graph: DataflowGraph
 ) -> Iterator[DataflowProcessor]:
     """Yield a processor for each table or aggregate that emits results or late records itself."""
     for source in state.list_state_sources():
         own, used, reached = frozenset({str(source.name)}), list[Any](), list[Any]()
         if isinstance(source, StoredTable) and not is_onceflow_function(source.callback_function):
-            used = graph.find_callback_tables(source)
+            used = graph.find_tables_used_by_callback(source)
             reached = (
                 find_reachable_objects(source.callback_function, state.list_state_sources()) or []
             )

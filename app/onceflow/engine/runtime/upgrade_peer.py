@@ -1,4 +1,7 @@
-"""Reads the other version's progress in an upgrade, for a draining or standby version."""
+"""Reads how far the other application version has progressed during an upgrade.
+
+A version needs this information while it is draining or is a standby.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +17,12 @@ from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.clients.upgrade_role import (
     find_version_info,
     find_worker_reports,
-    map_renamed_names,
+    map_renamed_tables_and_agents,
     merge_closed_windows,
 )
-from onceflow.engine.runtime.upgrade_dead_letters import SkippedRecordTracker
+from onceflow.engine.runtime.upgrade_dead_letters import StandbySkippedRecordTracker
 from onceflow.ids import Offset, Partition, TaskId
-from onceflow.kafka.offsets import CommittedOffsetReader, OffsetAndMetadata, OffsetStability
+from onceflow.kafka.offsets import CommittedOffsetReader, OffsetAndMetadata, OffsetReadConsistency
 from onceflow.limits import OFFSETS_S_MAX
 
 if TYPE_CHECKING:
@@ -30,9 +33,9 @@ if TYPE_CHECKING:
     from onceflow.engine.intake.record_intake import RecordIntake
     from onceflow.engine.runtime.upgrade_planner import StandbyPlanner
     from onceflow.engine.stores.global_replica import GlobalReplicaManager
-    from onceflow.engine.tables.state_registry import StateRegistry
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager
-    from onceflow.engine.tasks.upgrade_table_copies import TableCopier
+    from onceflow.engine.tasks.upgrade_table_copies import UpgradeTableCopier
 
 
 class _PendingReadLimits(NamedTuple):
@@ -49,19 +52,19 @@ class PeerVersionTracker:
     """Updates `UpgradeState` from the other version's metadata records and committed offsets."""
 
     context: WorkerContext
-    state_registry: StateRegistry
+    state_registry: StatefulOperatorRegistry
     clients: KafkaClients
     topic_creator: TopicCreator
     offset_backup: OffsetBackup
     replicas: GlobalReplicaManager
     intake: RecordIntake
     tasks: TaskManager
-    copies: TableCopier
+    copies: UpgradeTableCopier
     planner: StandbyPlanner
 
     def __post_init__(self) -> None:
         self._upgrade = self.context.upgrade
-        self._skipped_records = SkippedRecordTracker(self.clients, self.context.upgrade)
+        self._skipped_records = StandbySkippedRecordTracker(self.clients, self.context.upgrade)
         self._offset_backup: OffsetBackup | None = None
         self._offsets: CommittedOffsetReader | None = None
         self._pending: _PendingReadLimits | None = None
@@ -77,7 +80,7 @@ class PeerVersionTracker:
     def load_renames(self, other_metadata: MetadataRecords) -> None:
         """Find out which tables and agents have another name in the other version."""
         own_id, upgrade = str(self.context.app.conf.id), self._upgrade
-        upgrade.names = map_renamed_names(
+        upgrade.names = map_renamed_tables_and_agents(
             find_version_info(other_metadata), own_id, upgrade.version_info
         )
 
@@ -91,8 +94,9 @@ class PeerVersionTracker:
     async def refresh(self, role: UpgradeRole, other_metadata: MetadataRecords) -> None:
         """Update the plan, positions and read limits for a role before it takes effect.
 
-        ``other_metadata`` must have been read before this call: the windows that they report as
-        closed then belong to records below the offsets that are read here.
+        ``other_metadata`` must be read before this call, which reads the other version's offsets.
+        Every window that the metadata reports as closed was then closed by a record before those
+        offsets.
 
         Raises:
             ConfigError: this version cannot have correct state.
@@ -109,7 +113,7 @@ class PeerVersionTracker:
         starts = await self._fetch_log_starts()
         self.planner.update_plan(role, self.offset_backup.cached_records, other_metadata, topics)
         upgrade.active_positions = starts | {
-            partition: _build_active_position(at, other_metadata, partition)
+            partition: _build_active_version_position(at, other_metadata, partition)
             for partition, at in committed.items()
             if at.offset is not None
         }
@@ -131,7 +135,7 @@ class PeerVersionTracker:
         if self._offsets is None:
             self._offsets = self.clients.factories.offsets(self.clients.config)
         found = await self._offsets.fetch_committed(
-            other, sorted(requested), OffsetStability.LATEST, OFFSETS_S_MAX
+            other, sorted(requested), OffsetReadConsistency.LATEST, OFFSETS_S_MAX
         )
         read = {partition.topic for partition, at in found.items() if at.offset is not None}
         return {each: at for each, at in found.items() if each.topic in read or not read}
@@ -165,8 +169,10 @@ class PeerVersionTracker:
                 self._pending, self._upgrade.limits = None, pending.limits
 
     def _list_shared_changelogs(self) -> list[Partition]:
-        """Return the active version's changelog partitions for the copied tables that this
-        standby's agents read.
+        """Return the changelog partitions that must be copied before this standby reads on.
+
+        They are the active version's changelogs of the copied tables that the standby's agents
+        read.
         """
         plan, tasks = self._upgrade.plan, self.tasks.open
         global_tables = {
@@ -186,7 +192,7 @@ class PeerVersionTracker:
             self._offsets.close()
 
 
-def _build_active_position(
+def _build_active_version_position(
     at: OffsetAndMetadata, metadata: MetadataRecords, partition: Partition
 ) -> ActiveVersionPosition:
     marker, backup = parse_marker(at.metadata), metadata.get(partition)

@@ -1,4 +1,7 @@
-"""Keeps a worker's manifest and `StandbyPlan` consistent with the other version's."""
+"""Plans which tables a standby version copies from the active version, and which it computes.
+
+It keeps this worker's manifest and `StandbyPlan` consistent with the other version.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +42,7 @@ from onceflow.settings import SilentCalls
 if TYPE_CHECKING:
     from onceflow.engine.clients.context import WorkerContext
     from onceflow.engine.clients.topic_creation import TopicCreator
-    from onceflow.engine.tables.state_registry import StateRegistry
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 
@@ -51,7 +54,7 @@ class StandbyPlanner:
     def __init__(
         self,
         context: WorkerContext,
-        state_registry: StateRegistry,
+        state_registry: StatefulOperatorRegistry,
         graph: DataflowGraph,
         topic_creator: TopicCreator,
     ) -> None:
@@ -77,8 +80,8 @@ class StandbyPlanner:
     ) -> None:
         """Decide how this version treats the state of its predecessor.
 
-        The settings decide until the version has been active. From then on the stored manifest
-        does, because a rollback must not copy a rebuilt table back.
+        Until this version first becomes active, the settings make this decision. After that, the
+        stored manifest makes it, because a rollback must not copy a rebuilt table back.
 
         Args:
             role: this version's role.
@@ -110,7 +113,7 @@ class StandbyPlanner:
         self._check_changelogs_not_shared(after, predecessor_metadata)
         if manifest.carries_state:
             if settings.upgrade_from:
-                self._check_no_late_rebuild(manifest)
+                self._check_no_rebuild_after_activation(manifest)
             self.update_manifest()
             self._inherit_partition_counts(
                 self._build_version_pair(role.other, predecessor_metadata)
@@ -131,7 +134,7 @@ class StandbyPlanner:
                 "tables are carried by their own names. See app/docs/blue-green.md."
             )
 
-    def _check_no_late_rebuild(self, manifest: Manifest) -> None:
+    def _check_no_rebuild_after_activation(self, manifest: Manifest) -> None:
         """Reject tables added to ``rebuild=`` after this version has been active."""
         if added := sorted({*self._resolve_rebuild_setting()} - {*manifest.rebuild}):
             raise ConfigError(
@@ -161,7 +164,9 @@ class StandbyPlanner:
         may have changed those counts.
         """
         predecessor = pairing.active
-        rebuilt = set(self._upgrade.manifest.rebuild) & self._graph.map_table_sources().keys()
+        rebuilt = (
+            set(self._upgrade.manifest.rebuild) & self._graph.map_tables_to_input_topics().keys()
+        )
         counts = {
             f"{self._app_id}-{name}": count
             for name, count in predecessor.repartition_counts.items()
@@ -191,7 +196,10 @@ class StandbyPlanner:
         )
 
     def _get_peer_manifest(self, other: str, metadata: MetadataRecords) -> Manifest:
-        """Return the other version's manifest; for an earlier release, infer it from its topics."""
+        """Return the manifest of the other application version.
+
+        If that version runs an earlier onceflow release, the manifest is inferred from its topics.
+        """
         manifest = find_manifest(metadata)
         if manifest is not None:
             return manifest

@@ -1,4 +1,6 @@
-"""Keeps a version that `onceflow upgrade finish` has removed from starting again.
+"""Prevents a retired application version from starting again.
+
+A version is retired once `onceflow upgrade finish` has removed it.
 
 Without its topics and offsets, it would look like a new application, and would repeat the output
 of the whole input next to the active version.

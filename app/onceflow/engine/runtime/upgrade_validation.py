@@ -6,7 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from onceflow.engine.clients.offset_backup import OffsetBackup
-from onceflow.engine.stores.expiry import TimeSource
+from onceflow.engine.stores.expiry import ExpiryTimeSource
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import fetch_next_timestamps
@@ -16,11 +16,13 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.context import WorkerContext
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.topic_creation import TopicCreator
-    from onceflow.engine.tables.state_registry import StateRegistry
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 
-def check_no_wall_timers(context: WorkerContext, state_registry: StateRegistry, other: str) -> None:
+def check_no_wall_timers(
+    context: WorkerContext, state_registry: StatefulOperatorRegistry, other: str
+) -> None:
     """Reject wall-clock timers that a new version would have to compute from the input.
 
     Raises:
@@ -28,8 +30,8 @@ def check_no_wall_timers(context: WorkerContext, state_registry: StateRegistry, 
     """
     by_wall = [
         each.name
-        for each in context.exclude_frozen_tables(state_registry.list_tables())
-        if each.kind.time_source is TimeSource.WALL and each.closes_windows()
+        for each in context.exclude_read_only_tables(state_registry.list_tables())
+        if each.kind.time_source is ExpiryTimeSource.WALL and each.closes_windows()
     ]
     if by_wall:
         raise ConfigError(
@@ -42,7 +44,7 @@ def check_no_wall_timers(context: WorkerContext, state_registry: StateRegistry, 
 
 async def check_no_input_before_rescale(
     context: WorkerContext,
-    state_registry: StateRegistry,
+    state_registry: StatefulOperatorRegistry,
     graph: DataflowGraph,
     clients: KafkaClients,
     topic_creator: TopicCreator,
@@ -61,11 +63,11 @@ async def check_no_input_before_rescale(
         return
     tables = [
         each
-        for each in context.exclude_frozen_tables(state_registry.list_tables())
+        for each in context.exclude_read_only_tables(state_registry.list_tables())
         if not each.is_global
     ]
     feeding = context.partition_counts.keys() & frozenset().union(
-        *map(graph.get_feeding_topics, tables)
+        *map(graph.get_topics_that_update_table, tables)
     )
     rescaled = {**rescale.earlier, **rescale.topics}
     old = [

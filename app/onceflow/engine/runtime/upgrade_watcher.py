@@ -24,8 +24,8 @@ from onceflow.engine.clients.context import offset_backup_topic_name
 from onceflow.engine.clients.upgrade_metadata import find_manifest
 from onceflow.engine.clients.upgrade_role import AppVersionInfo, find_role, find_version_info
 from onceflow.engine.clients.upgrade_role_writer import acquire_role_writer, write_roles
-from onceflow.engine.execution.input_partition import HoldReason
-from onceflow.engine.runtime.upgrade_dead_letters import load_lineage
+from onceflow.engine.execution.input_partition import DeliveryWaitReason
+from onceflow.engine.runtime.upgrade_dead_letters import load_version_history
 from onceflow.engine.runtime.upgrade_manifest import expand_renames
 from onceflow.engine.runtime.upgrade_peer import PeerVersionTracker
 from onceflow.engine.runtime.upgrade_planner import StandbyPlanner
@@ -52,11 +52,11 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.upgrade_metadata import MetadataRecords
     from onceflow.engine.commit.epoch_driver import EpochDriver
     from onceflow.engine.delivery.outbox_sinks import OutboxSinks
-    from onceflow.engine.execution.epoch_inbox import EpochInbox
-    from onceflow.engine.execution.gate import Gate
+    from onceflow.engine.execution.epoch_inbox import CommitEventInbox
+    from onceflow.engine.execution.gate import RecordDeliveryGate
     from onceflow.engine.intake.record_intake import RecordIntake
-    from onceflow.engine.output.sender import Sender
-    from onceflow.engine.tables.state_registry import StateRegistry
+    from onceflow.engine.output.sender import OutputRecordSender
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 log = EventLogger(__name__)
@@ -103,15 +103,15 @@ class UpgradeRoleWatcher:
     """Reads the role of the application, and prepares the worker for each new one."""
 
     context: WorkerContext
-    state_registry: StateRegistry
+    state_registry: StatefulOperatorRegistry
     graph: DataflowGraph
     clients: KafkaClients
     topic_creator: TopicCreator
     offset_backup: OffsetBackup
     key_quoting: KeyQuotingResolver
-    gate: Gate
-    inbox: EpochInbox
-    sender: Sender
+    gate: RecordDeliveryGate
+    inbox: CommitEventInbox
+    sender: OutputRecordSender
     intake: RecordIntake
     outbox_sinks: OutboxSinks
     get_epochs: Callable[[], EpochDriver]
@@ -143,7 +143,7 @@ class UpgradeRoleWatcher:
         if backup.topic in found:
             metadata = await backup.read_stable_metadata()
             if after or find_role(metadata).other:
-                metadata = await self._retry_while_pending(backup.read_metadata)
+                metadata = await self._retry_while_offsets_pending(backup.read_metadata)
             # Otherwise there is only one version, which need not wait: its claim aborts the open
             # transactions of dead workers, and the role is read again after the claim.
             check_not_retired(str(self.context.app.conf.id), metadata)
@@ -158,7 +158,7 @@ class UpgradeRoleWatcher:
             role, info = UpgradeRole(UpgradeStage.SHADOW, after), AppVersionInfo(after)
         renamed = self._parse_renamed_setting() or info.renamed
         upgrade.version_info = AppVersionInfo(
-            info.after, frozenset(self.graph.get_sent_topics()), renamed
+            info.after, frozenset(self.graph.get_all_output_topics()), renamed
         )
         is_successor = role.stage in SHADOW_STAGES and role.other == info.after
         peer_metadata = await self._read_peer_metadata(role)
@@ -166,17 +166,20 @@ class UpgradeRoleWatcher:
         if is_first_start:
             self.key_quoting.inherit_format(peer_metadata)
         self.planner.init_manifest(role, metadata, peer_metadata if is_successor else None)
-        load_lineage(self.context, metadata)
+        load_version_history(self.context, metadata)
         self._set_latest_role(role)
         upgrade.adopt_latest_role()
 
     async def _read_peer_metadata(self, role: UpgradeRole) -> MetadataRecords:
-        """Return the other version's metadata records; an active version can do without them."""
+        """Return the metadata records of the other application version.
+
+        An active version does not depend on these records.
+        """
         if not role.other:
             return {}
         backup = self.peer.get_offset_backup(role.other)
         if role.stage is not UpgradeStage.ACTIVE:
-            return await self._retry_while_pending(backup.read_metadata)
+            return await self._retry_while_offsets_pending(backup.read_metadata)
         with suppress(ConfigError):
             if await self.clients.admin.describe_topics([backup.topic]):
                 return await backup.read_stable_metadata()
@@ -241,9 +244,9 @@ class UpgradeRoleWatcher:
             except OnceflowError as error:
                 self.context.transient_errors.record_or_raise(error)
 
-    async def prepare_claim(self) -> None:
-        """Prepare to take over partitions. Processing then waits until the upgrade role has been
-        read again, after the partitions are claimed.
+    async def prepare_partition_takeover(self) -> None:
+        """Prepare to take over partitions. After the takeover, the upgrade role is read again. No
+        records are processed until then.
 
         Raises:
             ConfigError: the application has a role and may not write its offset backup, or its
@@ -263,7 +266,9 @@ class UpgradeRoleWatcher:
         self.planner.update_manifest()
         self.peer.reset_read_limits()
         if upgrade.latest_role.stage is not UpgradeStage.ACTIVE:
-            await self._retry_while_pending(self.poll_role)  # The takeover depends on the plan.
+            await self._retry_while_offsets_pending(
+                self.poll_role
+            )  # The takeover depends on the plan.
         former = upgrade.version_info.after or get_original_app_id(str(self.context.app.conf.id))
         if former and not self.offset_backup.known_topics:
             if upgrade.is_shadow:
@@ -277,20 +282,24 @@ class UpgradeRoleWatcher:
                 former,
             )
         if has_backup:
-            self.inbox.spawn(self._verify_role_after_claim(self._claims))
+            self.inbox.spawn(self._verify_role_after_takeover(self._claims))
 
-    async def _verify_role_after_claim(self, claim: int) -> None:
-        """Read the role once the claim is committed, then let processing resume."""
+    async def _verify_role_after_takeover(self, claim: int) -> None:
+        """Read the upgrade role once the takeover is committed, and then resume processing."""
         await self.get_epochs().ready.wait()
-        await self._retry_while_pending(lambda: self.clients.retry_transient(self.poll_role))
+        await self._retry_while_offsets_pending(
+            lambda: self.clients.retry_transient_errors(self.poll_role)
+        )
         if claim == self._claims:
             self._upgrade.is_role_verified = True
-            self.intake.deliver_held_partitions(HoldReason.OTHER_VERSION)
+            self.intake.deliver_waiting_records(DeliveryWaitReason.OTHER_VERSION)
             self.gate.progress.set()
 
-    async def _retry_while_pending(self, request: Callable[[], Awaitable[T]]) -> T:
-        """Retry a read that a dead worker's open transaction blocks. The read succeeds once that
-        transaction times out.
+    async def _retry_while_offsets_pending(self, request: Callable[[], Awaitable[T]]) -> T:
+        """Retry a read for as long as an open transaction blocks it.
+
+        If the transaction belongs to a dead worker, the read succeeds once the transaction times
+        out.
         """
         while True:
             try:
@@ -347,7 +356,7 @@ class UpgradeRoleWatcher:
         if is_moved:
             metadata = await self.offset_backup.read_metadata()
             check_not_retired(str(self.context.app.conf.id), metadata)
-            load_lineage(self.context, metadata)
+            load_version_history(self.context, metadata)
             role = max(role, find_role(metadata), key=lambda each: each.number)
         is_planning = is_assigned and role.stage is not UpgradeStage.ACTIVE
         if is_planning and (is_moved or role.stage is not UpgradeStage.DRAINING):
@@ -359,7 +368,7 @@ class UpgradeRoleWatcher:
         if role.stage is UpgradeStage.READY:
             upgrade.ready_limits = internal_ends
         if role.stage in SHADOW_STAGES:
-            self.intake.deliver_held_partitions(HoldReason.OTHER_VERSION)
+            self.intake.deliver_waiting_records(DeliveryWaitReason.OTHER_VERSION)
             self.gate.progress.set()
         if upgrade.role.stage is UpgradeStage.DRAINING:
             if env.monotonic() - self._changed_s > CUTOVER_S_MAX * 1.5:
@@ -376,7 +385,7 @@ class UpgradeRoleWatcher:
         return await self.clients.admin.fetch_end_offsets(sorted(fetched)) if fetched else {}
 
     async def _check_sink_delivery(self) -> None:
-        """Find out whether the sinks have all rows of the epochs that are committed by now."""
+        """Check whether the sinks have received the rows of all committed epochs."""
         upgrade = self._upgrade
         outputs = upgrade.outputs_while_draining
         is_delivered = not self.get_epochs().two_phase.in_doubt and all(

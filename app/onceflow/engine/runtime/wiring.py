@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable
 
 from faust.types import AppT
 
-from onceflow.decisions.commit.effects import BeginTakeover
+from onceflow.decisions.commit.effects import BeginPartitionTakeover
 from onceflow.decisions.error_policy import FailurePolicy
 from onceflow.engine.clients.components import ComponentRegistry
 from onceflow.engine.clients.concurrency import run_concurrently
@@ -23,18 +23,18 @@ from onceflow.engine.commit.epoch_driver import EpochDriver
 from onceflow.engine.commit.membership import GroupMembership
 from onceflow.engine.commit.open_epoch import OpenEpoch
 from onceflow.engine.commit.replay_checkpointer import ReplayCheckpointer
-from onceflow.engine.commit.takeover import TakeoverDriver
-from onceflow.engine.commit.transaction_jobs import TransactionJobs
+from onceflow.engine.commit.takeover import PartitionTakeoverDriver
+from onceflow.engine.commit.transaction_jobs import KafkaTransactionRunner
 from onceflow.engine.commit.unassigned_sends import UnassignedSendCommitter
 from onceflow.engine.commit.upgrade_listener import StandbyEpochListener
-from onceflow.engine.delivery.branch_resolution import BranchResolver
+from onceflow.engine.delivery.branch_resolution import InDoubtTransactionResolver
 from onceflow.engine.delivery.coordinator_reports import CoordinatorEpochReporter
 from onceflow.engine.delivery.outbox_sinks import OutboxSinks
 from onceflow.engine.delivery.participants import TwoPhaseSinkSet
 from onceflow.engine.delivery.two_phase import TwoPhaseCommitter
-from onceflow.engine.event_time.punctuation import Punctuator
-from onceflow.engine.execution.epoch_inbox import EpochInbox, EpochListener
-from onceflow.engine.execution.gate import Gate
+from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
+from onceflow.engine.execution.epoch_inbox import CommitEventInbox, EpochListener
+from onceflow.engine.execution.gate import RecordDeliveryGate
 from onceflow.engine.execution.tracing import RecordTracerHolder
 from onceflow.engine.failures.dead_letters import DeadLetterWriter
 from onceflow.engine.failures.failure_handler import FailureHandler, resolve_failure_options
@@ -43,30 +43,30 @@ from onceflow.engine.failures.txn_error_attribution import TransactionErrorHandl
 from onceflow.engine.intake.async_io import AsyncCallManager
 from onceflow.engine.intake.record_intake import RecordIntake
 from onceflow.engine.intake.topic_registry import TopicRegistry
-from onceflow.engine.output.sender import Sender
+from onceflow.engine.output.sender import OutputRecordSender
 from onceflow.engine.runtime.app_id_conflict import AppIdConflictDetector
 from onceflow.engine.runtime.fatal_error import exit_on_fatal_error
 from onceflow.engine.runtime.query_proof_partition import ProbePartitionSelector
-from onceflow.engine.runtime.topic_watcher import TopicWatcher
+from onceflow.engine.runtime.topic_watcher import TopicChangeWatcher
 from onceflow.engine.runtime.upgrade_peer import PeerVersionTracker
 from onceflow.engine.runtime.upgrade_planner import StandbyPlanner
 from onceflow.engine.runtime.upgrade_watcher import UpgradeRoleWatcher
 from onceflow.engine.stores.global_replica import GlobalReplicaManager
 from onceflow.engine.stores.store_manager import StoreManager
-from onceflow.engine.tables.state_registry import StateRegistry
+from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 from onceflow.engine.tasks.task_manager import TaskManager
-from onceflow.engine.tasks.upgrade_table_copies import TableCopier
+from onceflow.engine.tasks.upgrade_table_copies import UpgradeTableCopier
 from onceflow.engine.topology.dataflow_graph import DataflowGraph
 from onceflow.environment import env
-from onceflow.ids import AttemptId, new_incarnation
+from onceflow.ids import AttemptId, new_worker_instance_id
 from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLogger, rename_incarnation
+from onceflow.observe.logs import EventLogger, replace_logged_incarnation_id
 from onceflow.settings import Settings
 
 log = EventLogger(__name__)
 
 
-class Components:
+class EngineComponents:
     """The connected components of one app's engine in this process."""
 
     def __init__(
@@ -78,12 +78,12 @@ class Components:
     ) -> None:
         """Create the components; ``replication_factor`` resolves a topic's declared factor."""
         self.app = app
-        self.state_registry = StateRegistry(app)
+        self.state_registry = StatefulOperatorRegistry(app)
         self.topic_registry = TopicRegistry()
         self.context = WorkerContext(
             app=app,
             settings=settings,
-            incarnation=new_incarnation(env.token_bytes),
+            incarnation=new_worker_instance_id(env.token_bytes),
             changelog_topics=self.state_registry.list_changelog_topics,
             schema_topics=self.topic_registry.schema_topics,
             exit_with_error=lambda error, code: exit_on_fatal_error(
@@ -140,14 +140,14 @@ class Components:
     def _create_processing_components(self) -> None:
         """Create the components that agents use: the gate, the sender and the stores."""
         context, clients = self.context, self.clients
-        self.gate = Gate(AttemptId(0, 0))
+        self.gate = RecordDeliveryGate(AttemptId(0, 0))
         self.tracing = RecordTracerHolder(app=self.app, gate=self.gate)
-        self.inbox = EpochInbox(
+        self.inbox = CommitEventInbox(
             gate=self.gate,
             fail=context.fail,
             on_send_rejected=lambda error: self.epochs.on_send_rejected(error),  # noqa: PLW0108
         )
-        self.sender = Sender(
+        self.sender = OutputRecordSender(
             gate=self.gate,
             plain=clients.get_plain_producer,
             topic_creator=self.topic_creator,
@@ -167,7 +167,7 @@ class Components:
         self.replicas = GlobalReplicaManager(stores=self.stores, clients=clients, fail=context.fail)
 
     def _create_input_components(self) -> None:
-        """Create the intake and the handling of failed records."""
+        """Create the components that queue polled records and handle failed records."""
         context = self.context
         sends, policy = (
             RejectedSendTracker(),
@@ -232,7 +232,7 @@ class Components:
             replicas=self.replicas,
             progress=self.intake.progress,
         )
-        self.punctuator = Punctuator(
+        self.punctuator = DueCallbackPunctuator(
             context=context,
             state=state_registry,
             gate=self.gate,
@@ -258,7 +258,7 @@ class Components:
             offset_backup=self.offset_backup,
             tasks=self.tasks,
         )
-        self.copies = TableCopier(
+        self.copies = UpgradeTableCopier(
             context=context,
             state_registry=state_registry,
             clients=clients,
@@ -279,7 +279,7 @@ class Components:
         self.outbox_sinks = OutboxSinks(
             context=context, clients=clients, inbox=self.inbox, sender=self.sender
         )
-        self.branches = BranchResolver(
+        self.branches = InDoubtTransactionResolver(
             context=context,
             clients=clients,
             inbox=self.inbox,
@@ -341,7 +341,7 @@ class Components:
             offset_backup=self.offset_backup,
             membership=self.membership,
         )
-        self.topic_watcher = TopicWatcher(
+        self.topic_watcher = TopicChangeWatcher(
             context=context,
             state_registry=state_registry,
             clients=clients,
@@ -358,7 +358,7 @@ class Components:
                 self.topic_watcher.check_all(), self.conflict_detector.wait_until_no_conflict()
             ),
             self.replay_checkpointer.enable_history,
-            self.upgrade_watcher.prepare_claim,
+            self.upgrade_watcher.prepare_partition_takeover,
         ]
 
     def get_epochs(self) -> EpochDriver:
@@ -394,7 +394,7 @@ class Components:
             tasks=self.tasks,
             copier=self.copies,
         )
-        transactions = TransactionJobs(
+        transactions = KafkaTransactionRunner(
             context=context,
             state_registry=state_registry,
             clients=clients,
@@ -469,9 +469,9 @@ class Components:
             listeners=listeners,
         )
 
-    def _create_takeover(self, effect: BeginTakeover) -> TakeoverDriver:
+    def _create_takeover(self, effect: BeginPartitionTakeover) -> PartitionTakeoverDriver:
         """Create the driver of one takeover."""
-        return TakeoverDriver(
+        return PartitionTakeoverDriver(
             context=self.context,
             state_registry=self.state_registry,
             topic_registry=self.topic_registry,
@@ -489,9 +489,9 @@ class Components:
         resources that are named after the old id.
         """
         context = self.context
-        previous, context.incarnation = context.incarnation, new_incarnation(env.token_bytes)
+        previous, context.incarnation = context.incarnation, new_worker_instance_id(env.token_bytes)
         context.former_incarnations |= {previous}
-        rename_incarnation(previous, context.incarnation)
+        replace_logged_incarnation_id(previous, context.incarnation)
         log.warning(
             LogEvent.INCARNATION_REPLACED,
             previous=previous,

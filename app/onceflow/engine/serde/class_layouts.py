@@ -1,9 +1,10 @@
 """Reads and sets the attributes of objects without running the code of their classes.
 
-As with pickle, no constructor, validator, converter or serializer is called. A layout gives the
-state of an object as a dict. Fields have their attribute names. Other attributes begin with a dot,
-and the extra fields of a pydantic model with a plus sign, so that both can be distinguished from a
-field that the class no longer has.
+As with pickle, no constructor, validator, converter or serializer is called. An
+`InstanceStateAccessor` (called a *layout* in the code) returns the state of an object as a dict.
+Fields have their attribute names. Other attributes begin with a dot, and the extra fields of a
+pydantic model with a plus sign, so that both can be distinguished from a field that the class no
+longer has.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ _new: Any = object.__new__
 _set = object.__setattr__
 
 
-class LayoutField(NamedTuple):
+class ClassFieldDescription(NamedTuple):
     """A field of a class.
 
     Attributes:
@@ -57,7 +58,7 @@ class LayoutField(NamedTuple):
     is_required: bool = True
 
 
-class ClassLayout:
+class InstanceStateAccessor:
     """Reads and restores the attributes of a class that stores them in ``__dict__`` or in slots.
 
     Attributes:
@@ -68,7 +69,7 @@ class ClassLayout:
     derived: frozenset[str] = frozenset({"__faust"})
     has_extras = False
 
-    def __init__(self, cls: Any, fields: dict[str, LayoutField]) -> None:
+    def __init__(self, cls: Any, fields: dict[str, ClassFieldDescription]) -> None:
         self.cls = cls
         self.fields = fields
         self.has_dict = cls.__dictoffset__ != 0
@@ -121,7 +122,7 @@ class ClassLayout:
             if name not in self._skipped
         }
 
-    def get_detail(self, value: Any, state: dict[str, Any]) -> Any:
+    def get_extra_restore_data(self, value: Any, state: dict[str, Any]) -> Any:
         """Return the JSON data that `create_instance` needs besides the state, or None."""
         del value, state
 
@@ -139,7 +140,7 @@ class ClassLayout:
         return instance
 
 
-class _MsgspecStructLayout(ClassLayout):
+class _MsgspecStructStateAccessor(InstanceStateAccessor):
     """Reads and restores the fields of a msgspec struct. New instances are copied from a prototype,
     so that ``__post_init__`` does not run.
     """
@@ -162,7 +163,7 @@ def _do_nothing(_: Any) -> None:
     pass
 
 
-class _NamedTupleLayout(ClassLayout):
+class _NamedTupleStateAccessor(InstanceStateAccessor):
     is_restorable = True  # pyright: ignore[reportAssignmentType]
 
     def get_state(self, value: Any) -> dict[str, Any]:
@@ -173,7 +174,7 @@ class _NamedTupleLayout(ClassLayout):
         return tuple.__new__(self.cls, [state[name] for name in self.fields])
 
 
-class _FaustRecordLayout(ClassLayout):
+class _FaustRecordStateAccessor(InstanceStateAccessor):
     def get_state(self, value: Any) -> dict[str, Any]:
         # Faust converts nested models when they are first read.
         return self._prefix_non_fields(
@@ -186,12 +187,12 @@ class _FaustRecordLayout(ClassLayout):
         return instance
 
 
-class _PydanticLayout(ClassLayout):
+class _PydanticStateAccessor(InstanceStateAccessor):
     """Reads and restores the fields of a pydantic model. A bit mask records which fields were not
     set explicitly.
     """
 
-    def __init__(self, cls: Any, fields: dict[str, LayoutField]) -> None:
+    def __init__(self, cls: Any, fields: dict[str, ClassFieldDescription]) -> None:
         super().__init__(cls, fields)
         computed = cls.model_computed_fields.items()
         self.derived = frozenset(field.alias or name for name, field in computed)
@@ -207,7 +208,7 @@ class _PydanticLayout(ClassLayout):
             found = found | {EXTRA + name: each for name, each in value.__pydantic_extra__.items()}
         return found | value.__pydantic_private__ if value.__pydantic_private__ else found
 
-    def get_detail(self, value: Any, state: dict[str, Any]) -> Any:
+    def get_extra_restore_data(self, value: Any, state: dict[str, Any]) -> Any:
         unset = self._public - value.__pydantic_fields_set__
         return sum(1 << at for at, name in enumerate(state) if name in unset) if unset else None
 
@@ -239,25 +240,27 @@ def declares_fields(cls: Any) -> bool:
 
 
 @cache
-def get_class_layout(cls: Any) -> ClassLayout:
+def get_instance_state_accessor(cls: Any) -> InstanceStateAccessor:
     """Return the object that reads and restores the attributes of a class's instances."""
     library = _detect_model_library(cls)
     if library is None:
-        return ClassLayout(cls, {})
+        return InstanceStateAccessor(cls, {})
     layout, fields_of = library
     return layout(cls, dict(fields_of(cls, resolve_annotations(cls))))
 
 
 @cache
-def _detect_model_library(cls: Any) -> tuple[type[ClassLayout], Callable[..., Any]] | None:
+def _detect_model_library(
+    cls: Any,
+) -> tuple[type[InstanceStateAccessor], Callable[..., Any]] | None:
     libraries = (
-        (is_pydantic_model(cls), _PydanticLayout, _iter_pydantic_fields),
-        (is_pydantic_v1(cls), ClassLayout, _iter_pydantic_v1_fields),
-        (issubclass(cls, Record), _FaustRecordLayout, _iter_record_fields),
-        (issubclass(cls, msgspec.Struct), _MsgspecStructLayout, _iter_struct_fields),
-        (dataclasses.is_dataclass(cls), ClassLayout, _iter_dataclass_fields),
-        (is_attrs(cls), ClassLayout, _iter_attrs_fields),
-        (is_named_tuple(cls), _NamedTupleLayout, _iter_named_tuple_fields),
+        (is_pydantic_model(cls), _PydanticStateAccessor, _iter_pydantic_fields),
+        (is_pydantic_v1(cls), InstanceStateAccessor, _iter_pydantic_v1_fields),
+        (issubclass(cls, Record), _FaustRecordStateAccessor, _iter_faust_record_fields),
+        (issubclass(cls, msgspec.Struct), _MsgspecStructStateAccessor, _iter_msgspec_struct_fields),
+        (dataclasses.is_dataclass(cls), InstanceStateAccessor, _iter_dataclass_fields),
+        (is_attrs(cls), InstanceStateAccessor, _iter_attrs_fields),
+        (is_named_tuple(cls), _NamedTupleStateAccessor, _iter_named_tuple_fields),
     )
     return next(((layout, fields) for is_its, layout, fields in libraries if is_its), None)
 
@@ -286,7 +289,7 @@ def _get_own_annotations(cls: Any) -> dict[str, Any]:
         return {}
 
 
-_Fields = Iterator[tuple[str, LayoutField]]
+_Fields = Iterator[tuple[str, ClassFieldDescription]]
 
 
 def _build_default_factory(
@@ -313,7 +316,7 @@ def _iter_pydantic_fields(cls: Any, annotations: dict[str, Any]) -> _Fields:
     for name, field in cls.model_fields.items():
         yield (
             name,
-            LayoutField(
+            ClassFieldDescription(
                 field.annotation, _get_pydantic_default(field), _get_pydantic_aliases(field)
             ),
         )
@@ -322,13 +325,13 @@ def _iter_pydantic_fields(cls: Any, annotations: dict[str, Any]) -> _Fields:
         missing = object()
         value = missing if is_undefined else private.default
         default = _build_default_factory(value, private.default_factory or missing, missing)
-        yield name, LayoutField(annotations.get(name, Any), default, is_required=False)
+        yield name, ClassFieldDescription(annotations.get(name, Any), default, is_required=False)
 
 
 def _iter_pydantic_v1_fields(cls: Any, annotations: dict[str, Any]) -> _Fields:
     for name, field in cls.__fields__.items():
         default = None if field.required else _build_default_factory(None, field.get_default, None)
-        yield name, LayoutField(annotations.get(name, Any), default, (field.alias,))
+        yield name, ClassFieldDescription(annotations.get(name, Any), default, (field.alias,))
 
 
 def _iter_dataclass_fields(cls: Any, annotations: dict[str, Any]) -> _Fields:
@@ -341,7 +344,10 @@ def _iter_dataclass_fields(cls: Any, annotations: dict[str, Any]) -> _Fields:
             default = _get_pydantic_default(of_pydantic[name])
             aliases = _get_pydantic_aliases(of_pydantic[name])
         if not _is_computed_field(cls, name):
-            yield name, LayoutField(annotations.get(name, Any), default, aliases, field.init)
+            yield (
+                name,
+                ClassFieldDescription(annotations.get(name, Any), default, aliases, field.init),
+            )
 
 
 def _is_computed_field(cls: Any, name: str) -> bool:
@@ -350,20 +356,23 @@ def _is_computed_field(cls: Any, name: str) -> bool:
     return hasattr(found, "__set__") and not isinstance(found, MemberDescriptorType)
 
 
-def _iter_struct_fields(cls: Any, annotations: dict[str, Any]) -> _Fields:
+def _iter_msgspec_struct_fields(cls: Any, annotations: dict[str, Any]) -> _Fields:
     names = cls.__struct_fields__
     defaults = dict(zip(names[::-1], cls.__struct_defaults__[::-1], strict=False))
     for name, alias in zip(names, cls.__struct_encode_fields__, strict=True):
         value: Any = defaults.get(name, msgspec.NODEFAULT)
         factory = value.factory if type(value).__name__ == "Factory" else msgspec.NODEFAULT
         default = _build_default_factory(value, factory, msgspec.NODEFAULT)
-        yield name, LayoutField(annotations.get(name, Any), default, (alias,))
+        yield name, ClassFieldDescription(annotations.get(name, Any), default, (alias,))
 
 
 def _iter_attrs_fields(cls: Any, annotations: dict[str, Any]) -> _Fields:
     for field in cls.__attrs_attrs__:
         annotation = annotations.get(field.name, field.type or Any)
-        yield field.name, LayoutField(annotation, _get_attrs_default(field), is_required=field.init)
+        yield (
+            field.name,
+            ClassFieldDescription(annotation, _get_attrs_default(field), is_required=field.init),
+        )
 
 
 def _get_attrs_default(field: Any) -> Callable[[dict[str, Any]], Any] | None:
@@ -381,16 +390,19 @@ def _get_attrs_default(field: Any) -> Callable[[dict[str, Any]], Any] | None:
     return default
 
 
-def _iter_record_fields(cls: Any, annotations: dict[str, Any]) -> _Fields:
+def _iter_faust_record_fields(cls: Any, annotations: dict[str, Any]) -> _Fields:
     options, missing = cls._options, object()
     for name, field in (options.descriptors or {}).items():
         default = _build_default_factory(options.defaults.get(name, missing), missing, missing)
         annotation = annotations.get(name, options.fields[name])
-        yield name, LayoutField(annotation, default, (field.output_name, field.input_name))
+        yield (
+            name,
+            ClassFieldDescription(annotation, default, (field.output_name, field.input_name)),
+        )
 
 
 def _iter_named_tuple_fields(cls: Any, annotations: dict[str, Any]) -> _Fields:
     missing = object()
     for name in cls._fields:
         default = _build_default_factory(cls._field_defaults.get(name, missing), missing, missing)
-        yield name, LayoutField(annotations.get(name, Any), default)
+        yield name, ClassFieldDescription(annotations.get(name, Any), default)

@@ -1,4 +1,4 @@
-"""The names by which table entries refer to classes.
+"""Maps classes to the names under which table entries store them, and back.
 
 A name is looked up among the classes that the program has loaded. Stored data never causes an
 import.

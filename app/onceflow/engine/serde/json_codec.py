@@ -25,12 +25,12 @@ from faust.utils.json import on_default
 from onceflow.columns.external_form import NATIVE_TYPES, PlainDataConverter, to_external
 from onceflow.columns.json_parsing import (
     FloatWithSourceDigits,
-    copy_to_exact_size,
+    copy_bytes_to_free_spare_buffer,
     encode_stdlib_json,
     parse_iso_time,
     read_json,
 )
-from onceflow.columns.model_decoding import to_stored_form
+from onceflow.columns.model_decoding import to_table_storage_form
 from onceflow.columns.scalar_conversion import to_builtin_scalar
 from onceflow.columns.type_inspection import CLASSES_CACHED_MAX, has_fields
 
@@ -38,8 +38,9 @@ JSON_OPTIONS = orjson.OPT_NON_STR_KEYS | orjson.OPT_UTC_Z
 """The options of Faust's own JSON codec, so that bytes are the same as stock Faust's."""
 
 _EXTERNAL_OPTIONS = JSON_OPTIONS | orjson.OPT_PASSTHROUGH_DATACLASS
-"""The orjson options for public output. Dataclasses go to the conversion function like other
-objects.
+"""The orjson options for JSON that other programs read.
+
+With these options, orjson passes dataclasses to the conversion function, as it does other objects.
 """
 
 _STRING_KEY_OPTIONS = _EXTERNAL_OPTIONS & ~orjson.OPT_NON_STR_KEYS
@@ -89,12 +90,16 @@ def _convert_like_faust(value: Any) -> Any:
     return value.total_seconds() if isinstance(value, timedelta) else on_default(value)
 
 
-_as_stored = partial(_convert_unknown_type, to_stored_form)
+_as_stored = partial(_convert_unknown_type, to_table_storage_form)
 _as_external = partial(_convert_unknown_type, to_external)
 
 
-def convert_with_external_form(form: PlainDataConverter, value: Any) -> Any:
-    """Convert a value that orjson does not support, such as bytes, using an external form."""
+def convert_unsupported_json_value(form: PlainDataConverter, value: Any) -> Any:
+    """Convert a value that orjson cannot encode, such as bytes.
+
+    The converter ``form`` is tried first. If it leaves the value unchanged, Faust's conversion is
+    used.
+    """
     found = form(value)
     return _convert_like_faust(value) if found is value else found
 
@@ -109,7 +114,7 @@ def write_json(value: Any, convert: Callable[[Any], Any] = _as_external) -> byte
         TypeError: JSON has no form for a part of the value.
     """
     try:
-        text = copy_to_exact_size(orjson.dumps(value, convert, _STRING_KEY_OPTIONS))
+        text = copy_bytes_to_free_spare_buffer(orjson.dumps(value, convert, _STRING_KEY_OPTIONS))
     except TypeError:
         text = _dump_with_fallback(value, convert, _EXTERNAL_OPTIONS)
     # orjson writes None, NaN and infinity alike as null. Counting is faster than `in` here.
@@ -120,20 +125,24 @@ def write_json(value: Any, convert: Callable[[Any], Any] = _as_external) -> byte
 
 
 def _count_none_members(value: Any) -> int:
-    """Count the None values in a dict. This is a cheap way to explain most nulls in its JSON."""
+    """Count the None values in a dict.
+
+    A null in the JSON may come from None or from NaN. This count is a cheap way to account for most
+    nulls.
+    """
     return (
         list(cast("dict[str, Any]", value).values()).count(None) if value.__class__ is dict else 0
     )
 
 
 def write_table_json(value: Any) -> bytes:
-    """Return the JSON of a table value, with objects in stored form and NaN as null."""
+    """Encode a table value as JSON. Objects use their stored form, and NaN becomes null."""
     return _dump_with_fallback(value, _as_stored, JSON_OPTIONS)
 
 
 def _dump_with_fallback(value: Any, convert: Callable[[Any], Any], options: int) -> bytes:
     try:
-        return copy_to_exact_size(orjson.dumps(value, convert, options))
+        return copy_bytes_to_free_spare_buffer(orjson.dumps(value, convert, options))
     except TypeError:
         # Integers beyond 64 bits, and lone surrogates.
         return encode_stdlib_json(_to_json_types(value, convert, options))
@@ -187,7 +196,7 @@ def _has_only_finite_floats(value: Any, convert: Callable[[Any], Any]) -> bool:
     return True
 
 
-class Json(faust_codecs.json):
+class LosslessJsonCodec(faust_codecs.json):
     """A lossless replacement for Faust's ``json`` codec."""
 
     def _loads(self, s: bytes) -> Any:
@@ -202,25 +211,25 @@ def is_json_serializer(serializer: Any) -> bool:
     if not serializer:
         return False
     codec: Any = faust_codecs.get_codec(serializer)
-    return type(codec) in (Json, faust_codecs.json) and not codec.children
+    return type(codec) in (LosslessJsonCodec, faust_codecs.json) and not codec.children
 
 
 def is_json_first_codec(serializer: Any) -> bool:
     """Return whether a serializer is Faust's JSON codec, alone or as in ``"json|binary"``."""
     return bool(serializer) and type(faust_codecs.get_codec(serializer)) in (
-        Json,
+        LosslessJsonCodec,
         faust_codecs.json,
     )
 
 
 def to_decimal(value: Any) -> Decimal:
-    """Convert a number to a Decimal with its written digits: 19.99, not 19.98999…."""
+    """Convert a number to a Decimal, keeping its digits as written: 19.99, not 19.98999…."""
     if isinstance(value, FloatWithSourceDigits):
         return Decimal(value.digits)
     return Decimal(repr(float(value)) if isinstance(value, float) else value)
 
 
-def model_options(model: Any) -> ModelOptions:
+def get_faust_model_options(model: Any) -> ModelOptions:
     """Return Faust's description of a model class, given the class or an instance."""
     return model._options  # noqa: SLF001 - Faust has no public accessor
 
@@ -262,7 +271,7 @@ def has_decimals(kind: Any) -> bool:
 def install_json_codec() -> None:
     """Install this codec and the time and decimal parsers in Faust and existing models."""
     if type(faust_codecs.codecs["json"]) is faust_codecs.json:
-        faust_codecs.codecs["json"] = Json()
+        faust_codecs.codecs["json"] = LosslessJsonCodec()
     fields.DecimalField.prepare_value = _prepare_decimal
     _FAUST_TYPING.str_to_decimal = _parse_nested_decimal
     if iso8601.parse is not parse_iso_time:
@@ -281,7 +290,7 @@ def _install_time_parser(model: type[Any]) -> None:
 
 
 def has_custom_decoding(record: type[Any]) -> bool:
-    """Return whether Faust inspects or renames the members of a dict before building a record."""
+    """Return whether Faust inspects or renames JSON members when it decodes a record class."""
     options = record._options  # noqa: SLF001 - Faust's description of the class
     return (
         options.polymorphic_fields
@@ -294,7 +303,7 @@ def _has_own_from_data(record: Any) -> bool:
     return record.from_data.__func__ is not Record.from_data.__func__
 
 
-def is_plain_record(record: type[Any]) -> bool:
+def is_record_without_conversions(record: type[Any]) -> bool:
     """Return whether a record class stores JSON members without any conversion."""
     options = record._options  # noqa: SLF001 - Faust's description of the class
     return not (
@@ -325,7 +334,7 @@ def is_direct_json_field(record: Any, name: str) -> bool:
     """Return whether a record field maps directly to a JSON member of the same name."""
     if not (isinstance(record, type) and issubclass(record, Record)) or has_custom_decoding(record):
         return False
-    options = model_options(record)
+    options = get_faust_model_options(record)
     field = options.descriptors.get(name)
     return (
         field is not None
@@ -337,10 +346,11 @@ def is_direct_json_field(record: Any, name: str) -> bool:
     )
 
 
-def get_passthrough_fields(record: type[Any]) -> list[str] | None:
-    """Return a Faust record's field names if decoded JSON can be used as its ``__dict__``.
+def get_unconverted_field_names(record: type[Any]) -> list[str] | None:
+    """Return a Faust record's field names, if its fields need no conversion after decoding.
 
-    Return None if Faust converts values of the class, or puts defaults in the place of null.
+    The decoded JSON can then be used directly as the record's ``__dict__``. Return None if Faust
+    converts values of the class, or replaces null with defaults.
     """
     options = record._options  # noqa: SLF001 - as above
     has_defaults = any(default is not None for default in options.defaults.values())
@@ -349,7 +359,7 @@ def get_passthrough_fields(record: type[Any]) -> list[str] | None:
 
 def _has_field_conversions(record: type[Any]) -> bool:
     fields = record._options.descriptors.values()  # noqa: SLF001 - as above
-    return not is_plain_record(record) or any(field._to_python for field in fields)  # noqa: SLF001
+    return not is_record_without_conversions(record) or any(field._to_python for field in fields)  # noqa: SLF001
 
 
 def build_record_factory(record: type[Any]) -> Callable[[dict[str, Any]], Any]:

@@ -1,11 +1,12 @@
-"""Patches that turn the JSON of a table entry into the state of its value.
+"""Patches that restore the details of a table value that its JSON omits.
 
-Other programs and earlier releases read the JSON. The state restores the exact value
-(see `object_state`). They are equal for most values, and a patch holds only the differences:
+A value has two representations. Other programs and earlier releases read its plain JSON. Its
+*state* is the data from which the exact value is restored (see `object_state`). The two are equal
+for most values, so a patch holds only the differences:
 
 - ``0``: the JSON is the state.
 - ``["=", scalar]``: the state is this scalar.
-- ``["t", name, detail, patch]``: the state is `TaggedState`.
+- ``["t", name, detail, patch]``: the state is `TypeTaggedValue`.
 - ``["l", [count, patch], ...]``: a list, with one patch for each run of items.
 - ``["d", step, ...]``: a dict. The steps go through the members of the JSON. A number skips that
   many, ``[count, patch]`` takes a run of them, ``[name, patch]`` takes one under another name, and
@@ -23,7 +24,7 @@ NO_PATCH: Final = 0
 
 
 @dataclass(slots=True)
-class TaggedState:
+class TypeTaggedValue:
     """A value's stored data, with a tag. The tag is needed if the declared type is not enough to
     restore the value.
 
@@ -38,11 +39,11 @@ class TaggedState:
     data: Any
 
 
-def compute_patch(part: Any, state: Any) -> Any:
+def compute_json_patch(part: Any, state: Any) -> Any:
     """Return the differences between a value's public JSON and its exact stored state."""
     cls = state.__class__
-    if cls is TaggedState:
-        return ["t", state.name, state.detail, compute_patch(part, state.data)]
+    if cls is TypeTaggedValue:
+        return ["t", state.name, state.detail, compute_json_patch(part, state.data)]
     if cls is dict:
         return _diff_dict(part, state)
     if cls is list:
@@ -55,7 +56,7 @@ def compute_patch(part: Any, state: Any) -> Any:
 def _diff_list(part: Any, state: list[Any]) -> Any:
     steps: list[Any] = []
     for item, member in zip(_iter_padded_items(part), state, strict=False):
-        _append_patch_step(steps, compute_patch(item, member))
+        _append_patch_step(steps, compute_json_patch(item, member))
     is_same = part.__class__ is list and _is_identity_patch(steps, len(part))
     return NO_PATCH if is_same else ["l", *steps]
 
@@ -70,13 +71,13 @@ def _diff_dict(part: Any, state: dict[str, Any]) -> Any:
         if place >= at:
             if place > at:
                 steps.append(place - at)
-            _append_patch_step(steps, compute_patch(members[place][1], member))
+            _append_patch_step(steps, compute_json_patch(members[place][1], member))
             at = place + 1
         elif at < len(members) and members[at][0] not in state:
-            steps.append([name, compute_patch(members[at][1], member)])
+            steps.append([name, compute_json_patch(members[at][1], member)])
             at += 1
         else:
-            steps.append({name: compute_patch(None, member)})
+            steps.append({name: compute_json_patch(None, member)})
     return (
         NO_PATCH
         if part.__class__ is dict and _is_identity_patch(steps, len(part))
@@ -112,18 +113,20 @@ def _list_members(part: Any) -> list[tuple[Any, Any]]:
     return [(None, item) for item in part] if part.__class__ is list else []
 
 
-def apply_patch(part: Any, patch: Any) -> Any:
-    """Apply a patch from `compute_patch` to a part of a JSON document, and return the state."""
+def apply_json_patch(part: Any, patch: Any) -> Any:
+    """Apply a patch from `compute_json_patch` to part of a JSON document, and return the state."""
     if patch == NO_PATCH:
         return part
     kind, *steps = patch
     if kind == "=":
         return steps[0]
     if kind == "t":
-        return TaggedState(steps[0], steps[1], apply_patch(part, steps[2]))
+        return TypeTaggedValue(steps[0], steps[1], apply_json_patch(part, steps[2]))
     if kind == "l":
         items = _iter_padded_items(part)
-        return [apply_patch(item, each) for count, each in steps for item in islice(items, count)]
+        return [
+            apply_json_patch(item, each) for count, each in steps for item in islice(items, count)
+        ]
     return dict(_apply_dict_patch(iter(_list_members(part)), steps))
 
 
@@ -134,10 +137,10 @@ def _apply_dict_patch(
         if step.__class__ is int:
             next(islice(members, step, step), None)
         elif step.__class__ is dict:
-            yield from ((name, apply_patch(None, each)) for name, each in step.items())
+            yield from ((name, apply_json_patch(None, each)) for name, each in step.items())
         elif step[0].__class__ is str:
-            yield step[0], apply_patch(next(members)[1], step[1])
+            yield step[0], apply_json_patch(next(members)[1], step[1])
         else:
             yield from (
-                (name, apply_patch(part, step[1])) for name, part in islice(members, step[0])
+                (name, apply_json_patch(part, step[1])) for name, part in islice(members, step[0])
             )

@@ -4,9 +4,10 @@ A topic without a key serializer has string keys. A key of another type is writt
 a JSON string without its quotes: a `UUID` and its text are the same bytes, as in Java's
 ``UUIDSerializer``. `clients.key_quoting` says which applications keep the quotes.
 
-A repartition topic has the schema of its source, but the keys that a function returned. They are
-read as the source's type if they are the exact form of such a key, and as text or JSON otherwise.
-If that would not restore the key, the record also carries it in a header.
+A repartition topic has the schema of its source, but the keys that a function returned. Such a key
+is decoded as the source's key type if its bytes are exactly how that type is encoded. Otherwise it
+is decoded as text or JSON. If neither would restore the key, the record also carries the key in a
+header.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from onceflow.columns.json_parsing import (
     read_json,
     read_json_keeping_digits,
 )
-from onceflow.columns.model_decoding import DataOrigin, ModelReader, has_fields
+from onceflow.columns.model_decoding import ModelDataOrigin, ModelReader, has_fields
 from onceflow.columns.scalar_conversion import to_builtin_scalar
 from onceflow.columns.type_inspection import is_named_tuple, is_pydantic_model
 from onceflow.engine.clients.context import get_context
@@ -63,8 +64,9 @@ be restored from the record's key bytes.
 """
 
 _INEXACT: Final = "?"
-"""The placeholder class name in a key header. It marks a key that its class cannot restore from
-JSON.
+"""A placeholder for the class name in a key header.
+
+It is used if the key's class cannot restore the key from JSON.
 """
 
 _JSON_STRING: Final = re.compile(rb'"(?:[^"\\]|\\.)*"')
@@ -82,7 +84,7 @@ def is_typed_key_without_serializer(registry: Any, kind: Any, serializer: Any) -
 def build_key_decoder(registry: Any, kind: Any, serializer: Any) -> Callable[[bytes | None], Any]:
     """Return a key decoder like Faust's that also supports classes of other libraries."""
     try:
-        model = get_model_reader(kind, DataOrigin.STORED)
+        model = get_model_reader(kind, ModelDataOrigin.STORED)
     except ConfigError as error:
         return partial(_raise_undecodable, str(error))  # A program may only write such keys.
     if model is None:
@@ -132,8 +134,9 @@ def _accept_write_only_fields(
 ) -> Callable[[bytes | None], Any]:
     """Wrap a decoder to accept members that a pydantic class writes but cannot read.
 
-    These members are the computed fields of a model that forbids extra fields, and the aliased
-    fields of a dataclass, which a key has under either name.
+    There are two kinds of such members. A model that forbids extra fields rejects its own computed
+    fields. And an aliased field of a dataclass may appear in a key under its name or under its
+    alias.
     """
     computed = _get_unreadable_computed_fields(kind)
     aliases: dict[str, set[str]] = {}
@@ -381,17 +384,17 @@ def build_key_header(topic: str, key: Any) -> tuple[str, bytes]:
         row = encode_typed_value((*cast("tuple[Any, ...]", key),))[
             0
         ]  # Its type hint has the types of the items.
-        name = name if _items_round_trip(row, key) else _INEXACT
+        name = name if _key_items_round_trip(row, key) else _INEXACT
     return KEY_HEADER, b"%b %b %b" % (topic.encode(), name.encode(), row)
 
 
-def _items_round_trip(row: bytes, key: Any) -> bool:
+def _key_items_round_trip(row: bytes, key: Any) -> bool:
     return has_type_hint(row) and (*decode_typed_value(row),) == key
 
 
 def _key_round_trips(key: Any, row: bytes) -> bool:
     try:
-        reader = get_model_reader(key.__class__, DataOrigin.STORED)
+        reader = get_model_reader(key.__class__, ModelDataOrigin.STORED)
         return reader is not None and _build_json_key_decoder(reader)(row) == key
     except (ConfigError, KeyDecodeError):
         return False
@@ -418,5 +421,5 @@ def decode_key_header(topic: str, header: bytes) -> Any:
     if is_named_tuple(found) and has_type_hint(row):
         return found._make(decode_typed_value(row))
     is_named = has_fields(found) or (isinstance(found, type) and issubclass(found, Enum))
-    reader = get_model_reader(found, DataOrigin.STORED) if is_named else None
+    reader = get_model_reader(found, ModelDataOrigin.STORED) if is_named else None
     return decode_typed_value(row) if reader is None else _build_json_key_decoder(reader)(row)

@@ -29,7 +29,7 @@ from onceflow.columns.scalar_conversion import to_builtin_scalar
 from onceflow.columns.type_inspection import get_field_values, has_fields
 from onceflow.engine.serde.json_codec import (
     format_json_key,
-    model_options,
+    get_faust_model_options,
     write_json,
     write_table_json,
 )
@@ -42,8 +42,10 @@ _ATOMS: Final = frozenset(
 """The scalar key classes, which have no components."""
 
 DIGITS_MAX: Final = 40
-"""The maximum digits before or after the point in a decimal key. Within this limit, equal keys such
-as 1.5 and 1.50 are recognized. SQL allows 38 digits in total.
+"""The maximum number of digits on each side of the point in a decimal key.
+
+Within this limit, equal keys such as 1.5 and 1.50 are recognized as equal. SQL allows 38 digits in
+total.
 """
 
 
@@ -56,7 +58,7 @@ def encode_key_json(key: Any) -> bytes:
     return exact if b"NaN" in exact or b"Infinity" in exact else text
 
 
-class _KeyFieldRules(NamedTuple):
+class _KeyFieldEqualityRules(NamedTuple):
     """Describes which fields of a class affect its equality and its JSON.
 
     Fields:
@@ -71,12 +73,14 @@ class _KeyFieldRules(NamedTuple):
 
 
 @cache
-def _get_field_rules(cls: Any) -> _KeyFieldRules | None:
+def _get_field_rules(cls: Any) -> _KeyFieldEqualityRules | None:
     """Return the rules of a class that is compared by fields; None for other classes."""
     if issubclass(cls, ModelT):
-        options = model_options(cls)
+        options = get_faust_model_options(cls)
         excluded = [name for name, field in options.descriptors.items() if field.exclude]
-        return _KeyFieldRules(hidden={name: options.defaults.get(name) for name in excluded})
+        return _KeyFieldEqualityRules(
+            hidden={name: options.defaults.get(name) for name in excluded}
+        )
     if not has_fields(cls) or hasattr(cls, "__json__") or cls.__eq__ is object.__eq__:
         return None
     if hasattr(cls, "model_validate_json"):
@@ -84,13 +88,15 @@ def _get_field_rules(cls: Any) -> _KeyFieldRules | None:
     if dataclasses.is_dataclass(cls):
         fields = dataclasses.fields(cls)
         hidden = [each for each in fields if each.compare and each.name.startswith("_")]
-        return _KeyFieldRules(
+        return _KeyFieldEqualityRules(
             frozenset(each.name for each in fields if not each.compare),
             {each.name: _get_field_default(each) for each in hidden},
         )
     if hasattr(cls, "__attrs_attrs__"):
-        return _KeyFieldRules(frozenset(each.name for each in cls.__attrs_attrs__ if not each.eq))
-    return _KeyFieldRules() if issubclass(cls, msgspec.Struct) else None
+        return _KeyFieldEqualityRules(
+            frozenset(each.name for each in cls.__attrs_attrs__ if not each.eq)
+        )
+    return _KeyFieldEqualityRules() if issubclass(cls, msgspec.Struct) else None
 
 
 def _get_field_default(field: dataclasses.Field[Any]) -> Any:
@@ -98,7 +104,7 @@ def _get_field_default(field: dataclasses.Field[Any]) -> Any:
     return field.default if factory is dataclasses.MISSING else factory()
 
 
-def _get_pydantic_rules(cls: Any) -> _KeyFieldRules:
+def _get_pydantic_rules(cls: Any) -> _KeyFieldEqualityRules:
     hidden = {name: field.default for name, field in cls.model_fields.items() if field.exclude}
     hidden |= {name: field.get_default() for name, field in cls.__private_attributes__.items()}
     decorators = cls.__pydantic_decorators__
@@ -106,12 +112,12 @@ def _get_pydantic_rules(cls: Any) -> _KeyFieldRules:
     has_serializers = bool(decorators.field_serializers or decorators.model_serializers) or any(
         hasattr(each, "when_used") for each in annotations
     )
-    return _KeyFieldRules(hidden=hidden, has_serializers=has_serializers)
+    return _KeyFieldEqualityRules(hidden=hidden, has_serializers=has_serializers)
 
 
 def _get_key_field_values(key: Any) -> dict[str, Any]:
     if isinstance(key, ModelT):
-        return {name: getattr(key, name) for name in model_options(key).fields}
+        return {name: getattr(key, name) for name in get_faust_model_options(key).fields}
     return get_field_values(key) or {}
 
 
@@ -130,7 +136,7 @@ def check_key_lossless(key: Any) -> None:
     elif isinstance(key, dict):
         parts = cast("dict[Any, Any]", key).values()
     elif (fields := _get_field_rules(cls)) is not None:
-        parts = _check_model_members(key, fields)
+        parts = _check_json_has_all_key_fields(key, fields)
     elif hasattr(key, "get_secret_value"):
         raise SerializationError(
             f"A key contains a {cls.__name__}, which is written as asterisks, so all such keys "
@@ -141,8 +147,11 @@ def check_key_lossless(key: Any) -> None:
             check_key_lossless(part)
 
 
-def _check_model_members(key: Any, fields: _KeyFieldRules) -> list[Any]:
-    """Check that JSON omits no field of a model; return the values that equality compares."""
+def _check_json_has_all_key_fields(key: Any, fields: _KeyFieldEqualityRules) -> list[Any]:
+    """Check that the JSON of a key omits none of the fields of the key's model.
+
+    Return the field values that the model's equality compares.
+    """
     members = _get_key_field_values(key)
     if hasattr(key, "model_validate_json") and any(
         map(_has_pydantic_base_with_fields, members.values())
@@ -161,7 +170,7 @@ def _has_pydantic_base_with_fields(part: Any) -> bool:
     return any(hasattr(base, "model_validate_json") and base.model_fields for base in bases)
 
 
-def _check_omitted_fields(key: Any, fields: _KeyFieldRules) -> None:
+def _check_omitted_fields(key: Any, fields: _KeyFieldEqualityRules) -> None:
     lost = [
         name
         for name, default in fields.hidden.items()
@@ -203,7 +212,7 @@ _SPELLING_COUNTS: Final[Mapping[type[Any], KeyEncodingCount]] = {
 
 
 def count_equal_key_encodings(key: Any) -> KeyEncodingCount:
-    """Return whether the keys equal to this key have one JSON encoding or several."""
+    """Return whether keys that equal ``key`` in Python can have different JSON encodings."""
     known = _SPELLING_COUNTS.get(key.__class__)
     if known is not None:
         return known
@@ -259,33 +268,35 @@ IGNORED: Final[Any] = object()
 """The placeholder for a field that its class's equality ignores."""
 
 
-class OrderedMembers(NamedTuple):
-    """An object whose JSON has its members in a fixed order."""
+class OrderedKeyMembers(NamedTuple):
+    """A part of a key that is encoded as a JSON object with a fixed member order."""
 
     named: Mapping[str, Any]
 
 
-class SetMembers(NamedTuple):
-    """The members of a set."""
+class SetKeyMembers(NamedTuple):
+    """A part of a key that is a set, so its members can be encoded in any order."""
 
     parts: list[Any]
 
 
-class LiteralJson(NamedTuple):
+class FixedJsonKeyPart(NamedTuple):
     """A part of a key that has exactly one JSON encoding."""
 
     text: bytes
 
 
 def get_key_structure(key: Any) -> Any:
-    """Break a key down into its JSON structure. The result is an `OrderedMembers`, `SetMembers`,
-    `LiteralJson`, dict, list or scalar.
+    """Break a key down into its JSON structure. The result is an `OrderedKeyMembers`,
+    `SetKeyMembers`, `FixedJsonKeyPart`, dict, list or scalar.
     """
-    if key is IGNORED or isinstance(key, OrderedMembers | SetMembers | LiteralJson | dict):
+    if key is IGNORED or isinstance(
+        key, OrderedKeyMembers | SetKeyMembers | FixedJsonKeyPart | dict
+    ):
         return key
     if isinstance(key, tuple | list | set | frozenset):
         parts = [*cast("Iterable[Any]", key)]
-        return parts if isinstance(key, tuple | list) else SetMembers(parts)
+        return parts if isinstance(key, tuple | list) else SetKeyMembers(parts)
     atom = key if isinstance(key, Enum) and not isinstance(key, int) else to_builtin_scalar(key)
     if atom.__class__ in _ATOMS and atom.__class__ is not bytes:
         return atom
@@ -294,12 +305,16 @@ def get_key_structure(key: Any) -> Any:
     return (
         get_key_structure(_match_key_part_to_json(key, read_json(text)))
         if is_model
-        else LiteralJson(text)
+        else FixedJsonKeyPart(text)
     )
 
 
-def to_written_form(key: Any) -> Any:
-    """Prepare a key for `get_key_structure`; Faust models use their external form."""
+def expand_faust_model_key(key: Any) -> Any:
+    """Prepare a key for `get_key_structure`.
+
+    A Faust model is replaced by the structure of the JSON that is written for it. Other keys are
+    returned unchanged.
+    """
     return (
         _match_key_part_to_json(key, read_json(write_json(key))) if isinstance(key, ModelT) else key
     )
@@ -317,9 +332,9 @@ def _match_key_part_to_json(key: Any, json_part: Any) -> Any:
             return (
                 [*map(_match_key_part_to_json, items, written)]
                 if len(items) == len(written)
-                else LiteralJson(text)
+                else FixedJsonKeyPart(text)
             )
-        return key if is_own and _has_several_encodings(key) else LiteralJson(text)
+        return key if is_own and _has_several_encodings(key) else FixedJsonKeyPart(text)
     members = {
         name: part for name, part in _get_key_field_values(key).items() if name not in fields.hidden
     }
@@ -328,7 +343,7 @@ def _match_key_part_to_json(key: Any, json_part: Any) -> Any:
     if not isinstance(json_part, dict):  # msgspec's array_like; a tag comes first
         parts = cast("list[Any]", json_part) if isinstance(json_part, list) else []
         tagged = [None] * (len(parts) - len(members)) + [*members.values()]
-        return [*map(_match_key_part_to_json, tagged, parts)] or LiteralJson(text)
+        return [*map(_match_key_part_to_json, tagged, parts)] or FixedJsonKeyPart(text)
     named: dict[str, Any] = {}
     for name, part in cast("dict[str, Any]", json_part).items():
         # A field may have an alias, and its library may write it in a way of its own.
@@ -338,10 +353,10 @@ def _match_key_part_to_json(key: Any, json_part: Any) -> Any:
             for each in names
         )
         named[name] = next(
-            (at for at in found if not isinstance(at, LiteralJson)),
-            LiteralJson(encode_key_json(part)),
+            (at for at in found if not isinstance(at, FixedJsonKeyPart)),
+            FixedJsonKeyPart(encode_key_json(part)),
         )
-    return OrderedMembers(named)
+    return OrderedKeyMembers(named)
 
 
 def _has_several_encodings(key: Any) -> bool:
@@ -359,17 +374,19 @@ def _is_json_encodable(part: Any) -> bool:
 def encode_canonical_key(key: Any) -> bytes:
     """Return JSON that is the same for all equal keys."""
     key = get_key_structure(key)
-    if isinstance(key, LiteralJson):
+    if isinstance(key, FixedJsonKeyPart):
         return key.text
-    if isinstance(key, OrderedMembers | dict):
-        named = key.named if isinstance(key, OrderedMembers) else cast("dict[Any, Any]", key)
+    if isinstance(key, OrderedKeyMembers | dict):
+        named = key.named if isinstance(key, OrderedKeyMembers) else cast("dict[Any, Any]", key)
         members = [
             b"%b:%b" % (encode_key_json(format_json_key(name)), encode_canonical_key(part))
             for name, part in named.items()
             if part is not IGNORED
         ]
-        return b"{%b}" % b",".join(members if isinstance(key, OrderedMembers) else sorted(members))
-    if isinstance(key, SetMembers):
+        return b"{%b}" % b",".join(
+            members if isinstance(key, OrderedKeyMembers) else sorted(members)
+        )
+    if isinstance(key, SetKeyMembers):
         return b"[%b]" % b",".join(sorted(map(encode_canonical_key, key.parts)))
     if isinstance(key, list):
         return b"[%b]" % b",".join(map(encode_canonical_key, cast("list[Any]", key)))
@@ -397,29 +414,29 @@ def _encode_canonical_number(number: float | Decimal) -> bytes:
     return f"{number:f}".rstrip("0").encode()
 
 
-def pack_key(key: Any) -> bytes:
+def serialize_key_structure(key: Any) -> bytes:
     """Serialize a key's structure, so that another process can search for equal keys."""
-    return encode_typed_value(_pack_structure(to_written_form(key)))[0]
+    return encode_typed_value(_pack_structure(expand_faust_model_key(key)))[0]
 
 
 def _pack_structure(key: Any) -> list[Any]:
     key = get_key_structure(key)
-    if isinstance(key, OrderedMembers | dict):
-        named = key.named if isinstance(key, OrderedMembers) else cast("dict[Any, Any]", key)
+    if isinstance(key, OrderedKeyMembers | dict):
+        named = key.named if isinstance(key, OrderedKeyMembers) else cast("dict[Any, Any]", key)
         parts = {format_json_key(name): _pack_structure(part) for name, part in named.items()}
-        return ["members" if isinstance(key, OrderedMembers) else "dict", parts]
-    if isinstance(key, SetMembers):
+        return ["members" if isinstance(key, OrderedKeyMembers) else "dict", parts]
+    if isinstance(key, SetKeyMembers):
         return ["set", [*map(_pack_structure, key.parts)]]
     if isinstance(key, list):
         return ["list", [*map(_pack_structure, cast("list[Any]", key))]]
-    if isinstance(key, LiteralJson):
+    if isinstance(key, FixedJsonKeyPart):
         return ["json", key.text.hex()]
     return ["ignored", None] if key is IGNORED else ["value", key]
 
 
-def unpack_key(row: bytes) -> Any:
-    """Decode the result of `pack_key`. The returned object has the same JSON encodings as the
-    original key.
+def deserialize_key_structure(row: bytes) -> Any:
+    """Decode the result of `serialize_key_structure`. The returned object has the same JSON
+    encodings as the original key.
     """
     return _unpack_structure(*decode_typed_value(row))
 
@@ -427,10 +444,10 @@ def unpack_key(row: bytes) -> Any:
 def _unpack_structure(kind: str, content: Any) -> Any:
     if kind in {"members", "dict"}:
         named = {name: _unpack_structure(*part) for name, part in content.items()}
-        return OrderedMembers(named) if kind == "members" else named
+        return OrderedKeyMembers(named) if kind == "members" else named
     if kind in {"list", "set"}:
         parts = [_unpack_structure(*part) for part in content]
-        return parts if kind == "list" else SetMembers(parts)
+        return parts if kind == "list" else SetKeyMembers(parts)
     if kind == "json":
-        return LiteralJson(bytes.fromhex(content))
+        return FixedJsonKeyPart(bytes.fromhex(content))
     return IGNORED if kind == "ignored" else content

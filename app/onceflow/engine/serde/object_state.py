@@ -3,9 +3,9 @@
 The state of a value consists of the types of JSON. It is independent of how the value's class
 presents itself to others, and restoring it runs no validator, converter or ``__post_init__``.
 
-A `TypeForm` stands for a declared type. A value of that type needs no further description, so its
-class can be renamed or moved. Every other value is `TaggedState` with the name of its class. Such a
-name is looked up among the classes that the program has loaded; nothing is imported.
+A `StateCodec` stands for a declared type. A value of that type needs no further description, so its
+class can be renamed or moved. Every other value is `TypeTaggedValue` with the name of its class.
+Such a name is looked up among the classes that the program has loaded; nothing is imported.
 
 Reading is lenient, because classes change and earlier releases checked nothing: data that does not
 fit its form is returned as it is.
@@ -36,7 +36,7 @@ from onceflow.columns.scalar_conversion import to_builtin_scalar
 from onceflow.columns.type_inspection import is_pydantic_model, is_typed_dict
 from onceflow.engine.serde.class_layouts import (
     declares_fields,
-    get_class_layout,
+    get_instance_state_accessor,
     resolve_annotations,
 )
 from onceflow.engine.serde.class_names import (
@@ -44,7 +44,7 @@ from onceflow.engine.serde.class_names import (
     register_class_name,
 )
 from onceflow.engine.serde.json_codec import format_json_key, write_table_json
-from onceflow.engine.serde.json_patches import TaggedState
+from onceflow.engine.serde.json_patches import TypeTaggedValue
 from onceflow.engine.serde.scalar_state import (
     SCALAR_CONVERTERS,
     is_restored_from_string,
@@ -79,7 +79,7 @@ class UnresolvedAnnotationError(ConfigError):
     """Raised if a stored entry depends on an annotation that cannot be evaluated."""
 
 
-class TypeForm:
+class StateCodec:
     """Converts values of a declared type to storable JSON data (state), and back. This base class
     handles `Any` and the JSON scalar types.
 
@@ -94,7 +94,7 @@ class TypeForm:
         self.cls = cls
 
     def write(self, value: Any) -> Any:
-        """Return the state of an object of `cls`."""
+        """Convert an instance of `cls` to storable JSON data."""
         return value
 
     def read(self, data: Any, detail: Any = None) -> Any:
@@ -106,11 +106,11 @@ class TypeForm:
             return {name: restore_from_state(each, ANY) for name, each in data.items()}
         return data
 
-    def form_for_class(self, cls: Any) -> TypeForm | None:
+    def form_for_class(self, cls: Any) -> StateCodec | None:
         """Return the converter for an undeclared class, or None if it cannot be restored."""
         return _get_class_form(cls) if _is_restorable_class(cls) else None
 
-    def inner_forms(self) -> Iterable[TypeForm]:
+    def inner_codecs(self) -> Iterable[StateCodec]:
         """Return the converters of this type's items or fields."""
         return ()
 
@@ -123,10 +123,10 @@ class TypeForm:
         return float(data.__class__ is self.cls)
 
 
-ANY: Final = TypeForm()
+ANY: Final = StateCodec()
 
 
-class _UnresolvedForm(TypeForm):
+class _UnresolvedTypeCodec(StateCodec):
     """Converts values whose annotation cannot be evaluated. Values other than None, int and bool
     are stored with their class name.
     """
@@ -146,7 +146,7 @@ class _UnresolvedForm(TypeForm):
         )
 
 
-def capture_state(value: Any, form: TypeForm) -> Any:
+def capture_state(value: Any, form: StateCodec) -> Any:
     """Convert a value to JSON data (its state) from which it can be restored exactly.
 
     Raises:
@@ -155,19 +155,21 @@ def capture_state(value: Any, form: TypeForm) -> Any:
     cls = value.__class__
     if cls in form.keeps:
         is_finite = cls is not float or math.isfinite(value)
-        return value if is_finite else TaggedState("float", None, str(value))
+        return value if is_finite else TypeTaggedValue("float", None, str(value))
     if cls is form.cls:
         state = form.write(value)
-        return state if state.__class__ not in form.keeps else TaggedState("", None, state)
+        return state if state.__class__ not in form.keeps else TypeTaggedValue("", None, state)
     if form is ANY and (cls is list or cls is dict):
         state = _get_class_form(cls).write(value)
         return (
-            state if state.__class__ is cls else TaggedState(cls.__name__, state.detail, state.data)
+            state
+            if state.__class__ is cls
+            else TypeTaggedValue(cls.__name__, state.detail, state.data)
         )
     return _capture_state_with_class_name(value, form)
 
 
-def _capture_state_with_class_name(value: Any, form: TypeForm) -> Any:
+def _capture_state_with_class_name(value: Any, form: StateCodec) -> Any:
     cls = value.__class__
     if cls is AttributeDict:
         return capture_state(dict(value), form)
@@ -177,16 +179,16 @@ def _capture_state_with_class_name(value: Any, form: TypeForm) -> Any:
         return capture_state(to_builtin_scalar(value), form)
     own = form.form_for_class(cls)
     if own is None:
-        if isinstance(form, UntypedForm):
+        if isinstance(form, UntypedValueCodec):
             return capture_state(_convert_to_plain_json_data(value), form)
         raise UnstorableError(value)
     name = cls.__name__ if _BUILT_IN.get(cls.__name__) is cls else register_class_name(cls)
     if _find_class(name, form) is not cls:
         raise UnstorableError(value)
     state = own.write(value)
-    if state.__class__ is TaggedState:
-        return TaggedState(name, state.detail, state.data)
-    return TaggedState(name, None, state)
+    if state.__class__ is TypeTaggedValue:
+        return TypeTaggedValue(name, state.detail, state.data)
+    return TypeTaggedValue(name, None, state)
 
 
 def _convert_to_plain_json_data(value: Any) -> Any:
@@ -197,7 +199,7 @@ def _convert_to_plain_json_data(value: Any) -> Any:
     return read_json(write_table_json(value)) if plain is value else plain
 
 
-def restore_from_state(state: Any, form: TypeForm) -> Any:
+def restore_from_state(state: Any, form: StateCodec) -> Any:
     """Restore a value from its state.
 
     Raises:
@@ -206,14 +208,14 @@ def restore_from_state(state: Any, form: TypeForm) -> Any:
     cls = state.__class__
     if cls in form.keeps:
         return state
-    if cls is not TaggedState:
+    if cls is not TypeTaggedValue:
         return form.read(state)
     if state.name:
         form = _resolve_tagged_form(state, form)
     return form.read(state.data, state.detail)
 
 
-def _resolve_tagged_form(state: TaggedState, form: TypeForm) -> TypeForm:
+def _resolve_tagged_form(state: TypeTaggedValue, form: StateCodec) -> StateCodec:
     cls = _find_class(state.name, form) or _find_renamed_class(state.data, form)
     found = None if cls is None else form if cls is form.cls else form.form_for_class(cls)
     if found is None:
@@ -230,13 +232,13 @@ def _wrap_inner_state(state: Any) -> Any:
     """Return the state of a wrapper object, such as an enum. A tag of the inner value is nested, so
     that it is not mistaken for the wrapper's tag.
     """
-    return TaggedState("", None, state) if state.__class__ is TaggedState else state
+    return TypeTaggedValue("", None, state) if state.__class__ is TypeTaggedValue else state
 
 
 # -- scalars --
 
 
-class _FloatForm(TypeForm):
+class _FloatCodec(StateCodec):
     def write(self, value: Any) -> Any:
         return value if math.isfinite(value) else str(value)
 
@@ -244,7 +246,7 @@ class _FloatForm(TypeForm):
         return float(data) if data.__class__ is str else super().read(data, detail)
 
 
-class _ScalarForm(TypeForm):
+class _ScalarCodec(StateCodec):
     """Converts objects that are stored as a single scalar, such as dates."""
 
     keeps = _NULL
@@ -270,7 +272,7 @@ class _ScalarForm(TypeForm):
         return float(self.read(data).__class__ is self.cls)
 
 
-class _WrapperForm(TypeForm):
+class _WrapperCodec(StateCodec):
     """Converts objects that wrap a single other value, such as enum members."""
 
     keeps = _NULL
@@ -294,13 +296,13 @@ class _WrapperForm(TypeForm):
         return float(self.read(data).__class__ is self.cls)
 
 
-def _build_scalar_subclass_form(cls: Any, base: Any) -> TypeForm:
+def _build_scalar_subclass_form(cls: Any, base: Any) -> StateCodec:
     def unwrap(value: Any) -> Any:
         if hasattr(value, "__dict__") and value.__dict__:
             raise UnstorableError(value)
         return Decimal(value) if base is Decimal else to_builtin_scalar(value)
 
-    return _WrapperForm(cls, unwrap, lambda inner: base.__new__(cls, inner))
+    return _WrapperCodec(cls, unwrap, lambda inner: base.__new__(cls, inner))
 
 
 # -- containers --
@@ -309,7 +311,7 @@ _SEQUENCES: Final = (list, tuple, set, frozenset, deque)
 _MAPPINGS: Final = (dict, OrderedDict, Counter, defaultdict)
 
 
-def _are_stored_unchanged(values: Iterable[Any], form: TypeForm) -> bool:
+def _are_stored_unchanged(values: Iterable[Any], form: StateCodec) -> bool:
     """Check quickly whether all values can be stored without conversion."""
     classes = {*map(type, values)}
     if float in classes:
@@ -317,16 +319,16 @@ def _are_stored_unchanged(values: Iterable[Any], form: TypeForm) -> bool:
     return classes <= form.keeps
 
 
-class SequenceForm(TypeForm):
+class SequenceCodec(StateCodec):
     """Converts a list, tuple, set or deque. ``first`` holds the converters of the leading items.
     ``rest`` converts all other items.
     """
 
-    def __init__(self, cls: Any, rest: TypeForm, first: tuple[TypeForm, ...] = ()) -> None:
+    def __init__(self, cls: Any, rest: StateCodec, first: tuple[StateCodec, ...] = ()) -> None:
         super().__init__(cls)
         self._first, self._rest = first, rest
 
-    def _convert_items(self, convert: Callable[[Any, TypeForm], Any], items: Any) -> list[Any]:
+    def _convert_items(self, convert: Callable[[Any, StateCodec], Any], items: Any) -> list[Any]:
         if not self._first and _are_stored_unchanged(items, self._rest):
             return [*items]
         return [*map(convert, items, chain(self._first, repeat(self._rest)))]
@@ -334,7 +336,7 @@ class SequenceForm(TypeForm):
     def write(self, value: Any) -> Any:
         state = self._convert_items(capture_state, value)
         is_bounded = self.cls is deque and value.maxlen is not None
-        return TaggedState("", value.maxlen, state) if is_bounded else state
+        return TypeTaggedValue("", value.maxlen, state) if is_bounded else state
 
     def read(self, data: Any, detail: Any = None) -> Any:
         if data.__class__ not in _SEQUENCES:
@@ -349,21 +351,21 @@ class SequenceForm(TypeForm):
         except TypeError:
             return items  # They are not hashable.
 
-    def form_for_class(self, cls: Any) -> TypeForm | None:
+    def form_for_class(self, cls: Any) -> StateCodec | None:
         return (
-            SequenceForm(cls, self._rest, self._first)
+            SequenceCodec(cls, self._rest, self._first)
             if cls in _SEQUENCES
             else super().form_for_class(cls)
         )
 
-    def inner_forms(self) -> Iterable[TypeForm]:
+    def inner_codecs(self) -> Iterable[StateCodec]:
         return (*self._first, self._rest)
 
     def score_data_match(self, data: Any) -> float:
         return float(data.__class__ in _SEQUENCES)
 
 
-class _MappingForm(TypeForm):
+class _MappingCodec(StateCodec):
     """Converts a dict or a `TypedDict` to storable data, and back.
 
     If the declared type cannot restore the keys from their text, a tag records how they were
@@ -372,11 +374,11 @@ class _MappingForm(TypeForm):
     """
 
     def __init__(
-        self, cls: Any, key: TypeForm, value: TypeForm, named: dict[str, TypeForm]
+        self, cls: Any, key: StateCodec, value: StateCodec, named: dict[str, StateCodec]
     ) -> None:
         super().__init__(cls)
         self._key, self._value, self.named = key, value, named
-        self._has_text_keys = key.cls in (None, str) and not isinstance(key, _UnionForm)
+        self._has_text_keys = key.cls in (None, str) and not isinstance(key, _UnionCodec)
 
     def write(self, value: Any) -> Any:
         if self._is_stored_unchanged(value):
@@ -394,7 +396,7 @@ class _MappingForm(TypeForm):
         if factory is not None and factory not in _ALL_FACTORIES.values():
             raise UnstorableError(factory)
         return (
-            TaggedState("", [keys, factory and factory.__name__], state)
+            TypeTaggedValue("", [keys, factory and factory.__name__], state)
             if keys or factory
             else state
         )
@@ -454,20 +456,20 @@ class _MappingForm(TypeForm):
             return defaultdict(given.default_factory if given.__class__ is cls else named, found)
         return found if cls is dict else cast("Callable[[dict[Any, Any]], object]", cls)(found)
 
-    def form_for_class(self, cls: Any) -> TypeForm | None:
+    def form_for_class(self, cls: Any) -> StateCodec | None:
         if cls in _MAPPINGS:
-            return _MappingForm(cls, self._key, self._value, self.named)
+            return _MappingCodec(cls, self._key, self._value, self.named)
         return super().form_for_class(cls)
 
-    def inner_forms(self) -> Iterable[TypeForm]:
+    def inner_codecs(self) -> Iterable[StateCodec]:
         return (self._key, self._value, *self.named.values())
 
     def score_data_match(self, data: Any) -> float:
         return 0.5 if data.__class__ in _MAPPINGS else 0.0
 
 
-class _UnionForm(TypeForm):
-    def __init__(self, options: list[TypeForm]) -> None:
+class _UnionCodec(StateCodec):
+    def __init__(self, options: list[StateCodec]) -> None:
         super().__init__()
         self._options = options
         self.keeps = _NULL | (_SCALARS & {*self.declared_classes()})
@@ -476,53 +478,53 @@ class _UnionForm(TypeForm):
         best = max(self._options, key=lambda option: option.score_data_match(data))
         return best.read(data, detail) if best.score_data_match(data) else super().read(data)
 
-    def form_for_class(self, cls: Any) -> TypeForm | None:
+    def form_for_class(self, cls: Any) -> StateCodec | None:
         exact = (each for each in self._options if each.cls is cls)
         bases = (each for each in self._options if each.cls in cls.__mro__)
         return next(exact, None) or next(bases, ANY).form_for_class(cls)
 
-    def inner_forms(self) -> Iterable[TypeForm]:
+    def inner_codecs(self) -> Iterable[StateCodec]:
         return self._options
 
     def declared_classes(self) -> list[Any]:
         return [cls for option in self._options for cls in option.declared_classes()]
 
 
-class UntypedForm(TypeForm):
-    """The values of a table without a declared type.
+class UntypedValueCodec(StateCodec):
+    """Converts the values of a table that has no declared value type.
 
     Only Faust's models and the classes that `typed_json` lists keep their class. Other objects are
     restored as plain JSON data.
     """
 
-    def form_for_class(self, cls: Any) -> TypeForm | None:
+    def form_for_class(self, cls: Any) -> StateCodec | None:
         if cls in _SEQUENCES:
-            return SequenceForm(cls, self)
+            return SequenceCodec(cls, self)
         if cls in _MAPPINGS:
-            return _MappingForm(cls, self, self, {})
+            return _MappingCodec(cls, self, self, {})
         is_kept = cls in (float, datetime, date, time, timedelta, Decimal, UUID, bytes)
         return _get_class_form(cls) if is_kept or issubclass(cls, Record) else None
 
 
-UNTYPED: Final = UntypedForm()
+UNTYPED: Final = UntypedValueCodec()
 
 
 # -- classes with fields --
 
 
-class _DictInsteadOfModelForm(_MappingForm):
+class _DictAsModelCodec(_MappingCodec):
     """Converts a dict that was assigned where a model class is declared."""
 
     def read(self, data: Any, detail: Any = None) -> Any:
         return AttributeDict(super().read(data, detail))
 
 
-class ModelForm(TypeForm):
+class ModelStateCodec(StateCodec):
     """Converts objects with fields or other attributes to storable data, and back."""
 
     def __init__(self, cls: Any, arguments: tuple[Any, ...] = ()) -> None:
         super().__init__(cls)
-        self.layout = get_class_layout(cls)
+        self.layout = get_instance_state_accessor(cls)
         self._variables = _bind_type_variables(cls, arguments)
         self._names = self.layout.fields.keys()
         self._is_root = is_pydantic_model(cls) and cls.__pydantic_root_model__
@@ -532,7 +534,7 @@ class ModelForm(TypeForm):
             add_dict_style_access(cls)
 
     @cached_property
-    def _forms(self) -> dict[str, TypeForm]:
+    def _forms(self) -> dict[str, StateCodec]:
         fields = self.layout.fields.items()
         return {
             name: _resolve_annotation_form(each.annotation, self._variables, ANY)
@@ -554,13 +556,15 @@ class ModelForm(TypeForm):
             form, cls = forms.get(name, ANY), member.__class__
             if cls not in form.keeps or cls is float:
                 state[name] = capture_state(member, form)
-        detail = layout.get_detail(value, state)
+        detail = layout.get_extra_restore_data(value, state)
         if self._is_root:
             is_bare = detail is None and len(state) == 1
             return (
-                _wrap_inner_state(state["root"]) if is_bare else TaggedState("", detail or 0, state)
+                _wrap_inner_state(state["root"])
+                if is_bare
+                else TypeTaggedValue("", detail or 0, state)
             )
-        return state if detail is None else TaggedState("", detail, state)
+        return state if detail is None else TypeTaggedValue("", detail, state)
 
     def read(self, data: Any, detail: Any = None) -> Any:
         if self._is_root and detail is None:
@@ -598,12 +602,12 @@ class ModelForm(TypeForm):
         tag = self.cls.__struct_config__.tag_field if issubclass(self.cls, msgspec.Struct) else ""
         return {*self._names, *aliases, *self.layout.derived, tag or ""}
 
-    def form_for_class(self, cls: Any) -> TypeForm | None:
+    def form_for_class(self, cls: Any) -> StateCodec | None:
         if cls is dict:
-            return _DictInsteadOfModelForm(dict, ANY, ANY, {})
+            return _DictAsModelCodec(dict, ANY, ANY, {})
         return _get_class_form(cls) if self.cls in cls.__mro__ else super().form_for_class(cls)
 
-    def inner_forms(self) -> Iterable[TypeForm]:
+    def inner_codecs(self) -> Iterable[StateCodec]:
         return self._forms.values()
 
     def score_data_match(self, data: Any) -> float:
@@ -630,14 +634,14 @@ _ABSTRACT: Final[dict[Any, Any]] = {
 _QUALIFIERS: Final = (typing.Annotated, typing.Final, typing.Required, typing.NotRequired)
 
 
-def get_value_form(annotation: Any) -> TypeForm:
+def get_state_codec(annotation: Any) -> StateCodec:
     """Return the converter for a table's `value_type`."""
     return _resolve_annotation_form(annotation, {}, UNTYPED)
 
 
 def _resolve_annotation_form(
-    annotation: Any, variables: dict[Any, Any], other: TypeForm
-) -> TypeForm:
+    annotation: Any, variables: dict[Any, Any], other: StateCodec
+) -> StateCodec:
     """Return the converter (form) for a type annotation.
 
     Args:
@@ -665,16 +669,16 @@ def _resolve_annotation_form(
             for each in kinds
             if each is not type(None)
         ]
-        return options[0] if len(options) == 1 else _UnionForm(options) if options else other
+        return options[0] if len(options) == 1 else _UnionCodec(options) if options else other
     if not isinstance(origin, type) or origin in (Any, object):
         is_unresolved = other is ANY and isinstance(annotation, str | typing.ForwardRef)
-        return _UnresolvedForm(annotation) if is_unresolved else other
+        return _UnresolvedTypeCodec(annotation) if is_unresolved else other
     return _resolve_generic_form(_ABSTRACT.get(origin, origin), arguments, variables, other)
 
 
 def _resolve_generic_form(
-    cls: Any, arguments: tuple[Any, ...], variables: dict[Any, Any], other: TypeForm
-) -> TypeForm:
+    cls: Any, arguments: tuple[Any, ...], variables: dict[Any, Any], other: StateCodec
+) -> StateCodec:
     if cls in _SEQUENCES or cls in _MAPPINGS:
         return _build_container_form(
             cls,
@@ -691,7 +695,7 @@ def _resolve_generic_form(
         )
     if other is UNTYPED and not _is_restorable_class(cls):
         return other
-    return ModelForm(cls, given) if given and declares_fields(cls) else _get_class_form(cls)
+    return ModelStateCodec(cls, given) if given and declares_fields(cls) else _get_class_form(cls)
 
 
 def _bind_type_variables(cls: Any, arguments: tuple[Any, ...]) -> dict[Any, Any]:
@@ -699,17 +703,17 @@ def _bind_type_variables(cls: Any, arguments: tuple[Any, ...]) -> dict[Any, Any]
 
 
 def _build_container_form(
-    cls: Any, forms: list[TypeForm], arguments: tuple[Any, ...], other: TypeForm
-) -> TypeForm:
+    cls: Any, forms: list[StateCodec], arguments: tuple[Any, ...], other: StateCodec
+) -> StateCodec:
     first, second, *_ = *forms, other, other
     if cls in _MAPPINGS:
-        return _MappingForm(cls, first, second, {})
+        return _MappingCodec(cls, first, second, {})
     is_positional = cls is tuple and ... not in arguments
-    return SequenceForm(cls, other, tuple(forms)) if is_positional else SequenceForm(cls, first)
+    return SequenceCodec(cls, other, tuple(forms)) if is_positional else SequenceCodec(cls, first)
 
 
-def _build_typed_dict_form(cls: Any, variables: dict[Any, Any], other: TypeForm) -> TypeForm:
-    made = _MappingForm(dict, other, other, {})
+def _build_typed_dict_form(cls: Any, variables: dict[Any, Any], other: StateCodec) -> StateCodec:
+    made = _MappingCodec(dict, other, other, {})
     inner = variables | {cls: made}
     made.named |= {
         name: _resolve_annotation_form(each, inner, other)
@@ -726,7 +730,7 @@ _BUILT_IN: Final[dict[str, Any]] = {
 
 @cache
 def _is_restorable_class(cls: Any) -> bool:
-    """Return whether a class can be restored without being the declared type."""
+    """Return whether instances of a class can be restored if the table does not declare it."""
     return (
         cls in _BUILT_IN.values()
         or issubclass(cls, (enum.Enum, *_BASES))
@@ -737,51 +741,51 @@ def _is_restorable_class(cls: Any) -> bool:
 
 
 @cache
-def _get_class_form(cls: Any) -> TypeForm:
+def _get_class_form(cls: Any) -> StateCodec:
     if cls in _SCALARS:
-        return _FloatForm(cls) if cls is float else TypeForm(cls)
+        return _FloatCodec(cls) if cls is float else StateCodec(cls)
     if cls in _SEQUENCES or cls in _MAPPINGS:
         return _resolve_generic_form(cls, (), {}, ANY)
     if cls in SCALAR_CONVERTERS:
-        return _ScalarForm(cls, *SCALAR_CONVERTERS[cls])
+        return _ScalarCodec(cls, *SCALAR_CONVERTERS[cls])
     if is_restored_from_string(cls):
         # `Path` makes objects of the platform's subclass.
         made = type(cls()) if cls.__name__ in ("Path", "PurePath") else cls
-        return _ScalarForm(made, str, made)
-    return _build_wrapper_form(cls) or ModelForm(cls)
+        return _ScalarCodec(made, str, made)
+    return _build_wrapper_form(cls) or ModelStateCodec(cls)
 
 
-def _build_wrapper_form(cls: Any) -> TypeForm | None:
+def _build_wrapper_form(cls: Any) -> StateCodec | None:
     if issubclass(cls, enum.Enum):
-        return _WrapperForm(cls, lambda member: member.value, cls)
+        return _WrapperCodec(cls, lambda member: member.value, cls)
     if is_secret_class(cls):
-        return _WrapperForm(cls, cls.get_secret_value, cls)
+        return _WrapperCodec(cls, cls.get_secret_value, cls)
     base = next((each for each in _BASES if issubclass(cls, each)), None)
     return None if base is None else _build_scalar_subclass_form(cls, base)
 
 
-def iter_nested_type_forms(form: TypeForm) -> Iterator[TypeForm]:
+def iter_nested_codecs(form: StateCodec) -> Iterator[StateCodec]:
     """Yield a converter and all converters nested in it. A recursive class appears once."""
     left, seen = [form], set[Any]()
     while left:
         each = left.pop()
-        identity = each.cls if isinstance(each, ModelForm) else id(each)
+        identity = each.cls if isinstance(each, ModelStateCodec) else id(each)
         if identity not in seen:
             seen.add(identity)
             yield each
-            left += each.inner_forms()
+            left += each.inner_codecs()
 
 
-def is_json_type(form: TypeForm) -> bool:
-    """Return whether a type names nothing but the types of JSON."""
-    return all(each.cls in (None, list, dict, *_SCALARS) for each in iter_nested_type_forms(form))
+def is_json_type(form: StateCodec) -> bool:
+    """Return whether a declared type consists only of JSON types."""
+    return all(each.cls in (None, list, dict, *_SCALARS) for each in iter_nested_codecs(form))
 
 
-def _find_class(name: str, form: TypeForm) -> Any:
+def _find_class(name: str, form: StateCodec) -> Any:
     return _BUILT_IN.get(name) or find_class_by_name(name, form.declared_classes())
 
 
-def _find_renamed_class(data: Any, form: TypeForm) -> Any:
+def _find_renamed_class(data: Any, form: StateCodec) -> Any:
     """Return the only declared class or subclass that has exactly the stored fields."""
     if data.__class__ is not dict:
         fitting = [

@@ -1,6 +1,7 @@
-"""Converts times, decimals, bytes and other single-scalar values to state and back.
+"""Converts values that are stored as one JSON scalar, such as times, decimals and bytes.
 
-The state usually equals the value's JSON in the entry, so it needs no patch.
+The stored scalar (the value's *state*) usually equals the value's plain JSON. The table entry then
+needs no patch; see `json_patches`.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ import msgspec
 
 from onceflow.columns.json_parsing import parse_iso_time
 from onceflow.engine.serde.class_layouts import declares_fields
-from onceflow.engine.serde.json_patches import TaggedState
+from onceflow.engine.serde.json_patches import TypeTaggedValue
 
 
 def get_zone_name(value: datetime | time) -> str | None:
@@ -37,7 +38,7 @@ def _write_time(value: datetime | time) -> Any:
     text, zone = value.isoformat(), get_zone_name(value)
     if text.endswith("+00:00") and value.utcoffset() == timedelta():
         text = text[:-6] + "Z"
-    return TaggedState("", [zone, value.fold], text) if zone or value.fold else text
+    return TypeTaggedValue("", [zone, value.fold], text) if zone or value.fold else text
 
 
 def _write_duration(value: timedelta) -> Any:

@@ -1,8 +1,8 @@
 """Serializes keys and values with Schema Registry formats: ``value_serializer="avro"`` etc.
 
-`SchemaFormat` objects in Faust's list of codecs only mark a topic. How a value is read depends on
-the schema that it names, and how values are written depends on the topic. So each topic creates a
-`SchemaSerde` for its keys and one for its values.
+`SchemaRegistryFormatMarker` objects in Faust's list of codecs only mark a topic. How a value is
+read depends on the schema that it names, and how values are written depends on the topic. So each
+topic creates a `SchemaSerde` for its keys and one for its values.
 
 A schema id from a header is prepended to the value, so that the value is self-contained in dead
 letters, joins, and topics that it is forwarded to. Keys are partitioned and stored without their
@@ -32,22 +32,32 @@ from onceflow.columns.external_form import (
 from onceflow.columns.model_decoding import ModelReader
 from onceflow.columns.type_inspection import has_fields
 from onceflow.engine.clients.context import get_context
-from onceflow.engine.serde.json_codec import has_custom_decoding, model_options, write_json
+from onceflow.engine.serde.json_codec import (
+    get_faust_model_options,
+    has_custom_decoding,
+    write_json,
+)
 from onceflow.engine.serde.typed_codecs import get_model_reader, needs_model_reader
 from onceflow.errors import ConfigError
-from onceflow.schemas.registered_schema import AVRO, JSON, PROTOBUF, UNION_TYPE, SerializerInputForm
+from onceflow.schemas.registered_schema import (
+    AVRO,
+    JSON,
+    PROTOBUF,
+    UNION_TYPE,
+    SerializerInputTypes,
+)
 from onceflow.schemas.schema_cache import SCHEMA_READ_ERRORS, SchemaCache, SchemaWriterSpec
 from onceflow.schemas.schema_generation import (
     REQUIRED,
     ModelDescription,
     ModelField,
-    create_bytes_restorer,
+    create_base64_field_decoder,
 )
 
 FORMATS: Final[Mapping[str, str]] = {"avro": AVRO, "protobuf": PROTOBUF, "json-schema": JSON}
 """Maps serializer names to the Schema Registry's schema types."""
 
-_PLAIN: Final = SerializerInputForm()
+_PLAIN: Final = SerializerInputTypes()
 
 _WHOLE: Final = PlainDataConverter(SerializedFieldSet.ALL, OutputValueFormat.NATIVE)
 """Converts an object to a dict of all its fields, keeping their Python types. The schema then
@@ -56,15 +66,15 @@ decides which fields are written, and how.
 
 
 class SchemaAwareCodec(Codec):
-    """A codec whose values carry schema ids, or contain values that do."""
+    """A codec for values that carry a Schema Registry id, either directly or in a nested value."""
 
     def iter_schema_payloads(self, values: Sequence[bytes | None]) -> Iterable[bytes | None]:
         """Return the payloads within ``values`` that may carry a schema id."""
         return values
 
 
-class SchemaFormat(SchemaAwareCodec):
-    """Marks a topic whose keys or values are written with schemas of this kind."""
+class SchemaRegistryFormatMarker(SchemaAwareCodec):
+    """A placeholder codec that marks a topic as using a Schema Registry format, such as Avro."""
 
     def __init__(self, children: Any = None, *, kind: str) -> None:
         super().__init__(children, kind=kind)
@@ -91,7 +101,7 @@ class SchemaFormat(SchemaAwareCodec):
 def install_schema_formats() -> None:
     """Register the formats with Faust, unless the app has codecs with the same names."""
     for name, kind in FORMATS.items():
-        faust_codecs.codecs.setdefault(name, SchemaFormat(kind=kind))
+        faust_codecs.codecs.setdefault(name, SchemaRegistryFormatMarker(kind=kind))
 
 
 @contextmanager
@@ -147,7 +157,9 @@ class SchemaSerde:
         write: encodes one; set once the registry has named the schema to use.
     """
 
-    def __init__(self, app: AppT, topic: str, part: str, codec: SchemaFormat, kind: Any) -> None:
+    def __init__(
+        self, app: AppT, topic: str, part: str, codec: SchemaRegistryFormatMarker, kind: Any
+    ) -> None:
         self._schemas: SchemaCache = get_context(app).schemas
         self._codec = codec
         self._kind = kind
@@ -165,12 +177,14 @@ class SchemaSerde:
         elif needs_model_reader(kind):
             make = self._create_model
         elif describe_model_fields(kind) is not None and not has_custom_decoding(kind):
-            make = partial(_create_record, kind)
+            make = partial(_create_faust_record, kind)
         else:
             make = partial(cast("Any", app.serializers)._prepare_payload, kind)  # noqa: SLF001 - what Faust does behind its codecs
 
         restore = (
-            create_bytes_restorer(kind, describe_model_fields) if self._codec.kind == JSON else None
+            create_base64_field_decoder(kind, describe_model_fields)
+            if self._codec.kind == JSON
+            else None
         )
         if restore is not None:
             read = partial(self._read_and_restore_bytes_fields, restore)
@@ -192,7 +206,9 @@ class SchemaSerde:
         schemas = self._schemas
         plain = schemas.read(value)
         return (
-            restore(plain) if schemas.require_known_prefix(value) in schemas.with_bytes else plain
+            restore(plain)
+            if schemas.get_prefix_of_cached_schema(value) in schemas.with_bytes
+            else plain
         )
 
     def read_plain(self, value: bytes) -> Any:
@@ -209,11 +225,13 @@ class SchemaSerde:
 
         schemas, wanted = self._schemas, self._kind.DESCRIPTOR.full_name
         try:
-            prefix = schemas.require_known_prefix(value)
+            prefix = schemas.get_prefix_of_cached_schema(value)
             if prefix not in schemas.protobufs:
                 message = f"the value is not a Protobuf message, but {self._topic} expects {wanted}"
                 raise ValueError(message)
-            found, at = schemas.protobufs[prefix].locate_message(value, len(prefix), wanted)
+            found, at = schemas.protobufs[prefix].read_message_type_and_start(
+                value, len(prefix), wanted
+            )
             if found.full_name != wanted:
                 message = f"the value is a {found.full_name}, but {self._topic} expects {wanted}"
                 raise ValueError(message)
@@ -255,14 +273,17 @@ class SchemaSerde:
             )
 
 
-class TopicSchemas(NamedTuple):
-    """A topic's key and value serdes; each is None if that part uses no schema."""
+class TopicSchemaSerdes(NamedTuple):
+    """The Schema Registry serdes of a topic's keys and values.
+
+    A serde is None if the keys or values do not use a schema.
+    """
 
     keys: SchemaSerde | None
     values: SchemaSerde | None
 
     @classmethod
-    def from_faust_schema(cls, app: AppT, schema: Any, topic: str) -> TopicSchemas | None:
+    def from_faust_schema(cls, app: AppT, schema: Any, topic: str) -> TopicSchemaSerdes | None:
         """Create the serdes for a Faust schema; None if neither part uses the registry."""
         keys, values = (
             get_schema_aware_codec(schema.key_serializer),
@@ -270,10 +291,10 @@ class TopicSchemas(NamedTuple):
         )
         found = cls(
             SchemaSerde(app, topic, "key", keys, schema.key_type)
-            if isinstance(keys, SchemaFormat)
+            if isinstance(keys, SchemaRegistryFormatMarker)
             else None,
             SchemaSerde(app, topic, "value", values, schema.value_type)
-            if isinstance(values, SchemaFormat)
+            if isinstance(values, SchemaRegistryFormatMarker)
             else None,
         )
         return None if found == (None, None) else found
@@ -286,7 +307,7 @@ class TopicSchemas(NamedTuple):
             await self.values.prepare_writer(value)
 
 
-def _is_protobuf_message(codec: SchemaFormat, kind: Any) -> bool:
+def _is_protobuf_message(codec: SchemaRegistryFormatMarker, kind: Any) -> bool:
     if codec.kind != PROTOBUF or kind is None:
         return False
     from onceflow.schemas.protobuf import is_message_class  # noqa: PLC0415 - an extra
@@ -298,7 +319,7 @@ def _identity(plain: Any) -> Any:
     return plain
 
 
-def _create_record(model: Any, plain: Any) -> Any:
+def _create_faust_record(model: Any, plain: Any) -> Any:
     return model(**plain, __strict__=False)
 
 
@@ -306,7 +327,7 @@ def _to_decode_error(error: Exception) -> ValueDecodeError:
     return ValueDecodeError(f"{type(error).__name__}: {error}")
 
 
-def to_plain_data(value: Any, form: SerializerInputForm = _PLAIN) -> Any:
+def to_plain_data(value: Any, form: SerializerInputTypes = _PLAIN) -> Any:
     """Convert a value to plain dicts, lists and scalars, as ``form`` requires."""
     unchanged, converted, records = form
     kind = value.__class__
@@ -357,7 +378,7 @@ def describe_model_fields(kind: Any) -> ModelDescription | None:
         return ModelDescription(kind.__name__, {name: ModelField(*each) for name, each in found})
     if not isinstance(kind, type) or not issubclass(kind, Record) or kind is Record:
         return None
-    hints, options = get_type_hints(kind), model_options(kind)
+    hints, options = get_type_hints(kind), get_faust_model_options(kind)
     fields = {
         field.output_name: ModelField(hints[name], options.defaults.get(name, REQUIRED))
         for name, field in options.descriptors.items()

@@ -25,7 +25,7 @@ from onceflow.columns.type_inspection import has_fields
 from onceflow.engine.serde.json_codec import write_json
 from onceflow.engine.serde.typed_json import decode_typed_value, encode_typed_value
 from onceflow.errors import SerializationError
-from onceflow.sinks.rows import Delete, is_row_collection, to_row_items
+from onceflow.sinks.rows import Delete, is_row_collection, to_rows_or_deletions
 
 _AS_IN_SINKS = PlainDataConverter(SerializedFieldSet.ALL)
 
@@ -36,7 +36,7 @@ _DELETE = "delete"
 def split_yielded_rows(value: Any) -> Sequence[Any]:
     """Split a yielded value into rows and deletions; the sinks reject invalid values."""
     try:
-        return to_row_items(value)
+        return to_rows_or_deletions(value)
     except SerializationError:
         return [value]
 
@@ -46,7 +46,7 @@ def _encode_deletion(item: Any) -> Any:
 
 
 def _convert_column_value(value: Any) -> Any:
-    """Return the value of a column, with objects in the form in which sinks write them."""
+    """Convert the objects inside a column value to the form that the sinks write."""
     is_nested = isinstance(value, dict | list | tuple) or has_fields(value.__class__)
     return _AS_IN_SINKS(value) if is_nested and may_contain_custom_objects(value) else value
 

@@ -1,4 +1,4 @@
-"""Restores objects whose class was changed or renamed after their state was stored."""
+"""Restores stored objects whose class has since been changed or renamed."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from typing import Any
 from onceflow.engine.serde.class_layouts import (
     ATTRIBUTE,
     EXTRA,
-    ClassLayout,
+    InstanceStateAccessor,
     declares_fields,
-    get_class_layout,
+    get_instance_state_accessor,
 )
 from onceflow.engine.serde.class_names import collect_subclasses
 from onceflow.engine.serde.subscript_access import AttributeDict
 
 
 def restore_with_changed_class(
-    layout: ClassLayout,
+    layout: InstanceStateAccessor,
     known_names: Container[str],
     stored: dict[str, Any],
     detail: Any,
@@ -46,7 +46,7 @@ def restore_with_changed_class(
 
 
 def _iter_extra_members(
-    layout: ClassLayout, known_names: Container[str], stored: dict[str, Any]
+    layout: InstanceStateAccessor, known_names: Container[str], stored: dict[str, Any]
 ) -> Iterator[tuple[str, Any]]:
     """Yield the stored attributes that are not declared fields. Fields that were removed from the
     class are dropped.
@@ -63,6 +63,6 @@ def find_classes_with_fields(stored: Iterable[str], declared: Iterable[Any]) -> 
     """Return the declared classes and their subclasses that have exactly the stored fields."""
     names = {name for name in stored if not name.startswith((ATTRIBUTE, EXTRA))}
     candidates = collect_subclasses([cls for cls in declared if declares_fields(cls)])
-    fitting = [cls for cls in candidates if get_class_layout(cls).fields.keys() == names]
+    fitting = [cls for cls in candidates if get_instance_state_accessor(cls).fields.keys() == names]
     # The prototype of a struct has a class of its own.
-    return [cls for cls in fitting if cls.__module__ != get_class_layout.__module__]
+    return [cls for cls in fitting if cls.__module__ != get_instance_state_accessor.__module__]

@@ -11,11 +11,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from onceflow.engine.serde.class_layouts import ATTRIBUTE, EXTRA, get_class_layout
+from onceflow.engine.serde.class_layouts import ATTRIBUTE, EXTRA, get_instance_state_accessor
 
 
 class AttributeDict(dict[str, Any]):
-    """A dict with attribute access; it replaces an entry that does not fit its class."""
+    """A dict whose items can also be accessed as attributes.
+
+    A table returns it in place of an entry that does not fit the declared class.
+    """
 
     __slots__ = ()
 
@@ -32,8 +35,9 @@ class AttributeDict(dict[str, Any]):
 class _InstanceOnlyMethod:
     """A method that is visible on instances but not on their class.
 
-    So the method is never mistaken for the default of a field. It is also hidden if the class
-    defines one of the methods named in ``rivals``, whose behaviour it would change.
+    Hiding the method on the class keeps it from being mistaken for a field's default. The method is
+    hidden on instances too if the class defines a method named in ``rivals``. It would otherwise
+    change the behaviour of that method.
     """
 
     def __init__(self, name: str, function: Callable[..., Any], *rivals: str) -> None:
@@ -52,24 +56,24 @@ class _InstanceOnlyMethod:
 
 
 def _defines_any_method(row: Any, *names: str) -> bool:
-    """Return whether an object's class has one of these methods, other than from pydantic."""
+    """Return whether an object's class has any of these methods. Pydantic's own do not count."""
     owners = (cls for cls in row.__class__.__mro__ if not cls.__module__.startswith("pydantic."))
     return any(vars(cls).get(name) is not None for cls in owners for name in names)
 
 
 def _get_attribute_values(row: Any) -> dict[str, Any]:
-    state = get_class_layout(type(row)).get_state(row)
+    state = get_instance_state_accessor(type(row)).get_state(row)
     return {name.lstrip(ATTRIBUTE + EXTRA): each for name, each in state.items()}
 
 
 def _resolve_field_alias(row: Any, key: Any) -> Any:
     """Return the attribute name for a key, which may be a field's alias."""
-    fields = get_class_layout(type(row)).fields
+    fields = get_instance_state_accessor(type(row)).fields
     return next((name for name in fields if key not in fields and key in fields[name].aliases), key)
 
 
 def _list_field_names(row: Any) -> list[str]:
-    layout = get_class_layout(type(row))
+    layout = get_instance_state_accessor(type(row))
     names = (name.lstrip(EXTRA) for name in layout.get_state(row))
     return [name for name in names if not name.startswith((ATTRIBUTE, "_"))]
 
@@ -111,7 +115,7 @@ def add_dict_style_access(cls: Any) -> None:
         "get": _InstanceOnlyMethod("get", _get_field_or_default, "__getattr__"),
         "items": _InstanceOnlyMethod("items", _list_field_items, "__getattr__"),
     }
-    taken = {name for base in cls.__mro__ for name in vars(base)} | get_class_layout(
+    taken = {name for base in cls.__mro__ for name in vars(base)} | get_instance_state_accessor(
         cls
     ).fields.keys()
     for name in methods.keys() - taken:

@@ -19,18 +19,18 @@ from faust.serializers.registry import Registry
 from faust.types import AppT, SchemaT
 
 from onceflow.columns.json_parsing import parse_strict_json, read_json, read_json_keeping_digits
-from onceflow.columns.model_decoding import DataOrigin
+from onceflow.columns.model_decoding import ModelDataOrigin
 from onceflow.engine.serde.json_codec import (
     build_record_factory,
-    get_passthrough_fields,
+    get_faust_model_options,
+    get_unconverted_field_names,
     has_custom_decoding,
     has_decimals,
     is_json_serializer,
-    model_options,
     to_decimal,
 )
 from onceflow.engine.serde.key_codecs import build_topic_key_decoder, build_topic_key_encoder
-from onceflow.engine.serde.schema_codec import TopicSchemas, get_schema_aware_codec
+from onceflow.engine.serde.schema_codec import TopicSchemaSerdes, get_schema_aware_codec
 from onceflow.engine.serde.typed_codecs import (
     build_model_decoder,
     get_model_reader,
@@ -50,23 +50,23 @@ class TopicCodecs(NamedTuple):
     """The functions that decode and encode the keys and values of one topic.
 
     Fields:
-        schemas: the schemas of a topic whose keys or values name schemas. Await `prepare_writers`
-            before you encode.
+        schemas: the Schema Registry serdes, or None if the topic uses no schemas. Await
+            `prepare_writers` before you encode.
     """
 
     decode_key: Callable[[bytes | None], Any]
     decode_value: Callable[[bytes | None], Any]
     encode_key: Callable[[Any], bytes | None]
     encode_value: Callable[[Any], bytes | None]
-    schemas: TopicSchemas | None = None
+    schemas: TopicSchemaSerdes | None = None
 
 
 def _build_record_decoder(model: type[Any], slow: Callable[[bytes | None], Any]) -> Any:
-    """Return a fast decoder from JSON to ``model``; it falls back to ``slow``."""
+    """Return a fast decoder from JSON to ``model``, with the decoder ``slow`` as its fallback."""
     loads, create_record, names = (
         parse_strict_json,
         build_record_factory(model),
-        get_passthrough_fields(model),
+        get_unconverted_field_names(model),
     )
     new = object.__new__
 
@@ -102,7 +102,7 @@ def _decodes_as_model(model: type[Any], metadata: Any) -> bool:
     named = MODELS.get(metadata.get("ns"))
     if named is None or named is model:
         return True
-    options = model_options(named)
+    options = get_faust_model_options(named)
     return not (options.allow_blessed_key or options.polymorphic_fields)
 
 
@@ -157,7 +157,7 @@ def _raise_undecodable(reason: str, raw: bytes | None) -> NoReturn:
 
 
 def build_value_decoder(
-    registry: Any, typ: Any, serializer: Any, origin: DataOrigin = DataOrigin.EXTERNAL
+    registry: Any, typ: Any, serializer: Any, origin: ModelDataOrigin = ModelDataOrigin.EXTERNAL
 ) -> Callable[[bytes | None], Any]:
     """Return a function that decodes as Faust's registry does, mostly faster.
 
@@ -221,7 +221,7 @@ def build_topic_codecs(app: AppT, schema: SchemaT, topic: str) -> TopicCodecs:
     if sent is not schema and get_schema_aware_codec(sent.value_serializer) is not None:
         schema = copy(schema)
         schema.value_type, schema.value_serializer = sent.value_type, sent.value_serializer
-    schemas = TopicSchemas.from_faust_schema(app, schema, topic)
+    schemas = TopicSchemaSerdes.from_faust_schema(app, schema, topic)
     if schemas is None:
         return codecs
     if schemas.keys is not None:
@@ -236,7 +236,7 @@ def build_topic_codecs(app: AppT, schema: SchemaT, topic: str) -> TopicCodecs:
         encode_value = schemas.values.encode
         if needs_topic_value_encoder(schema.value_type):
             encode_value = partial(
-                _create_value_writer(app, None, topic).encode_verified, encode_value
+                _create_value_writer(app, None, topic).encode_with_round_trip_check, encode_value
             )
         codecs = codecs._replace(decode_value=decode_value, encode_value=encode_value)
     return codecs._replace(schemas=schemas)

@@ -14,16 +14,16 @@ from faust.models import Record
 from faust.types import ModelT
 
 from onceflow.columns.model_decoding import (
-    DataOrigin,
+    ModelDataOrigin,
     ModelReader,
     is_structured_type,
-    to_stored_form,
+    to_table_storage_form,
 )
 from onceflow.columns.type_inspection import CLASSES_CACHED_MAX
 from onceflow.engine.serde.json_codec import (
+    get_faust_model_options,
     is_json_first_codec,
     is_json_serializer,
-    model_options,
     write_json,
 )
 
@@ -38,7 +38,9 @@ def needs_model_reader(kind: Any) -> bool:
     return not (is_known or isinstance(kind, str))
 
 
-def get_model_reader(kind: Any, origin: DataOrigin = DataOrigin.EXTERNAL) -> ModelReader | None:
+def get_model_reader(
+    kind: Any, origin: ModelDataOrigin = ModelDataOrigin.EXTERNAL
+) -> ModelReader | None:
     """Return the reader for a type; None if Faust can decode the type itself.
 
     Raises:
@@ -67,7 +69,7 @@ class _TypeIdentityCacheKey:
 
 
 @lru_cache(CLASSES_CACHED_MAX)
-def _get_cached_reader(key: _TypeIdentityCacheKey, origin: DataOrigin) -> ModelReader:
+def _get_cached_reader(key: _TypeIdentityCacheKey, origin: ModelDataOrigin) -> ModelReader:
     return ModelReader(key.kind, origin)
 
 
@@ -99,7 +101,7 @@ def build_model_decoder(
     return decode
 
 
-def dumps_value(registry: Any, kind: Any, value: Any, serializer: Any) -> bytes | None:
+def encode_table_value(registry: Any, kind: Any, value: Any, serializer: Any) -> bytes | None:
     """Encode a table value like Faust, but convert structured types to their stored form.
 
     Faust's JSON cannot represent nested bytes, and leaves out some fields of dataclasses.
@@ -110,7 +112,7 @@ def dumps_value(registry: Any, kind: Any, value: Any, serializer: Any) -> bytes 
         and not (value is None or isinstance(value, bytes | ModelT))
         and is_json_first_codec(serializer or registry.value_serializer)
     ):
-        value = to_stored_form(value)
+        value = to_table_storage_form(value)
     return registry.dumps_value(kind, value, serializer=serializer)
 
 
@@ -140,5 +142,5 @@ def _is_default_json_record(cls: type[Any]) -> bool:
     return (
         issubclass(cls, Record)
         and cls.dumps is Record.dumps
-        and is_json_serializer(model_options(cls).serializer or "json")
+        and is_json_serializer(get_faust_model_options(cls).serializer or "json")
     )

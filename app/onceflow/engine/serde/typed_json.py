@@ -45,22 +45,31 @@ from faust.types import ModelT
 from onceflow.columns.json_parsing import (
     FloatWithSourceDigits,
     NestedTooDeepError,
-    copy_to_exact_size,
+    copy_bytes_to_free_spare_buffer,
     encode_simple_json,
     parse_iso_time,
     read_json,
 )
 from onceflow.columns.scalar_conversion import to_builtin_scalar
-from onceflow.engine.serde.json_codec import format_json_key, model_options, write_table_json
-from onceflow.engine.serde.json_patches import NO_PATCH, TaggedState, apply_patch, compute_patch
+from onceflow.engine.serde.json_codec import (
+    format_json_key,
+    get_faust_model_options,
+    write_table_json,
+)
+from onceflow.engine.serde.json_patches import (
+    NO_PATCH,
+    TypeTaggedValue,
+    apply_json_patch,
+    compute_json_patch,
+)
 from onceflow.engine.serde.object_state import (
     FACTORIES,
     UNTYPED,
-    TypeForm,
+    StateCodec,
     UnstorableError,
     capture_state,
-    get_value_form,
-    iter_nested_type_forms,
+    get_state_codec,
+    iter_nested_codecs,
     restore_from_state,
 )
 from onceflow.engine.serde.scalar_state import get_zone_name
@@ -70,7 +79,7 @@ _STRICT = (
     | orjson.OPT_PASSTHROUGH_DATETIME
     | orjson.OPT_PASSTHROUGH_DATACLASS
 )
-"""The options with which orjson rejects most values that JSON would not preserve."""
+"""The orjson options that make it reject most values that JSON would not preserve."""
 
 _BUILT_IN = frozenset({dict, list, str, int, float, bool, type(None)})
 _NESTED = frozenset({dict, list})
@@ -89,8 +98,9 @@ _READ = {blanks.encode(): byte for byte, blanks in _SPELLED.items()}
 """Maps each group of four whitespace characters to the byte that it encodes."""
 
 BY_TYPE = b"\r\t"
-"""The whitespace prefix of a state hint, which holds the data that an entry's JSON omits. This
-prefix means that the table's declared type is used for decoding.
+"""The whitespace prefix of a state hint that is decoded with the table's declared type.
+
+A state hint holds the data that an entry's JSON omits.
 """
 _BY_ROW = b"\r "
 """The whitespace prefix of a state hint that is decoded without the table's type. It is used for
@@ -174,7 +184,7 @@ def _write_with_round_trip(value: Any, given: type[Any] | None) -> tuple[bytes, 
     is_model = cls not in _BUILT_IN and isinstance(value, ModelT)
     plain = value.to_representation() if is_model else value
     try:
-        row = copy_to_exact_size(orjson.dumps(plain, None, _STRICT))
+        row = copy_bytes_to_free_spare_buffer(orjson.dumps(plain, None, _STRICT))
     except TypeError:
         return _write_with_hints(value, given), None
     if cls is str or (cls is float and value - value == 0.0):
@@ -215,20 +225,23 @@ def decode_typed_value(row: bytes, given: type[Any] | None = None) -> Any:
     if value.__class__ is int:
         return value
     if has_type_hint(row):
-        found, hint = read_state_hint(row, _BY_ROW), read_trailing_hint(row)
+        found, hint = apply_stored_state_hint(row, _BY_ROW), read_trailing_hint(row)
         if found is not None:
-            return restore_from_state(found[0], _get_state_hint_form(value, found[0], given))
+            return restore_from_state(found[0], _get_state_hint_codec(value, found[0], given))
         if hint is not None:
             return apply_type_hint(value, hint)
     if value.__class__ is dict and (given is not None or _MODEL in value):
-        options = model_options(given) if given else None
+        options = get_faust_model_options(given) if given else None
         namespace = options.namespace if options else _get_model_namespace(value)
         return _create_model(namespace, _restore_nested_models(value, is_top=True))
     return _restore_nested_models(value) if row.find(_MODEL_BYTES) > 0 else value
 
 
 def has_hints_or_nested_models(row: bytes) -> bool:
-    """Return whether a model's row has hints or other models, which Faust's reader ignores."""
+    """Return whether a stored model has a type hint or contains nested models.
+
+    Faust's own decoder would ignore both.
+    """
     return has_type_hint(row) or row.count(_MODEL_BYTES) > 1
 
 
@@ -240,7 +253,7 @@ def _write_with_hints(value: Any, given: type[Any] | None) -> bytes:
         return row
     is_named = value.__class__ is given or (given is None and _includes_class_metadata(value))
     try:
-        state = capture_state(value, get_value_form(value.__class__) if is_named else UNTYPED)
+        state = capture_state(value, get_state_codec(value.__class__) if is_named else UNTYPED)
     except UnstorableError as error:
         # The model's own coercions may restore the part.
         if (
@@ -259,14 +272,14 @@ def _write_with_hints(value: Any, given: type[Any] | None) -> bytes:
 
 
 def _includes_class_metadata(value: Any) -> bool:
-    return isinstance(value, Record) and model_options(value).include_metadata
+    return isinstance(value, Record) and get_faust_model_options(value).include_metadata
 
 
-def _get_state_hint_form(data: Any, state: Any, given: type[Any] | None) -> TypeForm:
+def _get_state_hint_codec(data: Any, state: Any, given: type[Any] | None) -> StateCodec:
     """Return the converter that `_write_with_hints` used when it stored a value."""
-    if state.__class__ is TaggedState and state.name:
-        return UNTYPED if given is None else get_value_form(given)
-    return get_value_form(given or _find_model_class(_get_model_namespace(data)))
+    if state.__class__ is TypeTaggedValue and state.name:
+        return UNTYPED if given is None else get_state_codec(given)
+    return get_state_codec(given or _find_model_class(_get_model_namespace(data)))
 
 
 def _accept_any_class(cls: Any) -> bool:
@@ -308,7 +321,7 @@ def _get_defaulted_fields(model: Any) -> tuple[str, ...] | None:
     """
     if not issubclass(model, Record):
         return ()
-    options = model_options(model)
+    options = get_faust_model_options(model)
     descriptors = cast("list[fields.FieldDescriptor[Any]]", [*options.descriptors.values()])
     runs_code = (
         options.coerce
@@ -323,7 +336,7 @@ def _get_defaulted_fields(model: Any) -> tuple[str, ...] | None:
     )
     is_tagged = any(each.tag for each in descriptors)
     classes = (
-        each.cls for each in iter_nested_type_forms(get_value_form(model)) if each.cls is not None
+        each.cls for each in iter_nested_codecs(get_state_codec(model)) if each.cls is not None
     )
     has_others = not all(cls in _LISTED or issubclass(cls, Record) for cls in classes)
     if (runs_code or has_others) and not is_tagged:
@@ -343,14 +356,14 @@ def add_state_hint(row: bytes, state: Any, kind: bytes) -> bytes:
 
 def _compute_row_patch(row: bytes, state: Any) -> Any:
     """Return the patch for a row; a fast text comparison detects that none is needed."""
-    if state.__class__ is TaggedState:
+    if state.__class__ is TypeTaggedValue:
         return ["t", state.name, state.detail, _compute_row_patch(row, state.data)]
     try:
         if orjson.dumps(state, None, _STRICT) == row:
             return NO_PATCH
     except TypeError:
         pass  # It has tags, or numbers beyond 64 bits.
-    return compute_patch(read_json(row), state)
+    return compute_json_patch(read_json(row), state)
 
 
 def _encode_patch(patch: Any) -> bytes:
@@ -365,9 +378,11 @@ def _encode_patch(patch: Any) -> bytes:
     return _encode_as_whitespace(text)
 
 
-def read_state_hint(row: bytes, kind: bytes) -> tuple[Any] | None:
-    """Apply the patch that is encoded in an entry's whitespace. Return the result in a 1-tuple, or
-    None if the entry has no patch of this kind.
+def apply_stored_state_hint(row: bytes, kind: bytes) -> tuple[Any] | None:
+    """Restore a value's exact state by applying the patch that is hidden in its JSON.
+
+    The patch (the *state hint*) is encoded as whitespace. Return the state in a 1-tuple. Return
+    None if the entry has no patch with the prefix ``kind``.
     """
     row = row.lstrip()
     if row[1:3] == kind and row[:1] in b"{[":
@@ -383,7 +398,7 @@ def read_state_hint(row: bytes, kind: bytes) -> tuple[Any] | None:
         return None
     blanks = hint[len(kind) :]
     read = _cached_patch if len(blanks) <= _CACHED_BYTES_MAX else _read_patch
-    return (apply_patch(read_json(row), read(blanks)),)
+    return (apply_json_patch(read_json(row), read(blanks)),)
 
 
 def count_state_hints(row: bytes) -> int:
@@ -424,6 +439,7 @@ def _encode_as_whitespace(text: bytes) -> bytes:
 
 
 _TIME, _MODEL_HINT = _encode_as_whitespace(b"time"), _encode_as_whitespace(b"model ")
+"""Byte strings whose presence in a type hint shows that the value contains times or models."""
 """Substrings of a type hint whose value contains times or models."""
 
 
@@ -457,10 +473,10 @@ def _decode_whitespace(blanks: bytes) -> bytes:
 
 
 def build_type_hint(value: Any) -> Any:
-    """Return a type hint with everything that JSON loses of a value.
+    """Return a type hint: the type information that is lost when a value is written as JSON.
 
-    It is None (nothing), a name, or a list: the name of a container, the hints of its members, and
-    the hints of its keys.
+    The hint is None if nothing is lost. For a scalar, it is a type name. For a container, it is a
+    list of the container's name, the hints of its members, and the hints of its keys.
 
     Raises:
         ValueError: two keys of a mapping are the same in JSON.
@@ -517,7 +533,7 @@ def _build_mapping_hint(value: dict[Any, Any]) -> Any:
 
 def _build_model_hint(value: ModelT) -> Any:
     """Return a model's type hint; None if its own fields restore it from JSON."""
-    options = model_options(value)
+    options = get_faust_model_options(value)
     plain = cast("dict[str, Any]", value.to_representation())
     members = _run_length_encode(build_type_hint(member) for member in plain.values())
     if members is not None:
@@ -549,7 +565,7 @@ def _run_length_decode(runs: list[Any] | None) -> Iterator[Any]:
 
 
 def apply_type_hint(part: Any, hint: Any) -> Any:
-    """Return the original value of a part of a JSON document, given its type hint.
+    """Restore the original Python value from decoded JSON and its type hint.
 
     Raises:
         ValueDecodeError: it was a model that the program does not have.
@@ -570,9 +586,10 @@ def apply_type_hint(part: Any, hint: Any) -> Any:
 
 
 def _restore_nested_models(part: Any, *, is_top: bool = False) -> Any:
-    """Restore the Faust models named in a part of a JSON document that has no hints.
+    """Restore the Faust models inside decoded JSON that has no type hints.
 
-    Models that the program does not have stay mappings, and so does the part itself if ``is_top``.
+    A model stays a dict if the program does not have its class. If ``is_top`` is true, ``part``
+    itself also stays a dict.
     """
     if part.__class__ is list:
         return [

@@ -1,7 +1,8 @@
-"""Encodes the values of topics that are declared with a class, a container or a union.
+"""Encodes the values of topics that are declared with a class, container or union.
 
-Other programs get the public form of an object, as from Faust. If the application itself reads the
-topic with such a type, it gets all fields, and a value that would arrive changed is rejected.
+If only other programs read the topic, an object is encoded in its public form, as Faust does. If
+the application itself reads the topic with such a type, all fields of the object are encoded. In
+that case, a value is rejected if decoding would not give the same value again.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from onceflow.columns.type_inspection import (
 )
 from onceflow.engine.clients.context import get_context
 from onceflow.engine.serde.json_codec import (
-    convert_with_external_form,
+    convert_unsupported_json_value,
     is_json_first_codec,
     is_json_serializer,
     write_json,
@@ -58,23 +59,26 @@ def needs_topic_value_encoder(kind: Any) -> bool:
     return needs_model_reader(kind) and is_structured_type(kind)
 
 
-class _JoinTopic(Protocol):
-    """The topic of a stream-stream join, which stands for its input topics."""
+class _TopicWithJoinInputs(Protocol):
+    """A topic object that represents a stream-stream join. ``given`` holds its inputs."""
 
     given: Mapping[str, TopicT]
 
 
 def iter_input_topics(app: AppT) -> Iterator[Any]:
-    """Yield the topics of agents, which are known before they run, and of running streams."""
+    """Yield the topics that the application's agents and running streams read.
+
+    An agent's topic is included even before the agent runs.
+    """
     for topic in (*[agent.channel for agent in app.agents.values()], *app.topics):
         if hasattr(topic, "given"):  # the inputs of a join
-            yield from cast("_JoinTopic", topic).given.values()
+            yield from cast("_TopicWithJoinInputs", topic).given.values()
         elif isinstance(topic, TopicT):
             yield topic
 
 
 def find_reader_schema(app: AppT, topic: str) -> SchemaT | None:
-    """Return the schema with which the application reads a topic into a declared type."""
+    """Return the schema that the application uses to read a topic as a declared type."""
     schemas = (each.schema for each in iter_input_topics(app) if topic in each.topics)
     return next((each for each in schemas if needs_topic_value_encoder(each.value_type)), None)
 
@@ -90,12 +94,13 @@ def get_schema_for_sends(app: AppT, schema: SchemaT, topic: str) -> SchemaT:
     return found if needs_topic_value_encoder(found.value_type) else schema
 
 
-class _ReaderType(NamedTuple):
-    """The type with which the application itself reads a topic.
+class _DeclaredInputType(NamedTuple):
+    """The value type that the application declares for reading a topic.
 
     Fields:
-        classes: the classes with fields and the secrets in the declared type.
-        has_untyped: whether the type has places, such as ``Any``, that take JSON as it is.
+        classes: the classes within the type that have fields or hold secrets.
+        has_untyped: whether a part of the type, such as ``Any``, accepts JSON without converting
+            it.
     """
 
     kind: Any
@@ -103,18 +108,18 @@ class _ReaderType(NamedTuple):
     has_untyped: bool
 
     @classmethod
-    def from_type(cls, kind: Any) -> _ReaderType:
+    def from_type(cls, kind: Any) -> _DeclaredInputType:
         classes = map(get_origin_class, collect_nested_types(kind, has_fields))
-        has_untyped = any(map(_is_untyped, collect_nested_types(kind, is_faust_model)))
-        checked = (each for each in classes if has_fields(each) or _is_secret(each))
+        has_untyped = any(map(_is_untyped_annotation, collect_nested_types(kind, is_faust_model)))
+        checked = (each for each in classes if has_fields(each) or _is_secret_type(each))
         return cls(kind, tuple(checked), has_untyped)
 
 
-def _is_secret(kind: Any) -> bool:
+def _is_secret_type(kind: Any) -> bool:
     return isinstance(kind, type) and hasattr(kind, "get_secret_value")
 
 
-def _is_untyped(kind: Any) -> bool:
+def _is_untyped_annotation(kind: Any) -> bool:
     if is_pydantic_model(kind):
         return kind.model_config.get("extra") == "allow"
     return kind in (Any, object, dict, list, tuple, set, frozenset) or is_faust_model(kind)
@@ -144,7 +149,7 @@ class TopicValueEncoder:
         self._needs_json = is_json_first_codec(self._serializer)
         self._decoder_of = decoder_of
         self._decode: Callable[[bytes | None], Any] | None = None
-        self._reader: _ReaderType | None = None
+        self._reader: _DeclaredInputType | None = None
         self._readers_seen = -1
 
     def encode(self, value: Any) -> bytes | None:
@@ -159,20 +164,22 @@ class TopicValueEncoder:
         reader = self._find_type_read_by_app()
         if reader is None:
             dropped: set[str] = set()
-            encoded = self._encode_in_form(
+            encoded = self._encode_with_converter(
                 value,
                 PlainDataConverter(SerializedFieldSet.PUBLIC, OutputValueFormat.JSON, dropped),
             )
             if dropped:
                 self._warn_of_omitted_fields(dropped)
             return encoded
-        encoded = self._encode_in_form(value, _WHOLE)
+        encoded = self._encode_with_converter(value, _WHOLE)
         if reader.classes and _contains_instance_of(value, reader.classes):
             decode = self._decode = self._decode or self._decoder_of(reader.kind)
             self._check_round_trip(reader, value, lambda: decode(encoded))
         return encoded
 
-    def encode_verified(self, encode: Callable[[Any], bytes | None], value: Any) -> bytes | None:
+    def encode_with_round_trip_check(
+        self, encode: Callable[[Any], bytes | None], value: Any
+    ) -> bytes | None:
         """Encode a value in a Schema Registry format, after checking that the app can read it back.
         Raises the same errors as `encode`.
         """
@@ -185,10 +192,10 @@ class TopicValueEncoder:
     def _dumps(self, value: Any) -> bytes | None:
         return self._app.serializers.dumps_value(None, value, serializer=self._serializer)
 
-    def _encode_in_form(self, value: Any, form: PlainDataConverter) -> bytes | None:
+    def _encode_with_converter(self, value: Any, form: PlainDataConverter) -> bytes | None:
         if self._is_json:
             members = value if value.__class__ in _JSON_VALUES else form(value)
-            return write_json(members, partial(convert_with_external_form, form))
+            return write_json(members, partial(convert_unsupported_json_value, form))
         if self._needs_json:
             return self._dumps(form(value))
         try:
@@ -198,15 +205,19 @@ class TopicValueEncoder:
                 raise
         return self._dumps(form(value))
 
-    def _find_type_read_by_app(self) -> _ReaderType | None:
+    def _find_type_read_by_app(self) -> _DeclaredInputType | None:
         app = self._app
         if self._reader is None and self._readers_seen != len(app.agents) + len(app.topics):
             self._readers_seen = len(app.agents) + len(app.topics)
             schema = find_reader_schema(app, self._topic)
-            self._reader = None if schema is None else _ReaderType.from_type(schema.value_type)
+            self._reader = (
+                None if schema is None else _DeclaredInputType.from_type(schema.value_type)
+            )
         return self._reader
 
-    def _check_round_trip(self, reader: _ReaderType, sent: Any, read: Callable[[], Any]) -> None:
+    def _check_round_trip(
+        self, reader: _DeclaredInputType, sent: Any, read: Callable[[], Any]
+    ) -> None:
         try:
             place = _find_round_trip_difference(reader, sent, read(), type(sent).__name__)
             problem = None if place is None else f"{place} would arrive with another value"
@@ -254,13 +265,16 @@ def _contains_instance_of(value: Any, classes: tuple[type[Any], ...]) -> bool:
 
 
 def _find_round_trip_difference(
-    reader: _ReaderType, sent: Any, got: Any, place: str, *, is_declared_json: bool = False
+    reader: _DeclaredInputType, sent: Any, got: Any, place: str, *, is_declared_json: bool = False
 ) -> str | None:
-    """Return the first place where a decoded value differs from the value that was sent.
+    """Return the path of the first difference between a sent value and its decoded copy.
 
-    Three conversions do not count as differences, because the declared type requires them: a JSON
-    value that becomes its field's type, a value in an untyped place that arrives in its JSON form,
-    and one such as a `UUID` in a field that is declared with JSON's types (``is_declared_json``).
+    The declared type requires three conversions, so they do not count as differences:
+
+    - A JSON value is converted to the type of its field.
+    - A value in an untyped field arrives in its JSON form.
+    - A value such as a `UUID` is converted because its field has a JSON type
+      (``is_declared_json``).
     """
     if sent.__class__ in _JSON_SCALARS and sent == got:
         return None
@@ -268,7 +282,7 @@ def _find_round_trip_difference(
     if parts is not None:
         of_json, unread = (
             _get_json_typed_fields(sent.__class__),
-            _get_write_only_fields(sent.__class__),
+            _get_fields_lost_in_round_trip(sent.__class__),
         )
         found = (
             f"{place}.{at}"
@@ -307,10 +321,11 @@ def _to_comparable_json(value: Any) -> bytes:
 
 
 @lru_cache(CLASSES_CACHED_MAX)
-def _get_write_only_fields(cls: Any) -> frozenset[str]:
-    """Return the fields that pydantic omits, or writes under another name than it reads.
+def _get_fields_lost_in_round_trip(cls: Any) -> frozenset[str]:
+    """Return the fields of a pydantic model that do not survive encoding and decoding.
 
-    Such a field may arrive with its default, which must not be taken for a conversion.
+    Either pydantic omits such a field, or it writes and reads the field under different names. The
+    field may then arrive with its default value. That is a loss of data, not a type conversion.
     """
     if not hasattr(cls, "__pydantic_fields__"):
         return frozenset()
@@ -356,12 +371,15 @@ def _is_json_type(kind: Any) -> bool:
 
 
 def _pair_sent_and_received_parts(sent: Any, got: Any) -> list[tuple[Any, Any, Any]] | None:
-    """Return (name, sent, received) for each part of two values; None if shapes differ."""
+    """Pair up the fields or items of a sent value and of its decoded copy.
+
+    Each result is (name, sent part, received part). Return None if the values differ in shape.
+    """
     if isinstance(sent, list | tuple | deque) and isinstance(got, list | tuple | deque):
         sent, got = (dict(enumerate(cast("list[Any]", each))) for each in (sent, got))
     elif sent.__class__ is got.__class__ and (attributes := get_field_values(sent)) is not None:
         others = get_field_values(got) or {}
-        ignored = _get_uncompared_fields(sent.__class__)
+        ignored = _get_fields_excluded_from_eq(sent.__class__)
         return [(n, v, others.get(n)) for n, v in attributes.items() if n not in ignored]
     if not (isinstance(sent, dict) and isinstance(got, dict)):
         return None
@@ -371,7 +389,7 @@ def _pair_sent_and_received_parts(sent: Any, got: Any) -> list[tuple[Any, Any, A
     return [(name, each, theirs[name]) for name, each in ours.items()]
 
 
-def _get_uncompared_fields(cls: Any) -> list[str]:
+def _get_fields_excluded_from_eq(cls: Any) -> list[str]:
     if dataclasses.is_dataclass(cls):
         return [field.name for field in dataclasses.fields(cls) if not field.compare]
     return [field.name for field in cls.__attrs_attrs__ if not field.eq] if is_attrs(cls) else []

@@ -1,1 +1,1 @@
-"""Tasks' state stores and the tables on top of them: cells, codecs, changelogs and sealing."""
+"""The local state stores, and the caches, codecs and changelogs of the tables in them."""

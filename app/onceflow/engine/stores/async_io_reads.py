@@ -1,8 +1,9 @@
-"""Reads of a table in ``ahead=`` and ``time=`` functions, which run before the agents.
+"""Guards table reads in ``ahead=`` and ``time=`` functions, which run before agents.
 
-Such a function sees committed state. That is right for reference data that other records maintain.
-It is wrong if the function's own records write the table: the result would lack the writes of the
-preceding records, and depend on where commits fall.
+Such a function sees only committed state. That is correct for reference data that is written by
+other records. It is wrong if the records passed to the function also write the table. The function
+would then miss the writes of preceding records, and its result would depend on the timing of
+commits.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
-"""Seals an epoch: produces its changelog records, and collects the rows for the stores.
+"""Prepares the table changes of an epoch (one Kafka transaction) for the commit.
 
-Tables and columnar aggregates take part through `Sealable`. Each changed key gives one record. The
-delivery report of the last record per changelog partition gives the store's next position.
+This step is called *sealing*. It produces one changelog record per changed key, and collects the
+rows for the state stores. Tables and columnar aggregates take part by implementing
+`EpochChangeSource`. A store's next changelog offset comes from the delivery report of the last
+record in its changelog partition.
 """
 
 from __future__ import annotations
@@ -15,11 +17,11 @@ from onceflow.kafka.errors import ProducerFull
 from onceflow.state.task_store import TableChanges
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.timestamp_propagation import TimestampRules
+    from onceflow.engine.execution.timestamp_propagation import OutputTimestampPolicy
     from onceflow.kafka.producer import TransactionalProducer
 
 
-class SealedRows:
+class PartitionRowChanges:
     """The changes of one table partition in an epoch, as columns.
 
     Fields:
@@ -49,12 +51,12 @@ class SealedRows:
         self.changelog_keys = [*self.changelog_keys, changelog_key]
         self.values = [*self.values, row]
 
-    def produced_values(self) -> list[bytes | None]:
+    def get_changelog_values(self) -> list[bytes | None]:
         """Return the values of the changelog records."""
         return self.values if self.changelog_values is None else self.changelog_values
 
 
-class Sealable(Protocol):
+class EpochChangeSource(Protocol):
     """A table or columnar aggregate whose changes are committed with each epoch."""
 
     @property
@@ -67,19 +69,19 @@ class Sealable(Protocol):
         """The name of its changelog topic."""
         ...
 
-    def seal(self) -> dict[int, SealedRows]:
+    def seal(self) -> dict[int, PartitionRowChanges]:
         """Return the changed rows per partition number."""
         ...
 
 
-class SealedEpoch:
-    """The changes that one epoch makes to the state stores.
+class EpochStoreChanges:
+    """The changes that one epoch (one Kafka transaction) makes to the state stores.
 
     Fields:
-        changes: per (table, partition number) the rows to apply.
-        positions: per (table, partition number) the changelog offset after the epoch; filled by
-            delivery reports on the transaction thread before the commit returns.
-        is_committed: whether Kafka committed the epoch and the changes have their positions.
+        changes: the rows to apply, by (table, partition number).
+        positions: the changelog offset after the epoch, by (table, partition number). Delivery
+            reports fill this on the transaction thread, before the commit returns.
+        is_committed: whether Kafka has committed the epoch and ``changes`` contains the offsets.
     """
 
     __slots__ = ("changes", "is_committed", "positions", "records")
@@ -90,7 +92,7 @@ class SealedEpoch:
         self.records: dict[str, int] = {}
         self.is_committed = False
 
-    def attach_positions(self) -> None:
+    def attach_changelog_offsets(self) -> None:
         """Add the committed changelog offsets to the changes. Call this after the commit."""
         unplaced = sorted(self.changes.keys() - self.positions.keys())
         invariant(
@@ -105,9 +107,9 @@ class SealedEpoch:
         self.is_committed = True
 
 
-async def seal_epoch(
-    sources: Iterable[Sealable], transaction: TransactionalProducer
-) -> SealedEpoch:
+async def produce_epoch_changelogs(
+    sources: Iterable[EpochChangeSource], transaction: TransactionalProducer
+) -> EpochStoreChanges:
     """Produce the changelog records of all changes into the open transaction.
 
     Raises:
@@ -115,7 +117,7 @@ async def seal_epoch(
             reprocessed.
         SerializationError: a row is too large for Kafka; the epoch is aborted.
     """
-    sealed = SealedEpoch()
+    sealed = EpochStoreChanges()
     for source in sources:
         for number, rows in source.seal().items():
             where = (source.name, number)
@@ -132,12 +134,12 @@ async def seal_epoch(
 async def _produce_changelog(
     topic: str,
     where: tuple[str, int],
-    rows: SealedRows,
-    sealed: SealedEpoch,
+    rows: PartitionRowChanges,
+    sealed: EpochStoreChanges,
     transaction: TransactionalProducer,
 ) -> None:
     last = len(rows) - 1
-    keys, values = rows.changelog_keys, rows.produced_values()
+    keys, values = rows.changelog_keys, rows.get_changelog_values()
     await produce_records_with_retry(transaction, topic, where[1], keys[:last], values[:last])
 
     def on_delivery(error: Any, message: Any) -> None:
@@ -199,7 +201,7 @@ async def produce_records_with_retry(
 
 async def produce_timestamped_results(
     transaction: TransactionalProducer,
-    rules: TimestampRules,
+    rules: OutputTimestampPolicy,
     topic: str,
     number: int | None,
     keys: Sequence[bytes],

@@ -1,9 +1,12 @@
-"""Finds the entry of a key that is stored under another spelling of an equal key.
+"""Finds a table entry whose key equals a given key but has a different JSON encoding.
 
-An entry keeps the spelling of the key that created it, as in a `dict`. Its bytes are therefore
-those that Faust and earlier releases write and look for. If a key has no entry under its own
-spelling, the sorted store keys are searched like a trie: each part of the key is tried in the
-spellings with which some store key continues. That takes a few seeks and no index.
+For example, ``1`` and ``1.0`` are equal keys. Their encodings are called *spellings*. As in a
+`dict`, an entry keeps the spelling of the key that created it. Faust and earlier releases therefore
+write and look up the same bytes.
+
+If a key has no entry under its own spelling, the sorted store keys are searched like a trie. For
+each part of the key, the search follows only the spellings that occur in a store key. That takes a
+few seeks and needs no index.
 """
 
 from __future__ import annotations
@@ -23,16 +26,16 @@ from onceflow.engine.serde.json_codec import format_json_key
 from onceflow.engine.serde.key_identity import (
     DIGITS_MAX,
     IGNORED,
+    FixedJsonKeyPart,
     KeyEncodingCount,
-    LiteralJson,
-    OrderedMembers,
-    SetMembers,
+    OrderedKeyMembers,
+    SetKeyMembers,
     encode_key_json,
+    expand_faust_model_key,
     get_key_structure,
     is_canonicalizable_number,
-    to_written_form,
 )
-from onceflow.state.set_rows import set_prefix
+from onceflow.state.set_rows import build_set_key_prefix
 from onceflow.state.task_store import TaskStore
 
 Seek = Callable[[bytes, bytes], bytes | None]
@@ -54,8 +57,9 @@ The cache takes about 2 MB. It helps because keys often share a timestamp, such 
 """
 
 _KEYS_SURVEYED: Final = 256
-"""The number of stored keys that each lookup of an integer key checks for floats, booleans and
-decimals. The check takes about 0.2 ms.
+"""How many stored keys are scanned during each lookup of an integer key.
+
+The scan looks for floats, booleans and decimals that could equal an integer. It takes about 0.2 ms.
 """
 
 
@@ -65,42 +69,42 @@ def iter_equal_keys(key: Any, head: bytes, seek: Seek) -> Iterator[bytes]:
     Each result consists of ``head`` and one JSON encoding of the key, and is a prefix of a store
     key.
     """
-    for text in _iter_key_spellings(to_written_form(key), head, seek):
+    for text in _iter_equal_key_encodings(expand_faust_model_key(key), head, seek):
         if seek(text, text + END) is not None:
             yield text
 
 
-def _iter_key_spellings(key: Any, head: bytes, seek: Seek) -> Iterator[bytes]:
+def _iter_equal_key_encodings(key: Any, head: bytes, seek: Seek) -> Iterator[bytes]:
     if key is IGNORED:
-        return _iter_stored_values(head, seek)
+        return _iter_json_values_after_prefix(head, seek)
     key = get_key_structure(key)
-    if isinstance(key, OrderedMembers):
+    if isinstance(key, OrderedKeyMembers):
         named = [(b"%b:" % encode_key_json(name), part) for name, part in key.named.items()]
-        return (text + b"}" for text in _iter_ordered_member_spellings(named, head + b"{", seek))
+        return (text + b"}" for text in _iter_ordered_member_encodings(named, head + b"{", seek))
     if isinstance(key, dict):
         members = cast("dict[Any, Any]", key).items()
         named = [(b"%b:" % encode_key_json(format_json_key(name)), part) for name, part in members]
-        return (text + b"}" for text in _iter_unordered_member_spellings(named, head + b"{", seek))
-    if isinstance(key, SetMembers | list):
-        parts = key.parts if isinstance(key, SetMembers) else cast("list[Any]", key)
+        return (text + b"}" for text in _iter_unordered_member_encodings(named, head + b"{", seek))
+    if isinstance(key, SetKeyMembers | list):
+        parts = key.parts if isinstance(key, SetKeyMembers) else cast("list[Any]", key)
         follow = (
-            _iter_unordered_member_spellings
-            if isinstance(key, SetMembers)
-            else _iter_ordered_member_spellings
+            _iter_unordered_member_encodings
+            if isinstance(key, SetKeyMembers)
+            else _iter_ordered_member_encodings
         )
         return (text + b"]" for text in follow([(b"", each) for each in parts], head + b"[", seek))
-    return _iter_scalar_spellings(key, head, seek)
+    return _iter_equal_scalar_encodings(key, head, seek)
 
 
-def _iter_scalar_spellings(key: Any, head: bytes, seek: Seek) -> Iterator[bytes]:
+def _iter_equal_scalar_encodings(key: Any, head: bytes, seek: Seek) -> Iterator[bytes]:
     if is_canonicalizable_number(key):
-        return _iter_number_spellings(key, head, seek)
+        return _iter_equal_number_encodings(key, head, seek)
     if isinstance(key, datetime) and key.utcoffset() is not None:
-        return _iter_datetime_spellings(key, head, seek)
-    return iter([head + (key.text if isinstance(key, LiteralJson) else encode_key_json(key))])
+        return _iter_equal_datetime_encodings(key, head, seek)
+    return iter([head + (key.text if isinstance(key, FixedJsonKeyPart) else encode_key_json(key))])
 
 
-def _iter_ordered_member_spellings(
+def _iter_ordered_member_encodings(
     members: Sequence[tuple[bytes, Any]], head: bytes, seek: Seek
 ) -> Iterator[bytes]:
     texts, comma = [head], b""
@@ -108,13 +112,13 @@ def _iter_ordered_member_spellings(
         texts = [
             text
             for before in texts
-            for text in _iter_key_spellings(part, before + comma + name, seek)
+            for text in _iter_equal_key_encodings(part, before + comma + name, seek)
         ]
         comma = b","
     return iter(texts)
 
 
-def _iter_unordered_member_spellings(
+def _iter_unordered_member_encodings(
     members: list[tuple[bytes, Any]], head: bytes, seek: Seek
 ) -> Iterator[bytes]:
     paths = [(head, members)]
@@ -124,7 +128,7 @@ def _iter_unordered_member_spellings(
             yield before
         behind = b"," if len(left) > 1 else b""
         for index, (name, part) in enumerate(left):
-            texts = (text + behind for text in _iter_key_spellings(part, before + name, seek))
+            texts = (text + behind for text in _iter_equal_key_encodings(part, before + name, seek))
             rest = left[:index] + left[index + 1 :]
             paths += [(text, rest) for text in texts if seek(text, text + END) is not None]
 
@@ -143,7 +147,9 @@ def _filter_stored_prefixes(texts: Iterable[bytes], head: bytes, seek: Seek) -> 
             yield text
 
 
-def _iter_number_spellings(number: float | Decimal, head: bytes, seek: Seek) -> Iterator[bytes]:
+def _iter_equal_number_encodings(
+    number: float | Decimal, head: bytes, seek: Seek
+) -> Iterator[bytes]:
     if seek(head, head + END) is None:
         return
     exact, equal = Decimal(number), list[Any]([int(number), bool(number), 0.0, -0.0])
@@ -152,15 +158,15 @@ def _iter_number_spellings(number: float | Decimal, head: bytes, seek: Seek) -> 
     texts = [encode_key_json(each) for each in equal if Decimal(each) == exact]
     yield from _filter_stored_prefixes(texts, head, seek)
     if seek(head + b'"-', head + b'":') is not None:
-        yield from _filter_stored_prefixes(_cached_decimal_spellings(exact), head, seek)
+        yield from _filter_stored_prefixes(_get_cached_decimal_encodings(exact), head, seek)
 
 
 @lru_cache(_SPELLINGS_CACHED)
-def _cached_decimal_spellings(number: Decimal) -> tuple[bytes, ...]:
-    return tuple(_iter_decimal_spellings(number))
+def _get_cached_decimal_encodings(number: Decimal) -> tuple[bytes, ...]:
+    return tuple(_iter_equal_decimal_encodings(number))
 
 
-def _iter_decimal_spellings(number: Decimal) -> Iterator[bytes]:
+def _iter_equal_decimal_encodings(number: Decimal) -> Iterator[bytes]:
     """Yield the JSON of the decimals that are equal to a number."""
     sign, digits, exponent = cast("tuple[int, tuple[int, ...], int]", number.as_tuple())
     if not number:
@@ -173,7 +179,7 @@ def _iter_decimal_spellings(number: Decimal) -> Iterator[bytes]:
         yield f'"{Decimal((sign, digits + (0,) * zeros, exponent - zeros))}"'.encode()
 
 
-def _iter_datetime_spellings(instant: datetime, head: bytes, seek: Seek) -> Iterator[bytes]:
+def _iter_equal_datetime_encodings(instant: datetime, head: bytes, seek: Seek) -> Iterator[bytes]:
     try:
         first, last = (
             encode_key_json(instant.astimezone(each)) for each in (_ZONES[0], _ZONES[-1])
@@ -192,8 +198,11 @@ def _encode_in_all_time_zones(instant: datetime) -> tuple[bytes, ...]:
     return tuple(encode_key_json(instant.astimezone(zone)) for zone in _ZONES)
 
 
-def _iter_stored_values(head: bytes, seek: Seek) -> Iterator[bytes]:
-    """Yield ``head`` followed by each JSON value that continues it in a store key."""
+def _iter_json_values_after_prefix(head: bytes, seek: Seek) -> Iterator[bytes]:
+    """Yield each distinct JSON value that follows the prefix ``head`` in a store key.
+
+    Each result includes the prefix.
+    """
     found = seek(head, head + END)
     while found is not None:
         rest = found[len(head) :].decode(errors="surrogateescape")
@@ -207,18 +216,21 @@ def _iter_stored_values(head: bytes, seek: Seek) -> Iterator[bytes]:
 
 
 def iter_equal_set_prefixes(key: Any, bounds: bytes, seek: Seek) -> Iterator[bytes]:
-    """Yield the store key prefixes of the sets in one window whose key equals ``key``."""
-    start = len(set_prefix(b"", bounds))
+    """Yield the store key prefix of each set whose key equals ``key``.
+
+    Only the window with the given ``bounds`` is searched.
+    """
+    start = len(build_set_key_prefix(b"", bounds))
     found = seek(bounds, bounds + END)
     while found is not None:  # Each key length has its own prefix.
         head = found[:start]
         for prefix in iter_equal_keys(key, head, seek):
-            if prefix == set_prefix(prefix[start:], bounds):
+            if prefix == build_set_key_prefix(prefix[start:], bounds):
                 yield prefix
         found = seek(head + END, bounds + END)
 
 
-def has_same_quoting(text: bytes, other: bytes) -> bool:
+def has_same_quote_count(text: bytes, other: bytes) -> bool:
     """Return whether two JSON texts contain the same number of quotes.
 
     If they do not, a quoted number in one of them may be a string rather than a decimal.
@@ -234,8 +246,9 @@ def committed_key_seeker(store: TaskStore, table: str) -> Seek:
 class SortedKeyView:
     """A sorted view of a table partition's keys, both stored and cached.
 
-    Integer keys are common, and a table rarely also has equal float or decimal keys. So the search
-    for those spellings stops once an incremental pass over the store has found none.
+    Integer keys are common, but few tables mix them with float or decimal keys such as ``1.0``. The
+    view therefore scans the store a little at a time. If the whole scan finds no such key, lookups
+    of integers stop searching for other encodings.
     """
 
     def __init__(
@@ -245,12 +258,12 @@ class SortedKeyView:
         self._cells, self._head_bytes = cells, head_bytes
         self._sorted: list[bytes] = []
         self._newest: tuple[bytes, object] | None = None
-        """The last cell added to ``_sorted``. If it is gone, the cell cache was cleared."""
+        """The cache entry last added to ``_sorted``, used to detect a cleared cache."""
         self._is_mixed = False
         self._survey_position: bytes | None = b""
-        """The key at which the pass over the store continues; None once it is complete."""
+        """The next key in the scan for float and decimal keys; None once the scan is complete."""
 
-    def may_have_other_spelling(self, variety: KeyEncodingCount) -> bool:
+    def may_have_other_key_encoding(self, variety: KeyEncodingCount) -> bool:
         """Return whether an equal key may be stored with a different JSON encoding."""
         if variety is not KeyEncodingCount.INTEGERS:
             self._is_mixed |= variety is KeyEncodingCount.MANY

@@ -1,10 +1,12 @@
-"""Finds and deletes expired rows, in the same way for tables and columnar aggregates.
+"""Finds and deletes the expired rows of tables and columnar aggregates.
 
-All due rows sort before one store key, the *horizon* of a watermark. So one store lookup shows that
-nothing is due, however many keys there are. Each epoch deletes a limited number of the oldest rows,
-and later epochs continue, also after a restart or on another worker, because they need only the
-store's order. The changelog gets a tombstone per row. The store deletes one range, so that the next
-scan need not step over deleted rows.
+At any watermark, all expired rows sort before one store key, called the *horizon*. One store lookup
+therefore shows whether anything has expired, however many keys there are.
+
+Each epoch deletes a limited number of the oldest rows, and later epochs delete the rest. This needs
+only the order of the store, so it also works after a restart or on another worker. The changelog
+gets one tombstone per row. The store gets one range delete, so that the next scan need not step
+over deleted rows.
 """
 
 from __future__ import annotations
@@ -25,11 +27,11 @@ from onceflow.limits import EXPIRED_ROWS_PER_EPOCH
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.bounded_run import DueTimeRange
-    from onceflow.engine.stores.epoch_seal import SealedRows
+    from onceflow.engine.stores.epoch_seal import PartitionRowChanges
     from onceflow.state.task_store import TaskStore
 
 
-class TimeSource(Enum):
+class ExpiryTimeSource(Enum):
     """The time source that decides when a table's entries are due."""
 
     TASK = "event time of all that the task reads"
@@ -38,7 +40,7 @@ class TimeSource(Enum):
 
 
 class ExpiringPartition:
-    """A table partition whose entries become due as time advances."""
+    """A table partition whose entries expire or fire (become *due*) as time advances."""
 
     __slots__ = ()
 
@@ -58,8 +60,10 @@ class ExpiringPartition:
 
     @abstractmethod
     def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
-        """Return the first and last due time of the stored rows, or None if there are none. Only
-        rows from records up to ``timestamp_ms`` count.
+        """Return the earliest and latest time at which stored rows expire or fire.
+
+        Only rows written by records up to ``timestamp_ms`` count. Return None if there are no such
+        rows.
         """
 
     def has_due_rows(self, watermark_ms: int | None) -> bool:
@@ -75,7 +79,7 @@ class ExpiringPartition:
 
 
 class EventTimeTable(Protocol):
-    """A table or columnar aggregate whose entries may become due by their task's watermark."""
+    """A table or columnar aggregate whose entries may expire or fire by event time."""
 
     name: str
 
@@ -86,12 +90,12 @@ class EventTimeTable(Protocol):
 
     @property
     def follows_clock(self) -> bool:
-        """Whether its entries become due by their task's watermark."""
+        """Whether the table's entries expire or fire when the task's watermark advances."""
         ...
 
     @property
     def parts(self) -> Mapping[int, ExpiringPartition]:
-        """The partitions that are open here, by number."""
+        """The table's partitions that are open on this worker, by partition number."""
         ...
 
     def closes_windows(self) -> bool:
@@ -124,9 +128,9 @@ class ExpiredRows:
         self.keys.clear()
         self.stop = b""
 
-    def add_to(self, rows: SealedRows, changelog_key: Callable[[bytes], bytes]) -> None:
+    def add_to(self, rows: PartitionRowChanges, changelog_key: Callable[[bytes], bytes]) -> None:
         """Add changelog tombstones and store deletes for these keys to an epoch's rows."""
-        produced = rows.produced_values()
+        produced = rows.get_changelog_values()
         rows.changelog_values = [*produced, *([None] * len(self.keys))]
         rows.changelog_keys = [*rows.changelog_keys, *map(changelog_key, self.keys)]
         if self.stop and len(self.keys) >= _RANGE_ROWS_MIN:
@@ -177,30 +181,30 @@ class ExpiryScanner:
         """Start later scans at ``horizon``, because no row is or will be stored below it."""
         self.floor = max(self.floor, horizon)
 
-    def resume_at(self, store_key: bytes) -> None:
-        """Leave the rows from this key onwards to the next epoch.
+    def resume_next_scan_at(self, store_key: bytes) -> None:
+        """Make the next epoch's scan start no later than this key.
 
-        The key may be that of a row that the epoch wrote, located after rows that were not read
-        yet.
+        The key may belong to a row that the current epoch wrote. Rows before that key may still be
+        unread.
 
-        Example: an epoch has searched up to 12:00, and commits the watermark 11:50. The next one
-        writes a window that ends at 11:55. If searches began at 12:00 from now on, it would never
-        close.
+        Example: an epoch has scanned up to 12:00, and commits the watermark 11:50. The next epoch
+        writes a window that ends at 11:55. If all later scans began at 12:00, that window would
+        never close.
         """
         self._found_up_to = min(self._found_up_to, store_key)
         self.floor = min(self.floor, store_key)
         self.backlog = True
 
-    def advance_on_commit(self, store_key: bytes) -> None:
+    def advance_scan_start_on_commit(self, store_key: bytes) -> None:
         """Make scans start at this key once the epoch commits. The epoch deletes all rows before
         the key.
         """
         self._found_up_to = max(self._found_up_to, store_key)
 
-    def rewind_to(self, store_key: bytes) -> None:
+    def rewind_scan_to(self, store_key: bytes) -> None:
         """Make the next epoch find a row that was written into a range that is already scanned."""
         if store_key < max(self.floor, self._found_up_to):
-            self.resume_at(store_key)
+            self.resume_next_scan_at(store_key)
 
     def on_commit(self) -> None:
         """Advance ``floor``, because the rows that were found are deleted."""
@@ -215,21 +219,22 @@ class ExpiryScanner:
 
 
 class _ClosedWindowsRow(NamedTuple):
-    """The stored form of `ClosedWindowsRecord`, which is the last row in the store.
+    """The stored row that records up to which time a partition's windows are closed.
 
-    The task's watermark alone does not show which windows an earlier application version closed if
-    it had a shorter grace period or read other topics.
+    This is the last row in the store. The task's watermark alone is not enough: an earlier
+    application version may have closed more windows, because it had a shorter grace period or read
+    other topics.
 
     Fields:
-        grace_ms: the grace period of the writer; only earlier onceflow versions need it.
-        closed_ms: windows that end by this time are closed; None if none are.
+        grace_ms: the grace period of the writer. Only earlier onceflow versions need it.
+        closed_ms: windows that end by this time are closed. None if no window is closed.
     """
 
     grace_ms: int
     closed_ms: int | None = None
 
 
-class ClosedWindowsRecord:
+class WindowCloseTimeStore:
     """Persists the time up to which a partition's windows are closed. They then stay closed even if
     the grace period changes.
     """
@@ -264,14 +269,14 @@ class ClosedWindowsRecord:
 
     @property
     def is_new(self) -> bool:
-        """Whether there is closing progress that may not be stored yet."""
+        """Whether windows were closed up to a time that may not be stored yet."""
         return self._closed_ms is not None and not self._is_stored
 
     def on_abort(self) -> None:
         """Discard the closing progress of the aborted epoch."""
         self._closed_ms = None
 
-    def add_to(self, rows: SealedRows, changelog_key: bytes) -> None:
+    def add_to(self, rows: PartitionRowChanges, changelog_key: bytes) -> None:
         """Add the row with the closing time to an epoch's changes, unless it is up to date."""
         if self._is_stored:
             return

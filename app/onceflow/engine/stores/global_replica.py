@@ -1,15 +1,15 @@
-"""Replicas of the changelogs of GlobalTables.
+"""Keeps a local replica of each GlobalTable by reading the table's changelog.
 
-One read_committed reader follows all partitions of these changelogs. Each table has a store with a
-column family per partition, so that each partition has its own position. The store is trusted as
-task stores are: by app, cluster, topic id, age and position.
+One read_committed consumer reads all partitions of these changelogs. Each table has a store with
+one column family per partition, so each partition has its own offset. A store is reused after the
+same checks as for a task's store: application, cluster, topic id, age and offset.
 
-This worker's own partitions are followed too, and its committed epochs are written to the replica
-together with the task's store. So a partition that moves to another worker never appears older than
-before. Reads skip partitions that are open here.
+The replica also covers this worker's own partitions. The worker writes each committed epoch to both
+the task's store and the replica. A partition that moves to another worker therefore never appears
+to go back in time. Reads of the replica skip the partitions that are open on this worker.
 
-INV-STATE-1 holds because only committed records are read and only committed epochs are fed. Polling
-blocks and runs on a thread; stores are used on the event loop only.
+INV-STATE-1 holds because the replica receives only committed records and committed epochs. Polling
+blocks, so it runs on a thread. The stores are used only on the event loop.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from concurrent.futures import Executor
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from onceflow.engine.clients.components import components_of
+from onceflow.engine.clients.components import get_component_registry
 from onceflow.engine.clients.context import wall_ms
 from onceflow.environment import env
 from onceflow.errors import invariant
@@ -36,7 +36,7 @@ from onceflow.limits import (
 )
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.state.restore import KeyLayout, RestoreLoader
+from onceflow.state.restore import RestoreLoader, StoreKeyLayout
 from onceflow.state.task_store import StoreIdentity, TableChanges, TaskStore
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ class ReplicaSpec(NamedTuple):
     name: str
     topic: str
     partition_count: int
-    layout: KeyLayout
+    layout: StoreKeyLayout
 
 
 class GlobalTableReplica:
@@ -130,7 +130,7 @@ class GlobalTableReplica:
         loader = self.loaders[run.number]
         # Looked up for each piece: an epoch of this worker may be fed in between.
         while (start := bisect_left(run.offsets, self.position(run.number))) < len(run.offsets):
-            pieces = loader.load_in_chunks(
+            pieces = loader.write_changelog_in_chunks(
                 run.keys[start:], run.values[start:], run.offsets[start:], now_ms=now_ms
             )
             position = next(pieces)
@@ -142,8 +142,9 @@ class GlobalTableReplica:
     ) -> None:
         """Apply the changes that this worker committed to one of its own partitions.
 
-        ``before`` is the task store's position before the epoch. If the replica is behind it,
-        nothing is written: the reader will bring the same records.
+        ``before`` is the changelog offset of the task's store before the commit. If the replica has
+        not reached that offset, nothing is written. The changelog reader will deliver the same
+        changes later.
         """
         position = change.position
         invariant(
@@ -197,7 +198,7 @@ class GlobalReplicaManager:
         """Open the stores and start tailing the changelogs. Idempotent."""
         if self._tail_task is not None or not specs:
             return
-        identity = await self._stores.fetch_identity()
+        identity = await self._stores.fetch_cluster_and_topic_ids()
         for spec in specs:
             replica = GlobalTableReplica(spec, self._open_store(spec, identity))
             self.by_table[spec.name] = self._by_topic[spec.topic] = replica
@@ -206,7 +207,7 @@ class GlobalReplicaManager:
         positions: dict[Partition, int] = {}
         for partition, mark in offset_ranges.items():
             replica, number = self._by_topic[partition.topic], str(partition.number)
-            if not replica.store.validate_position_or_clear(number, mark.high):
+            if not replica.store.validate_changelog_offset_or_clear(number, mark.high):
                 replica.log_rebuilt_partitions()
             position = replica.store.changelog_position(number)
             positions[partition] = LOG_START if position is None else position
@@ -232,7 +233,7 @@ class GlobalReplicaManager:
         """Copy changelog records into the stores forever, retrying while brokers are down."""
         poll = partial(self._run_on_thread, reader.poll, REPLICA_POLL_RECORDS, REPLICA_POLL_S)
         while True:
-            for run in await self._clients.retry_transient(poll):
+            for run in await self._clients.retry_transient_errors(poll):
                 for _ in self._by_topic[run.topic].load_changelog_records(run, wall_ms()):
                     await asyncio.sleep(0)
             self._stored_to = {each: reader.position(each) for each in self.partitions}
@@ -240,13 +241,17 @@ class GlobalReplicaManager:
             self._progress.set()
 
     def _on_tail_done(self, tail: asyncio.Task[None]) -> None:
-        """Fail the worker if tailing ends unexpectedly, since takeovers would wait forever."""
+        """Fail the worker if the task that reads the changelogs ends unexpectedly.
+
+        Otherwise newly assigned partitions would wait forever for the replicas to catch up.
+        """
         if not tail.cancelled():
             self._fail(tail.exception())
 
     def _record_caught_up(self, reader: ChangelogReader) -> None:
-        """Record in the stores that they are caught up, about once an hour. A store without a
-        recent record of this is discarded when it is next opened.
+        """Mark the stores as caught up with their changelogs, about once an hour.
+
+        A store without a recent mark is discarded when it is next opened.
         """
         if reader.count_remaining():
             return
@@ -261,8 +266,8 @@ class GlobalReplicaManager:
     async def wait_until_caught_up(self) -> None:
         """Wait until the replicas contain everything that is currently in the changelogs.
 
-        Waits for the high watermarks, so for open transactions as well, at most until their
-        timeout.
+        The target is the high watermark of each partition. An open transaction therefore delays the
+        wait, at most until that transaction times out.
         """
         if self._reader is None:
             return
@@ -309,7 +314,7 @@ class GlobalReplicaManager:
 
 def get_replica_manager(app: AppT) -> GlobalReplicaManager:
     """Return the replica manager of an app whose broker is ``onceflow://``."""
-    return components_of(app)[GlobalReplicaManager]
+    return get_component_registry(app)[GlobalReplicaManager]
 
 
 _PROGRESS_S = 1.0

@@ -1,7 +1,7 @@
 """Warns if reads and writes of a table use different keys or partitions, so that values seem lost.
 
 - Records of several partitions write one key, such as ``totals["all"]``: each partition has a value
-  of its own, which counts only a part of the records (`SplitKeyDetector`).
+  of its own, which counts only a part of the records (`MultiPartitionKeyDetector`).
 - A record looks up a key whose row is in another partition, which it does not see
   (`MisroutedReadDetector`).
 - An agent iterates over a table and sees only some of its entries (`MisroutedReadDetector`).
@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any, Final
 
-from onceflow.engine.stores.epoch_seal import SealedRows
+from onceflow.engine.stores.epoch_seal import PartitionRowChanges
 from onceflow.engine.stores.table_cell import ABSENT
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.kafka.partitioner import partition_for, partitions_for
@@ -37,24 +37,24 @@ log = EventLogger(__name__)
 _PER_PARTITION_KEY = to_changelog_key(GRACE_KEY)
 
 
-class SplitKeyDetector:
+class MultiPartitionKeyDetector:
     """Warns once per table if several partitions write the same key."""
 
     def __init__(self, table: str) -> None:
         self._table = table
         self._writers: dict[bytes, int] | None = {}
 
-    def warn_if_key_is_split(
-        self, sealed: Mapping[int, SealedRows], text_of: Callable[[bytes], bytes] = bytes
+    def warn_if_partitions_share_key(
+        self, sealed: Mapping[int, PartitionRowChanges], text_of: Callable[[bytes], bytes] = bytes
     ) -> None:
-        """Check the rows that an epoch changes, by partition."""
+        """Warn if the changed rows show that several partitions write the same key."""
         writers = self._writers
         if writers is None:
             return
         if len(writers) > WATCHED_KEYS_MAX:
             writers.clear()
         for number, rows in sealed.items():
-            for key, value in zip(rows.changelog_keys, rows.produced_values(), strict=True):
+            for key, value in zip(rows.changelog_keys, rows.get_changelog_values(), strict=True):
                 if value is None:
                     writers.pop(key, None)
                 elif writers.setdefault(key, number) != number and key != _PER_PARTITION_KEY:
@@ -96,12 +96,13 @@ partitions, the check misses such a producer once in 10^19 topics.
 def iter_misplaced_records(
     run: RecordRun, count: int, first: int | None = None
 ) -> Iterator[tuple[int, int]]:
-    """Yield the records of a run whose keys hash to a different partition.
+    """Yield the polled records whose keys hash to a partition other than their own.
 
-    A key with a Schema Registry prefix may be hashed with or without it, because producers differ.
+    A key with a Schema Registry prefix may be hashed with or without the prefix, because producers
+    differ.
 
     Yields:
-        the record's index in the run, and the partition that its key hashes to.
+        the record's index in ``run``, and the partition that its key hashes to.
     """
     keyed = [(index, key) for index, key in enumerate(run.keys[:first]) if key is not None]
     chosen = partitions_for([key for _, key in keyed], count)
@@ -111,7 +112,10 @@ def iter_misplaced_records(
 
 
 def find_misplaced_key(run: RecordRun, count: int) -> tuple[str, int] | None:
-    """Return a sampled key that hashes to a different partition, with that partition; or None."""
+    """Search a sample of records for a key that hashes to a different partition.
+
+    Return the key and the partition that it hashes to, or None.
+    """
     for index, chosen in iter_misplaced_records(run, count, PLACEMENT_SAMPLE_SIZE):
         return (run.keys[index] or b"").decode(errors="backslashreplace"), chosen
     return None
@@ -135,13 +139,13 @@ def warn_if_keys_in_wrong_partition(run: RecordRun, count: int) -> None:
 
 
 _SEARCHES_MAX: Final = 64
-"""The maximum number of store reads per table and epoch to search for missed keys. Each read takes
-a few microseconds.
+"""The maximum number of store reads spent on diagnosing failed lookups.
+
+The limit applies per table and epoch. Each read takes a few microseconds.
 """
 
 _CELLS_MAX: Final = 8
-"""The maximum number of recent lookups per partition and epoch that are checked for a missed key.
-"""
+"""How many recent lookups are checked for missing keys, per partition and epoch."""
 
 _ROWS_COMPARED: Final = 16
 """The number of rows sampled to check that a table is partitioned by its keys. The check passes by
@@ -162,7 +166,7 @@ class MisroutedReadDetector:
         self._is_keyed_by_records = True
         """Whether entries are in the partitions that their keys hash to, as far as is known."""
         self._seen: dict[int, int] = {}
-        """The number of cells that each partition had at the last check."""
+        """The number of cache entries that each partition had at the last check."""
 
     def warn_partial_scan(self, part: TablePartition, count: int) -> None:
         """Warn once that an agent iterates over only one of ``count`` partitions."""
@@ -187,13 +191,16 @@ class MisroutedReadDetector:
         count: int,
         missed: Callable[[Any], Iterable[bytes]] | None = None,
     ) -> None:
-        """Search other partitions for keys that a committed epoch has not found.
+        """Warn if a key that a lookup did not find is stored in another partition.
+
+        The lookups of the epoch that has just committed are checked.
 
         Args:
-            parts: the table's partitions here, just before their changes are settled.
+            parts: the table's partitions on this worker, before their changes are marked as
+                committed.
             count: the table's partition count.
-            missed: returns the store keys that were looked up and not found in a partition; None
-                takes them from its cells.
+            missed: returns the store keys that were looked up and not found in a partition. With
+                None, these keys are taken from the partition's cache.
         """
         if self._has_warned_lookup:
             return
@@ -266,10 +273,12 @@ _TEXT, _BEHIND_TEXT = b'"', b"#"
 """The key range of JSON strings: the opening quote, and the byte after it."""
 
 _COMPOSITE_PREFIXES: Final = (b"[", b"{", b"null")
-"""Prefixes of keys that cannot come from a topic: deliberate composite keys, or metadata."""
+"""The prefixes of composite keys and metadata keys, which cannot be record keys."""
 
 
-def warn_if_key_type_changed(part: TablePartition, rows: SealedRows, bounds_bytes: int) -> bool:
+def warn_if_key_type_changed(
+    part: TablePartition, rows: PartitionRowChanges, bounds_bytes: int
+) -> bool:
     """Warn if the first keys written to a partition have a different type than the stored keys.
 
     Returns:

@@ -1,4 +1,7 @@
-"""``await table.lookup(key)``: interactive queries from views, timers and tasks, to any worker."""
+"""Implements ``await table.lookup(key)``, which queries state on any worker.
+
+Web views, timers and background tasks can call it.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +11,8 @@ from typing import Any, NamedTuple, Protocol, cast
 
 from faust.types import AppT
 
-from onceflow.engine.clients.components import components_of
-from onceflow.engine.execution.engine_loop import EngineLoop
+from onceflow.engine.clients.components import get_component_registry
+from onceflow.engine.execution.engine_loop import WorkerEventLoop
 from onceflow.engine.execution.event import current_record
 from onceflow.errors import OutsideRecord
 
@@ -73,7 +76,7 @@ class LookupClient:
         look_up: answers a query for a table or aggregate.
     """
 
-    loop: EngineLoop
+    loop: WorkerEventLoop
     look_up: Callable[[LookupMixin, LookupRequest], Awaitable[Found]]
 
     async def fetch(self, source: LookupMixin, request: LookupRequest) -> Found:
@@ -83,14 +86,14 @@ class LookupClient:
         return await self.look_up(source, request)
 
 
-class _LookupMixinHost(Protocol):
-    """The attributes that `LookupMixin` requires of the table or aggregate it is mixed into."""
+class _QueryableTable(Protocol):
+    """The attributes that a table or aggregate must have in order to use `LookupMixin`."""
 
     name: str
     app: AppT
 
 
-class WrapperLookupMixin:
+class WindowWrapperLookupMixin:
     """Exposes a table's `lookup` on its window wrapper."""
 
     table: Any
@@ -154,7 +157,7 @@ class LookupMixin:
                 return found.value if found else 0
             ```
         """
-        source = cast("_LookupMixinHost", self)
+        source = cast("_QueryableTable", self)
         if current_record() is not None:
             raise OutsideRecord(
                 f"{source.name}.lookup() was called while processing a record. Interactive queries "
@@ -162,5 +165,5 @@ class LookupMixin:
                 f"result. The current transaction was not committed. Use {source.name}[key], or a "
                 "GlobalTable."
             )
-        client = components_of(source.app)[LookupClient]
+        client = get_component_registry(source.app)[LookupClient]
         return await client.fetch(self, LookupRequest(key, read, window, at, after, wait))

@@ -1,15 +1,16 @@
-"""The static member id (``group.instance.id``) that a data directory gives its worker.
+"""Stores a worker's static member id (``group.instance.id``) in its data directory.
 
-A consumer group holds a static member's partitions for a while, and returns them without a
-rebalance when the next process with that id joins. So the id is stored next to the state of these
-partitions, in a file that its worker locks. Workers that share a directory each have their own id.
+When a static member leaves, the consumer group reserves its partitions for a while. The next
+process with the same id gets these partitions without a rebalance. The id is therefore stored next
+to the state of the partitions, in a file that the worker locks. Workers that share a directory each
+have their own id.
 
-Two live members must not share an id, because Kafka fences the first when the second joins. So the
-file records where it was created, and a copy of the directory generates a new id.
+Two live members must not share an id, because Kafka fences the first when the second joins. The
+file therefore records where it was created, and a copy of the directory generates a new id.
 
-The group ignores the subscription of a returning member: it gets the previous process's assignment,
-even if the topics now have more partitions. So the file also records the topics and their partition
-counts, even for an id from the settings.
+The group ignores the subscription of a returning member. The member gets the previous process's
+assignment, even if the topics now have more partitions. The file therefore also records the topics
+and their partition counts, even if the id comes from the settings.
 """
 
 from __future__ import annotations
@@ -91,7 +92,10 @@ class StaticMemberId:
         return is_ours
 
     def begin_subscription(self, topics: Mapping[str, int]) -> bool:
-        """Record a new subscription. Return whether it differs from the previous process's."""
+        """Record that the worker is about to subscribe to these topics.
+
+        Return whether the previous process with this id had a different subscription.
+        """
         before = self._contents.topics
         if before == topics:
             return False

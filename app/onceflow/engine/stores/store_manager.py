@@ -1,18 +1,19 @@
-"""Opens the stores of an application on this machine, within one memory budget.
+"""Opens the state stores of an application on this machine, within one memory budget.
 
-A store is used only if it was filled from the present changelogs, so the ids of cluster and topics
-are read first.
+A store is reused only if it was filled from the current changelog topics. The ids of the cluster
+and the topics are therefore read first.
 
-Before any state is used, the changelogs are checked: those that other programs created may delete
-rows by age (stock Faust creates those of windowed tables with ``compact,delete``) or compact set
-operations, and a restore cannot notice what is gone. Topics that certainly lose state are rejected;
-for those that may lose it later, the command that fixes them is logged.
+The changelog configurations are checked before any state is used, because a restore cannot detect
+missing records. A changelog that another program created may delete rows by age, or may compact set
+operations. For example, stock Faust creates the changelogs of windowed tables with
+``compact,delete``. A topic that is certain to lose state is rejected. If a topic may lose state
+later, the command that fixes it is logged.
 
-*Liveness files* next to the stores show which workers died and may have left a transaction open. A
-committed marker names the worker that wrote it, but a worker that is killed in its first
-transaction has committed none. Then the next worker would wait half a minute for Kafka to end that
-transaction. So each worker creates a file before its first transaction, and holds a lock on the
-file, which ends with the process.
+*Liveness files* next to the stores show which workers died and may have left a transaction open.
+Each worker creates such a file before its first transaction, and locks the file until its process
+ends. Normally the metadata of a committed offset (the commit marker) names the previous worker. But
+a worker that is killed in its first transaction has committed nothing. Without the file, the next
+worker would wait half a minute for Kafka to end that transaction.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
-from onceflow.engine.clients.components import components_of
+from onceflow.engine.clients.components import get_component_registry
 from onceflow.engine.clients.context import WorkerContext, wall_ms
 from onceflow.engine.clients.topic_creation import (
     TopicCreator,
@@ -43,11 +44,11 @@ from onceflow.observe.logs import EventLogger
 from onceflow.state.database import StoreMemoryBudget
 from onceflow.state.directory import StoreDirectory
 from onceflow.state.open_file_budget import (
-    files_per_store,
+    compute_open_files_per_store,
     min_open_file_limit,
     raise_open_file_limit,
 )
-from onceflow.state.restore import KeyLayout
+from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.task_store import StoreIdentity, TaskStore
 
 if TYPE_CHECKING:
@@ -58,7 +59,7 @@ if TYPE_CHECKING:
 log = EventLogger(__name__)
 
 
-class ChangelogOwner(Protocol):
+class ChangelogBackedState(Protocol):
     """A table or aggregate, whose state is backed by a changelog topic."""
 
     @property
@@ -80,7 +81,7 @@ class StoreManager:
         context: WorkerContext,
         clients: KafkaClients,
         topic_creator: TopicCreator,
-        sources: Callable[[], Sequence[ChangelogOwner]],
+        sources: Callable[[], Sequence[ChangelogBackedState]],
     ) -> None:
         """Create the manager. ``topic_creator`` later receives the changelogs' settings."""
         self.restored = 0
@@ -97,7 +98,10 @@ class StoreManager:
 
     @property
     def directory(self) -> Path:
-        """The stores' directory. It is next to Faust's own tables, which are never changed."""
+        """The directory of the stores.
+
+        It is next to the directory of Faust's own tables, which onceflow never changes.
+        """
         return Path(self._context.app.conf.appdir) / "onceflow"
 
     @cached_property
@@ -110,7 +114,7 @@ class StoreManager:
         """The worker's static member id in the consumer group."""
         return StaticMemberId(self.directory, self._context.app.conf.id)
 
-    async def fetch_identity(self) -> StoreIdentity:
+    async def fetch_cluster_and_topic_ids(self) -> StoreIdentity:
         """Return the ids of the cluster and changelog topics, fetching them only once.
 
         Raises:
@@ -164,7 +168,7 @@ class StoreManager:
         if self._budget is None:
             self._budget = StoreMemoryBudget(
                 int(self._context.settings.state_memory_bytes),
-                self._files_per_store(),
+                self._compute_open_files_per_store(),
                 self._families_max,
             )
         self.directory.mkdir(parents=True, exist_ok=True)
@@ -177,7 +181,7 @@ class StoreManager:
             trusted_for_ms=self._delete_retention_ms // 2,
         )
 
-    def _files_per_store(self) -> int:
+    def _compute_open_files_per_store(self) -> int:
         """Return how many table files a store may keep open; too few make look-ups slow."""
         allowed, needed = raise_open_file_limit(), min_open_file_limit(self._stores_max)
         if allowed < needed:
@@ -188,7 +192,7 @@ class StoreManager:
                 advice="Large tables will be slow. Raise the limit on open files with ulimit -n "
                 f"{needed}, or with LimitNOFILE= in the systemd unit.",
             )
-        return files_per_store(allowed, self._stores_max)
+        return compute_open_files_per_store(allowed, self._stores_max)
 
     def delete_all_stores(self) -> None:
         """Delete all stores; the state is restored from the changelogs."""
@@ -217,15 +221,17 @@ class StoreManager:
 
 def get_store_manager(app: AppT) -> StoreManager:
     """Return the store manager of an app whose broker is ``onceflow://``."""
-    return components_of(app)[StoreManager]
+    return get_component_registry(app)[StoreManager]
 
 
 DELETE_RETENTION_MS = 86_400_000
-"""Kafka's default ``delete.retention.ms``. A store is trusted for half that time. After that,
-tombstones may be gone from the changelog, and deleted keys would reappear.
+"""Kafka's default ``delete.retention.ms``.
+
+A local store is reused only if it was updated within half of this time. An older store could miss
+tombstones that Kafka has since removed from the changelog. Deleted keys would then reappear.
 """
 
-_SET_LAYOUTS = frozenset({KeyLayout.SETS, KeyLayout.WINDOWED_SETS})
+_SET_LAYOUTS = frozenset({StoreKeyLayout.SETS, StoreKeyLayout.WINDOWED_SETS})
 
 
 def validate_changelog_configs(

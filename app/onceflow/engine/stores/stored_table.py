@@ -4,8 +4,8 @@ A write needs a current record, which determines the partition and shows whether
 aborted. Outside of records, tables show committed state only. Changelog names, keys and values are
 Faust's, so that programs can move from Faust to onceflow and back with their state.
 
-A table's `TableKind` defines the stored data and when it is due. Each kind is a module of its own,
-which imports this one; `table.Table` has the methods by which users choose one.
+A table's `TableKindBehavior` defines the stored data and when it is due. Each kind is a module of
+its own, which imports this one; `table.Table` has the methods by which users choose one.
 """
 
 from __future__ import annotations
@@ -24,39 +24,39 @@ from faust.types import AppT, TopicT
 from mode.utils.times import want_seconds
 
 from onceflow.engine.clients.context import WorkerContext, get_context
-from onceflow.engine.execution.effect_admission import TABLE_WRITE, admit_effect
-from onceflow.engine.execution.engine_loop import WrongThread, from_any_thread
+from onceflow.engine.execution.effect_admission import TABLE_WRITE, admit_send_or_write
+from onceflow.engine.execution.engine_loop import WrongThreadError, callable_from_any_thread
 from onceflow.engine.execution.event import (
     AheadEvent,
     RecordEvent,
-    check_effect_allowed,
+    check_send_or_write_allowed,
     get_current_ref,
 )
-from onceflow.engine.execution.gate import gate_of
-from onceflow.engine.output.sender import sender_of
+from onceflow.engine.execution.gate import get_delivery_gate
+from onceflow.engine.output.sender import get_sender
 from onceflow.engine.serde.json_codec import is_json_serializer
 from onceflow.engine.serde.schema_codec import get_schema_aware_codec
 from onceflow.engine.serde.topic_codecs import TopicCodecs
 from onceflow.engine.stores.async_io_reads import AsyncCallTableReadGuard
-from onceflow.engine.stores.epoch_seal import SealedRows
-from onceflow.engine.stores.expiry import TimeSource
+from onceflow.engine.stores.epoch_seal import PartitionRowChanges
+from onceflow.engine.stores.expiry import ExpiryTimeSource
 from onceflow.engine.stores.key_warnings import (
     MisroutedReadDetector,
-    SplitKeyDetector,
+    MultiPartitionKeyDetector,
     warn_if_key_type_changed,
     warn_if_keys_in_wrong_partition,
 )
 from onceflow.engine.stores.store_manager import get_store_manager
 from onceflow.engine.stores.table_cell import ABSENT
-from onceflow.engine.stores.table_codec import PlainTableCodec
-from onceflow.engine.stores.table_kind_check import has_other_kind
+from onceflow.engine.stores.table_codec import UnwindowedTableCodec
+from onceflow.engine.stores.table_kind_check import is_written_by_other_table_kind
 from onceflow.engine.stores.table_partition import TablePartition, create_savepoint
 from onceflow.engine.stores.window_type import WindowType
 from onceflow.engine.topology.agent_inspection import ObjectsUsedByCode, find_objects_used_by
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OutsideRecord, TopologyError
 from onceflow.state.keys import BOUNDS_BYTES
-from onceflow.state.restore import KeyLayout
+from onceflow.state.restore import StoreKeyLayout
 
 if TYPE_CHECKING:
     from onceflow.columns.batch import RecordBatch
@@ -77,10 +77,10 @@ class TableMapping(FaustTable):
         """Return the current record's partition, or None outside of records."""
 
     def found(self, key: Any) -> Any:
-        """Return the value of ``key`` as the current record sees it, or ABSENT."""
+        """Return the value of ``key``, including uncommitted writes; ABSENT if it is missing."""
         try:
             part = self.part_for_read()
-        except WrongThread as wrong:
+        except WrongThreadError as wrong:
             return wrong.loop.call(self.found, key)
         return part.get_value(key) if part is not None else self.committed(key)
 
@@ -91,12 +91,12 @@ class TableMapping(FaustTable):
     def __setitem__(self, key: Any, value: Any) -> None:
         try:
             part = self.part_for_write()
-        except WrongThread as wrong:
+        except WrongThreadError as wrong:
             wrong.loop.call(self.__setitem__, key, value)
             return
         part.write(part.cell_to_write(key), value)
 
-    @from_any_thread
+    @callable_from_any_thread
     def __delitem__(self, key: Any) -> None:
         part = self.part_for_write()
         cell = part.cell_to_write(key)
@@ -124,7 +124,7 @@ class TableMapping(FaustTable):
     def _iter_items_any_thread(self) -> Iterator[tuple[Any, Any]]:
         try:
             self.part_for_read()
-        except WrongThread as wrong:
+        except WrongThreadError as wrong:
             return iter(wrong.loop.call(lambda: list(self._iter_items())))
         return self._iter_items()
 
@@ -149,7 +149,7 @@ class TableMapping(FaustTable):
             return default
         return None if self.default is None else self.default()
 
-    @from_any_thread
+    @callable_from_any_thread
     def pop(self, key: Any, *default: Any) -> Any:
         """Delete a key and return its value.
 
@@ -189,7 +189,7 @@ class TableMapping(FaustTable):
         for key, value in dict(*args, **kwargs).items():
             self[key] = value
 
-    @from_any_thread
+    @callable_from_any_thread
     def clear(self) -> None:
         """Delete all keys in the partition of the current record."""
         part = self.part_for_write()
@@ -250,7 +250,7 @@ def resolve_late_topic(app: AppT, late: Any, table: str) -> str:
 
 
 def check_topic_subscribed_at_start(context: WorkerContext, name: str, topic: str) -> None:
-    """Raise `ConfigError` if the worker subscribed to a topic after its tasks had started."""
+    """Raise `ConfigError` if the worker subscribed to a topic only after processing began."""
     if topic in context.joined_topics:
         raise ConfigError(
             f"{name} has a grace period and is written for records of {topic}, but the worker "
@@ -262,11 +262,11 @@ def check_topic_subscribed_at_start(context: WorkerContext, name: str, topic: st
         )
 
 
-_KEYS_FROM = {KeyLayout.PLAIN: 0, KeyLayout.WINDOWED: BOUNDS_BYTES}
-"""The offset of the record key within a store key, by key layout."""
+_KEYS_FROM = {StoreKeyLayout.PLAIN: 0, StoreKeyLayout.WINDOWED: BOUNDS_BYTES}
+"""Maps each key layout to the byte offset of the record key within a store key."""
 
 
-class GracePolicy(Protocol):
+class WindowClosingPolicy(Protocol):
     """A rule for when entries close permanently; see `decisions.event_time.grace_period`."""
 
     @property
@@ -275,7 +275,7 @@ class GracePolicy(Protocol):
         ...
 
 
-class TableKind(NamedTuple):
+class TableKindBehavior(NamedTuple):
     """The behaviour that differs between kinds of table. The defaults describe a plain table.
 
     Fields:
@@ -284,16 +284,16 @@ class TableKind(NamedTuple):
         layout: the mapping from changelog keys to store keys.
         time_source: the time source by which rows become due; None if they never do.
         grace: decides which windows are closed at a watermark; None if none ever close.
-        due: the `DueRows` subclass that finds a partition's due rows.
+        due: the `DueEntryCollector` subclass that finds a partition's due rows.
         text_of: extracts the user's key from a changelog key, for log messages.
         window_type: describes the windows to queries and operational tools.
     """
 
     part: Callable[[Any, int, Any], TablePartition] = TablePartition
-    codec: Callable[[PlainTableCodec], Any] | None = None
-    layout: KeyLayout = KeyLayout.PLAIN
-    time_source: TimeSource | None = None
-    grace: GracePolicy | None = None
+    codec: Callable[[UnwindowedTableCodec], Any] | None = None
+    layout: StoreKeyLayout = StoreKeyLayout.PLAIN
+    time_source: ExpiryTimeSource | None = None
+    grace: WindowClosingPolicy | None = None
     due: Callable[[Any, Any, int], Any] | None = None
     text_of: Callable[[bytes], bytes] = bytes
     window_type: WindowType = WindowType()
@@ -326,7 +326,7 @@ class StoredTable(TableMapping):
         unmatched_join: the join whose unmatched records these timers emit.
     """
 
-    kind = TableKind()
+    kind = TableKindBehavior()
     test_partition: TablePartition | None = None
     callback = "on_window_close"
     alike: frozenset[str] = frozenset()
@@ -359,19 +359,19 @@ class StoredTable(TableMapping):
             )
         super().__init__(app, **options)
         self.parts = {}
-        self.context, self.gate = get_context(app), gate_of(app)
-        self.sender, self._stores = sender_of(app), get_store_manager(app)
+        self.context, self.gate = get_context(app), get_delivery_gate(app)
+        self.sender, self._stores = get_sender(app), get_store_manager(app)
         self._verified_topics: set[str] = set()
         self._unchecked_partitions: set[int] = set()
         """The partitions whose keys were not yet compared with those that are stored."""
         self.windows: HoppingWindows | None = None
         self.key_index_table: StoredTable | None = None
-        self.split_keys: SplitKeyDetector | None = SplitKeyDetector(self.name)
+        self.split_keys: MultiPartitionKeyDetector | None = MultiPartitionKeyDetector(self.name)
         self.misrouted_reads = MisroutedReadDetector()
         self._async_read_guard = AsyncCallTableReadGuard(self.name)
         self.late: str | None = None if late is None else resolve_late_topic(app, late, str(name))
 
-    def set_kind(self, kind: TableKind) -> None:
+    def set_kind(self, kind: TableKindBehavior) -> None:
         """Change the table's kind."""
         self.kind = kind
         self.context.has_event_time |= self.follows_clock
@@ -393,7 +393,7 @@ class StoredTable(TableMapping):
                 "not change the stored keys. No records were processed. Set the serializer on "
                 "topics only. See app/docs/schema-registry.md."
             )
-        if self.materialized_topics and self.layout is not KeyLayout.PLAIN:
+        if self.materialized_topics and self.layout is not StoreKeyLayout.PLAIN:
             raise ConfigError(
                 f"Table {self.name} follows {', '.join(sorted(self.materialized_topics))}, but a "
                 "windowed table or set table cannot be materialized from a topic. No records were "
@@ -417,7 +417,7 @@ class StoredTable(TableMapping):
 
     @property
     def data(self) -> Any:  # pyright: ignore[reportIncompatibleVariableOverride]
-        """The table itself: there is no second mapping behind it."""
+        """The table itself. Unlike a Faust table, it does not wrap a separate dict."""
         return self
 
     async def on_start(self) -> None:
@@ -429,7 +429,7 @@ class StoredTable(TableMapping):
         return False
 
     @property
-    def layout(self) -> KeyLayout:
+    def layout(self) -> StoreKeyLayout:
         """The mapping from changelog keys to store keys."""
         return self.kind.layout
 
@@ -447,14 +447,14 @@ class StoredTable(TableMapping):
     def create_codec(self) -> Any:
         """Return the codec of this table's keys and values."""
         if self.kind.codec is None:
-            return PlainTableCodec(self)
+            return UnwindowedTableCodec(self)
         if not is_json_serializer(self.key_serializer):
             raise ConfigError(
                 f"Table {self.name}: windowed keys are stored as JSON in Faust's changelog format, "
                 f"but the key serializer is {self.key_serializer!r}. No records were processed. "
                 "Use a key type that is encoded as JSON, such as str."
             )
-        return self.kind.codec(PlainTableCodec(self))
+        return self.kind.codec(UnwindowedTableCodec(self))
 
     def _new_changelog_topic(self, **options: Any) -> TopicT:
         """Describe the changelog topic: compacted only, with broker (log append) timestamps.
@@ -463,10 +463,10 @@ class StoredTable(TableMapping):
         because their event times may be old.
         """
         del options
-        return self._describe_changelog({}, compacting=True, deleting=False)
+        return self._declare_changelog_topic({}, compacting=True, deleting=False)
 
-    def _describe_changelog(self, config: dict[str, Any], **cleanup: Any) -> TopicT:
-        """Describe a changelog with this configuration; the user's own takes precedence."""
+    def _declare_changelog_topic(self, config: dict[str, Any], **cleanup: Any) -> TopicT:
+        """Declare the changelog topic. The user's topic settings override ``config``."""
         return self.app.topic(
             self._changelog_topic_name(),
             # Settings of the changelog are written into the schema, which a topic may share.
@@ -494,7 +494,7 @@ class StoredTable(TableMapping):
         reference = get_current_ref(None)
         record: Any = reference() if reference is not None else None
         if record.__class__ is not RecordEvent:
-            check_effect_allowed(record, f"writes table {self.name}")
+            check_send_or_write_allowed(record, f"writes table {self.name}")
             if record is not None and self.test_partition is not None:
                 return self.test_partition
             raise OutsideRecord(
@@ -518,7 +518,7 @@ class StoredTable(TableMapping):
             self._check_topic_may_write(record)
         # The partition is missing only if it was revoked, and then the write is rejected.
         part = cast("TablePartition", self.parts.get(batch.number))
-        admit_effect(gate, record, TABLE_WRITE, self.name, part, create_savepoint)
+        admit_send_or_write(gate, record, TABLE_WRITE, self.name, part, create_savepoint)
         return part
 
     def _check_topic_may_write(self, record: RecordEvent) -> None:
@@ -561,21 +561,21 @@ class StoredTable(TableMapping):
 
         Raises:
             ConfigError: an ``ahead=`` or ``time=`` function would get a wrong result.
-            WrongThread: another thread reads it for a record.
+            WrongThreadError: another thread reads it for a record.
         """
         reference = get_current_ref(None)
         record: Any = reference() if reference is not None else None
         if record.__class__ is RecordEvent:
             loop = self.gate.loop
             if get_ident() != loop.thread_id and loop.is_other_thread:
-                raise WrongThread(f"A read of table {self.name}", loop)
+                raise WrongThreadError(f"A read of table {self.name}", loop)
             return self.parts.get(record.batch.number)
         if isinstance(record, AheadEvent):
             self._async_read_guard.check_read(record)
         return self.test_partition
 
     def found(self, key: Any) -> Any:
-        """Return the value of ``key`` as the current record sees it, or ABSENT."""
+        """Return the value of ``key``, including uncommitted writes; ABSENT if it is missing."""
         # Fast path: tables have many attributes, so Python finds methods slowly.
         reference = get_current_ref(None)
         record: Any = reference() if reference is not None else None
@@ -612,8 +612,10 @@ class StoredTable(TableMapping):
                 cell = part.cells.get(key) if part.__class__ is TablePartition else None
                 if cell is not None:
                     try:
-                        admit_effect(gate, record, TABLE_WRITE, self.name, part, create_savepoint)
-                    except WrongThread as wrong:
+                        admit_send_or_write(
+                            gate, record, TABLE_WRITE, self.name, part, create_savepoint
+                        )
+                    except WrongThreadError as wrong:
                         wrong.loop.call(self.__setitem__, key, value)
                     else:
                         part.write(cell, value)
@@ -639,7 +641,7 @@ class StoredTable(TableMapping):
     def open_part(self, number: int, store: Any) -> TablePartition:
         """Open a partition after its task was opened and restored."""
         part = self.kind.part(self.create_codec(), number, store)
-        if has_other_kind(part, self.layout):
+        if is_written_by_other_table_kind(part, self.layout):
             raise ConfigError(
                 f"Table {self.name} has incompatible stored state, written by a different kind of "
                 "table: plain, windowed, session and versioned tables and timers are not "
@@ -660,8 +662,8 @@ class StoredTable(TableMapping):
         return 0.0 if self.windows is None else self.windows.expires_s
 
     @property
-    def grace(self) -> GracePolicy | None:
-        """The rule for when entries close permanently; None if event time deletes nothing."""
+    def grace(self) -> WindowClosingPolicy | None:
+        """The rule for closing windows permanently; None if nothing expires by event time."""
         return self.kind.grace
 
     @property
@@ -671,8 +673,8 @@ class StoredTable(TableMapping):
 
     @property
     def follows_clock(self) -> bool:
-        """Whether the table's entries become due by their task's watermark."""
-        return self.kind.time_source is TimeSource.TASK
+        """Whether the table's entries expire or fire when the task's watermark advances."""
+        return self.kind.time_source is ExpiryTimeSource.TASK
 
     @cached_property
     def callback_references(self) -> ObjectsUsedByCode:
@@ -682,7 +684,7 @@ class StoredTable(TableMapping):
         return found if self.rows is None else replace(found, objects=[*found.objects, self.rows])
 
     def route_callback_rows(self, rows: TopicT, send: Any) -> None:
-        """Replace the callback with ``send``, a wrapper that produces its rows to ``rows``."""
+        """Make the callback's result rows go to the topic ``rows``, by installing ``send``."""
         self.rows = rows
         update_wrapper(send, self.callback_function)
         self._on_window_close = send
@@ -696,7 +698,7 @@ class StoredTable(TableMapping):
         """Return whether the table has an ``on_window_close`` callback."""
         return self._on_window_close is not None
 
-    def seal(self) -> dict[int, SealedRows]:
+    def seal(self) -> dict[int, PartitionRowChanges]:
         """Return the changed rows of the epoch per partition."""
         changed = {n: part for n, part in self.parts.items() if part.has_rows}
         sealed = {number: part.seal() for number, part in changed.items()}
@@ -706,7 +708,7 @@ class StoredTable(TableMapping):
             if any(warn_if_key_type_changed(self.parts[each], sealed[each], start) for each in new):
                 self._unchecked_partitions.clear()
         if self.split_keys is not None:
-            self.split_keys.warn_if_key_is_split(sealed, self.kind.text_of)
+            self.split_keys.warn_if_partitions_share_key(sealed, self.kind.text_of)
         return sealed
 
     def is_dirty(self) -> bool:
@@ -715,7 +717,7 @@ class StoredTable(TableMapping):
 
     def settle(self) -> None:
         """Mark the epoch's changes as committed."""
-        if self.split_keys is not None and self.layout is KeyLayout.PLAIN:
+        if self.split_keys is not None and self.layout is StoreKeyLayout.PLAIN:
             self.misrouted_reads.check_missed_keys(self.parts, self.partition_count)
         for part in self.parts.values():
             part.on_commit()

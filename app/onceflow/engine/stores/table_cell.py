@@ -1,12 +1,12 @@
-"""The cell in which a table partition holds the cached or uncommitted state of one key."""
+"""Defines `TableCacheEntry` (a *cell*): the cached or uncommitted state of one key."""
 
 from __future__ import annotations
 
 from typing import Any
 
 
-class _Absent:
-    """The value of a cell whose key is not in the table."""
+class _AbsentValueSentinel:
+    """The type of ABSENT, the placeholder value for a key that is not in the table."""
 
     __slots__ = ()
 
@@ -14,21 +14,22 @@ class _Absent:
         return "ABSENT"
 
 
-ABSENT: Any = _Absent()
+ABSENT: Any = _AbsentValueSentinel()
 
 
-class TableCell:
-    """The cached or uncommitted state of one key.
+class TableCacheEntry:
+    """The cached or uncommitted state of one table key. Also called a *cell*.
 
     Fields:
         store_key: the key in the store.
-        row: encoded value; None when absent, or when ``value`` is a number not encoded yet.
-        value: decoded value if reads may share it, or ABSENT. Mutable values are decoded at each
-            read, except the first after a write, which takes the copy kept here.
-        fresh: whether ``value`` may be returned as it is.
-        dirty: whether the epoch changed it.
-        mark: the key's type hint, which starts each of its rows; usually empty.
-        owner: the `get_key_classes` the key that made the row; None if it was found in the store.
+        row: the encoded value. None if the key is absent, or if ``value`` is not encoded yet.
+        value: the decoded value if reads may share it, or ABSENT. A mutable value is decoded again
+            for each read. Only the first read after a write takes the copy that is kept here.
+        fresh: whether ``value`` may be returned without decoding ``row``.
+        dirty: whether the current epoch changed the entry.
+        mark: the key's type hint, which is written at the start of the row. Usually empty.
+        owner: the result of `get_key_classes` for the key that created the row. None if the row was
+            read from the store.
     """
 
     __slots__ = ("dirty", "fresh", "mark", "owner", "row", "store_key", "value")

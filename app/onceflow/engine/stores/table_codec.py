@@ -54,12 +54,12 @@ _BYTES_MARK = encode_hint(_BYTES)
 
 
 class _TableWithCloseCallback(Protocol):
-    """The part of `StoredTable` that a codec needs beyond Faust's table."""
+    """The one method that a codec needs from `StoredTable` and that Faust's tables lack."""
 
     def closes_windows(self) -> bool: ...
 
 
-class PlainTableCodec:
+class UnwindowedTableCodec:
     """Encodes and decodes the keys and values of a table without windows."""
 
     windowed = False
@@ -80,7 +80,9 @@ class PlainTableCodec:
         self.marks_keys = table.key_type is None and self._json_keys and self._json_values
         self._has_callback = cast("_TableWithCloseCallback", table).closes_windows()
         self._decode_key = build_key_decoder(registry, table.key_type, table.key_serializer)
-        self._ambiguous_fields = _find_ambiguous_fields(table.key_type) if self._json_keys else []
+        self._ambiguous_fields = (
+            _find_string_or_other_fields(table.key_type) if self._json_keys else []
+        )
         self._may_round = self._json_keys and _may_round_decimals(table.key_type)
 
     def store_key(self, key: Any) -> bytes:
@@ -184,7 +186,7 @@ class PlainTableCodec:
         return _to_hashable(apply_type_hint(key, hint))
 
     def encode_inner_key(self, key: Any) -> bytes:
-        """Encode a key for use inside of other JSON."""
+        """Encode a key that is embedded in a larger JSON value, such as a window's key."""
         if key.__class__ is bytes and self._takes_bytes:
             self._has_bytes = True
             return write_table_json(str(key))
@@ -200,7 +202,7 @@ class PlainTableCodec:
         return self.decode_key(inner, row) if found is inner else found
 
     def encode_member(self, member: Any) -> bytes:
-        """Encode a member of a set as Faust does; equal members are equal bytes."""
+        """Encode a set member as Faust does. Equal members have the same encoding."""
         check_key_lossless(member)
         if self._value_type is None:
             return write_table_json(str(member) if member.__class__ is bytes else member)
@@ -215,7 +217,7 @@ class PlainTableCodec:
         return _to_hashable(self.decode_value(text)) if found is text else found
 
 
-def _find_ambiguous_fields(kind: Any) -> list[str]:
+def _find_string_or_other_fields(kind: Any) -> list[str]:
     """Return the fields of a Faust model whose type allows both strings and other values."""
     if not (isinstance(kind, type) and issubclass(kind, ModelT)):
         return []
@@ -234,7 +236,10 @@ def _may_round_decimals(kind: Any) -> bool:
 
 
 def _is_encoded_as_string(part: Any) -> bool:
-    """Return whether part of a key contains a value that JSON cannot distinguish from a string."""
+    """Return whether a key part contains a non-string that is encoded as a JSON string.
+
+    Examples are decimals, UUIDs and dates.
+    """
     if isinstance(part, tuple | list):
         return any(map(_is_encoded_as_string, cast("list[Any]", part)))
     return isinstance(part, Decimal | UUID | date | time)

@@ -1,12 +1,14 @@
-"""Detects stored state that a different kind of table with the same name has written.
+"""Detects state that was written by a different kind of table with the same name.
 
-Rows do not name their kind, because changelogs are Faust's. But the keys in the store show it: keys
-of windows have bounds, keys of sets have the length of a key. The first and the last row suffice.
-Earlier versions did not check this, so some stores have rows of two kinds; a table that has rows of
-its own kind there is accepted.
+Rows do not record their table's kind, because changelogs use Faust's format. The store keys reveal
+the kind instead: a window's key contains its bounds, and a set's key contains a length field.
+Checking the first and the last row is enough.
 
-If a table without windows is restored from the changelog of one that had windows, the kind cannot
-be seen: a program may use the keys of windows in other tables.
+Earlier versions had no such check, so some stores contain rows of two kinds. Such a store is
+accepted if it has rows of the table's own kind.
+
+One case cannot be detected: a table without windows that is restored from the changelog of a
+windowed table. A program may legitimately use window keys in a plain table.
 """
 
 from __future__ import annotations
@@ -20,10 +22,10 @@ from onceflow.state.keys import (
     AFTER_WINDOWS_KEY,
     BOUNDS_BYTES,
     GRACE_KEY,
-    decode_seconds,
+    decode_sortable_seconds,
     to_changelog_key,
 )
-from onceflow.state.restore import KeyLayout
+from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.set_rows import PRESENT, split_member_key
 from onceflow.state.task_store import TaskStore
 from onceflow.state.timer_rows import LEGACY_INDEX_VALUE, ROWS_FROM, is_timer_index_key
@@ -46,7 +48,7 @@ The value must be checked, because another table may have an entry with the same
 """
 
 _ROWS_FROM_RESTORED: Final = to_changelog_key(ROWS_FROM)[1:]
-"""The suffix that the keys of timers have after their changelog was restored into a plain table."""
+"""The suffix of timer keys in a plain table that was restored from a timer changelog."""
 
 _LENGTH: Final = b"\0\0"
 """The two zero bytes that identify a store key of a windowed set table.
@@ -61,23 +63,23 @@ _DATES_S = 1e12
 """An upper limit for plausible timestamps in seconds."""
 
 
-def has_other_kind(part: TablePartition, layout: KeyLayout) -> bool:
+def is_written_by_other_table_kind(part: TablePartition, layout: StoreKeyLayout) -> bool:
     """Return whether the partition's store was written by a different kind of table."""
     table, store = part.codec.name, part.store
     first, last = store.first_key(table), store.last_key(table)
     if first is None or last is None:
         return False
-    if layout is KeyLayout.PLAIN:
+    if layout is StoreKeyLayout.PLAIN:
         return _has_window_metadata(store, table) or all(
             _has_window_prefix(each) or _is_set_member_row(each, store.get(table, each))
             for each in (first, last)
         )
-    if layout is KeyLayout.SETS:
+    if layout is StoreKeyLayout.SETS:
         return _has_window_prefix(first) and _has_window_prefix(last)
     window = store.last_key(table, AFTER_WINDOWS_KEY)
     if window is not None and not _may_start_with_window_bounds(window):
         return True
-    return layout is KeyLayout.WINDOWED and any(
+    return layout is StoreKeyLayout.WINDOWED and any(
         _is_row_of_other_window_kind(part, each)
         for each in (first, window or first)
         if each != GRACE_KEY and (each > AFTER_WINDOWS_KEY or _may_start_with_window_bounds(each))
@@ -85,7 +87,7 @@ def has_other_kind(part: TablePartition, layout: KeyLayout) -> bool:
 
 
 def _decode_bounds_s(key: bytes) -> tuple[float, float]:
-    return decode_seconds(key[:8]), decode_seconds(key[8:BOUNDS_BYTES])
+    return decode_sortable_seconds(key[:8]), decode_sortable_seconds(key[8:BOUNDS_BYTES])
 
 
 # -- checks for windowed tables --

@@ -1,10 +1,11 @@
-"""One partition of one table while an epoch runs: cells over the committed store.
+"""One partition of a table: a write-back cache over the committed state store.
 
-A cell is the uncommitted or cached state of one key. At the seal, each changed cell becomes one
-changelog record and one store row, however often it was written; an abort drops all cells. Mutable
-values are encoded when they are set, so that an error can be attributed to a record and later
-changes of the object have no effect. Plain numbers and booleans cannot fail and are encoded at the
-seal.
+A *cell* is the cache entry of one key. Before a commit, each changed cell becomes one changelog
+record and one store row, however often it was written. An abort drops all cells.
+
+A mutable value is encoded as soon as it is set. An encoding error therefore fails the right record,
+and later changes to the object have no effect. Numbers and booleans are encoded just before the
+commit, because that cannot fail.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import Any, Final, Protocol
 from faust.exceptions import KeyDecodeError
 
 from onceflow.decisions.event_time.bounded_run import DueTimeRange
-from onceflow.decisions.joins.table_join import ValueChange
+from onceflow.decisions.joins.table_join import TableValueChange
 from onceflow.engine.execution.event import RecordEvent, get_current_ref
 from onceflow.engine.execution.savepoints import Savepoint
 from onceflow.engine.serde.key_identity import (
@@ -27,21 +28,21 @@ from onceflow.engine.serde.key_identity import (
     get_key_classes,
 )
 from onceflow.engine.serde.typed_json import read_leading_hint
-from onceflow.engine.stores.epoch_seal import SealedRows
+from onceflow.engine.stores.epoch_seal import PartitionRowChanges
 from onceflow.engine.stores.equal_key_lookup import (
     Seek,
     SortedKeyView,
     committed_key_seeker,
-    has_same_quoting,
+    has_same_quote_count,
     iter_equal_keys,
 )
 from onceflow.engine.stores.expiry import (
-    ClosedWindowsRecord,
     ExpiredRows,
     ExpiringPartition,
     ExpiryScanner,
+    WindowCloseTimeStore,
 )
-from onceflow.engine.stores.table_cell import ABSENT, TableCell
+from onceflow.engine.stores.table_cell import ABSENT, TableCacheEntry
 from onceflow.environment import env
 from onceflow.errors import SerializationError
 from onceflow.kafka.records import RecordRun
@@ -55,10 +56,10 @@ from onceflow.state.keys import (
 from onceflow.state.task_store import TaskStore
 
 CACHED_CELLS_MAX = 20_000
-"""Maximum number of clean cells cached per table partition; see also `trim_cell_caches`."""
+"""The maximum number of unchanged cached keys per partition. See `trim_partition_caches`."""
 
 _CELL_BYTES = 350
-"""The memory used by a cell and its key, excluding its row."""
+"""The memory used by one cache entry and its key, excluding the encoded value."""
 
 _PREFETCH_MIN, _PREFETCH_MAX = 64, 1_024
 """The number of records whose rows are prefetched together. Larger batches cost less per row, so
@@ -74,13 +75,13 @@ _INT64_MIN, _UINT64_END = -(2**63), 2**64
 _IMMUTABLE: frozenset[type[Any]] = frozenset({int, float, bool, str, bytes})
 """Classes whose values may be shared between reads."""
 _IMMUTABLE_MEMBERS: frozenset[type[Any]] = _IMMUTABLE | {type(None)}
-"""The member types with which a tuple may also be shared between reads."""
+"""A tuple whose members all have these types is immutable, so reads may share it."""
 _JSON_NATIVE_TYPES: frozenset[type[Any]] = frozenset({int, str})
 """Key classes that can be decoded from their bytes without a type hint."""
 _QUOTES = {0: b"", 2: b'"'}
-"""The quote that surrounds a record key in a store key, by the difference in length."""
+"""The quote around a record key in a store key, by how many bytes the quoting adds."""
 _WITHOUT_NAN: frozenset[type[Any]] = frozenset({str, bytes})
-"""Classes whose encoded values decode to an equal one. (A NaN equals nothing.)"""
+"""Classes whose values still equal themselves after decoding. A float NaN would not."""
 
 
 class TableCodec(Protocol):
@@ -137,7 +138,7 @@ class TableCodec(Protocol):
 
 
 class KeyConflict(SerializationError):  # noqa: N818 - named like the other errors
-    """A key has the same JSON as a different key that has an entry. The record fails."""
+    """Two different keys have the same JSON encoding, so the current record fails."""
 
 
 class TablePartition(ExpiringPartition):
@@ -169,15 +170,19 @@ class TablePartition(ExpiringPartition):
     rows_from: bytes | None = None
     """The store key at which the table's entries begin; None if they begin at the start."""
     has_blocks = False
-    """Whether its windows are blocks of time, which have no callback."""
+    """Whether rows are time blocks rather than windows. Time blocks have no callback."""
     has_contents = False
     """Whether values are structured objects that are never mutated, so reads share them."""
     index_entry_value: bytes | None = None
-    """The value of this kind's timer index entries, or None if it has no index. It identifies the
-    kind, so every row needs an index entry.
+    """The value stored in each timer index entry; None if this table kind has no index.
+
+    The value identifies the table kind, so every row needs an index entry.
     """
     is_undoable = True
-    """Whether a record changes only cells and ``stream_time``. Subclasses must opt in."""
+    """Whether savepoints are supported. Subclasses must opt in.
+
+    A savepoint can undo only changes to cache entries and to ``stream_time``.
+    """
 
     __slots__ = (
         "by_store_key",
@@ -209,52 +214,52 @@ class TablePartition(ExpiringPartition):
         self.codec = codec
         self.number = number
         self.store = store
-        self.cells: dict[Any, TableCell] = {}
-        self.panes: dict[int, dict[str, list[TableCell]]] = {}
-        self.by_store_key: dict[bytes, TableCell] = {}
+        self.cells: dict[Any, TableCacheEntry] = {}
+        self.panes: dict[int, dict[str, list[TableCacheEntry]]] = {}
+        self.by_store_key: dict[bytes, TableCacheEntry] = {}
         self.prefetched: dict[bytes, dict[bytes, bytes | None]] = {}
         self.prefetch_size = _PREFETCH_MIN
         self.head_bytes = BOUNDS_BYTES if codec.windowed else len(self.rows_from or b"")
         self.store_keys = SortedKeyView(store, codec.name, self.by_store_key, self.head_bytes)
-        self.dirty: list[TableCell] = []
+        self.dirty: list[TableCacheEntry] = []
         self.changed_bytes = self.row_bytes = 0
-        self.saved: dict[TableCell, tuple[bytes | None, Any, bool]] | None = None
+        self.saved: dict[TableCacheEntry, tuple[bytes | None, Any, bool]] | None = None
         self.stream_time = float("-inf")
         self.settled_time = float("-inf")
         self.expiry = ExpiryScanner(store, codec.name)
         self.expired = ExpiredRows()
         self.grace: Any = None
-        self.closed: ClosedWindowsRecord | None = None
+        self.closed: WindowCloseTimeStore | None = None
 
-    def cell_to_write(self, key: Any) -> TableCell:
+    def cell_to_write(self, key: Any) -> TableCacheEntry:
         """Return the cell for a write of ``key``, reading the store if it is not cached.
 
         Raises:
             KeyConflict: the entry belongs to a different key with the same JSON.
         """
         cls = key.__class__
-        index = key if cls is str else (int, key) if cls is int else self._cache_key(key)
+        index = key if cls is str else (int, key) if cls is int else self._build_cache_key(key)
         cell = self.cells.get(index)
         if cell is None:
-            cell, mark = self._find_cell(key)
+            cell, mark = self._find_cache_entry(key)
             if mark is not None:
-                self._reassign_cell_to_key(cell, key, mark)
+                self._reassign_cache_entry_to_key(cell, key, mark)
             self.cells[index] = cell
         return cell
 
-    def cell_to_read(self, key: Any) -> TableCell:
+    def cell_to_read(self, key: Any) -> TableCacheEntry:
         """Return the cell of ``key``, or of a key with the same JSON (a `UUID` and its string)."""
         cls = key.__class__
-        index = key if cls is str else (int, key) if cls is int else self._cache_key(key)
+        index = key if cls is str else (int, key) if cls is int else self._build_cache_key(key)
         cell = self.cells.get(index)
         if cell is None:
-            cell, mark = self._find_cell(key)
+            cell, mark = self._find_cache_entry(key)
             if mark is None:
                 self.cells[index] = cell
         return cell
 
-    def _cache_key(self, key: Any) -> Any:
-        """Return a table key's index in ``cells``: its value, or its bytes and classes."""
+    def _build_cache_key(self, key: Any) -> Any:
+        """Return the dict key under which ``cells`` caches a table key."""
         inner = key[0] if self.codec.windowed else key
         cls = inner.__class__
         if cls is str:
@@ -264,10 +269,8 @@ class TablePartition(ExpiringPartition):
         store_key = self.codec.store_key(key)
         return store_key if cls is bytes else (store_key, get_key_classes(inner))
 
-    def _find_cell(self, key: Any) -> tuple[TableCell, bytes | None]:
-        """Return a key's cache cell and a type hint. The hint is None unless the cell belongs to a
-        key of another type.
-        """
+    def _find_cache_entry(self, key: Any) -> tuple[TableCacheEntry, bytes | None]:
+        """Return a key's cache entry, and its type hint if the entry is for another key type."""
         codec = self.codec
         store_key, inner = codec.store_key(key), key[0] if codec.windowed else key
         cls = inner.__class__
@@ -276,16 +279,16 @@ class TablePartition(ExpiringPartition):
         if cell is None:
             row = self._read_stored_row(store_key)
             if cls is str and (row is None or row[:1] > b" "):  # fast path for the usual case
-                cell = self.by_store_key[store_key] = TableCell(store_key, row)
+                cell = self.by_store_key[store_key] = TableCacheEntry(store_key, row)
                 cell.owner = str if row is None else None
                 return cell, None
             if row is None:
                 spelled = self._find_alternate_store_key(key, store_key)
                 if spelled != store_key:
-                    return self._get_or_create_cell(
+                    return self._get_or_create_cache_entry(
                         spelled, self._read_stored_row(spelled), mark
                     ), None
-            cell = self._get_or_create_cell(store_key, row, mark)
+            cell = self._get_or_create_cache_entry(store_key, row, mark)
             if row is None:
                 cell.owner = cls if cls is int else get_key_classes(inner)
                 return cell, None
@@ -302,16 +305,18 @@ class TablePartition(ExpiringPartition):
         classes = get_key_classes(inner)
         return cell, mark if classes != owner and contains_enum_or_model(classes) else None
 
-    def _get_or_create_cell(self, store_key: bytes, row: bytes | None, mark: bytes) -> TableCell:
+    def _get_or_create_cache_entry(
+        self, store_key: bytes, row: bytes | None, mark: bytes
+    ) -> TableCacheEntry:
         cell = self.by_store_key.get(store_key)
         if cell is None:
             if row is not None:
                 mark = extract_type_hint(row) if row[:1] <= b" " and self.codec.marks_keys else b""
                 self.store_keys.record_cached_key(store_key)
-            cell = self.by_store_key[store_key] = TableCell(store_key, row, mark)
+            cell = self.by_store_key[store_key] = TableCacheEntry(store_key, row, mark)
         return cell
 
-    def _reassign_cell_to_key(self, cell: TableCell, key: Any, mark: bytes) -> None:
+    def _reassign_cache_entry_to_key(self, cell: TableCacheEntry, key: Any, mark: bytes) -> None:
         """Reuse a cache cell for a key of another type that has the same JSON. Raise `KeyConflict`
         if the cell holds the entry of a different key.
         """
@@ -350,7 +355,7 @@ class TablePartition(ExpiringPartition):
             mark_at: returns the type hint stored under a store key; None if there is no such key.
         """
         codec = self.codec
-        if not self.store_keys.may_have_other_spelling(
+        if not self.store_keys.may_have_other_key_encoding(
             codec.variety(key[0] if codec.windowed else key)
         ):
             return store_key
@@ -370,7 +375,7 @@ class TablePartition(ExpiringPartition):
         return None if row is None else extract_type_hint(row)
 
     def find_committed_key(self, key: Any) -> bytes:
-        """Return the store key under which a key, or an equal one, is committed."""
+        """Return the committed store key of ``key``, or of a key that is equal to ``key``."""
         store_key, name = self.codec.store_key(key), self.codec.name
         if key.__class__ is str or self.store.get(name, store_key) is not None:
             return store_key
@@ -378,7 +383,7 @@ class TablePartition(ExpiringPartition):
             key, store_key, committed_key_seeker(self.store, name), self._committed_type_hint
         )
 
-    def find_cell_by_store_key(self, store_key: bytes) -> TableCell | None:
+    def find_cache_entry_by_store_key(self, store_key: bytes) -> TableCacheEntry | None:
         """Return a row's cell, or None without creating a cell if the row does not exist."""
         cell = self.by_store_key.get(store_key)
         if cell is None:
@@ -387,7 +392,7 @@ class TablePartition(ExpiringPartition):
                 self.row_bytes += len(row)
                 mark = row[: len(row) - len(row.lstrip())]
                 self.store_keys.record_cached_key(store_key)
-                cell = self.by_store_key[store_key] = TableCell(store_key, row, mark)
+                cell = self.by_store_key[store_key] = TableCacheEntry(store_key, row, mark)
         return cell
 
     def _read_stored_row(self, store_key: bytes) -> bytes | None:
@@ -399,7 +404,7 @@ class TablePartition(ExpiringPartition):
         return self._read_with_prefetch(store_key) if row is ABSENT else row
 
     def _read_with_prefetch(self, store_key: bytes) -> bytes | None:
-        """Read a row. If it has the current record's key, prefetch the next records' rows too."""
+        """Read a row. If its key is the current record's key, prefetch later records' rows."""
         reference = get_current_ref(None)
         record: Any = None if reference is None else reference()
         if record.__class__ is RecordEvent:
@@ -420,10 +425,10 @@ class TablePartition(ExpiringPartition):
         return row
 
     def _keys_to_prefetch(self, run: RecordRun, coming: slice, store_key: bytes) -> list[bytes]:
-        """Return the uncached store keys of upcoming records, or none if ``store_key`` is not the
-        current record's key.
+        """Return the store keys of upcoming records that are not cached yet.
 
-        In a table with windows, they are the keys of the same window.
+        The list is empty unless ``store_key`` is the current record's key. In a windowed table,
+        only keys in the window of ``store_key`` are returned.
         """
         present, head = run.keys[coming.start], store_key[: self.head_bytes]
         quote = _QUOTES.get(len(store_key) - len(head) - len(present)) if present else None
@@ -440,7 +445,7 @@ class TablePartition(ExpiringPartition):
         return [*filterfalse(self.by_store_key.__contains__, joined)]
 
     def has_store_key(self, store_key: bytes) -> bool:
-        """Return whether the key is in the table, as the epoch sees it."""
+        """Return whether the key is in the table, taking uncommitted writes into account."""
         cell = self.by_store_key.get(store_key)
         if cell is not None:
             return not (cell.fresh and cell.value is ABSENT)
@@ -451,7 +456,7 @@ class TablePartition(ExpiringPartition):
         cell = self.cell_to_read(key)
         return cell.value if cell.fresh else self.decode_cell(cell)
 
-    def decode_cell(self, cell: TableCell) -> Any:
+    def decode_cell(self, cell: TableCacheEntry) -> Any:
         """Decode a cell's row, and cache the value if it is immutable."""
         row = cell.row
         if row is None:
@@ -470,7 +475,7 @@ class TablePartition(ExpiringPartition):
             cell.fresh = True
         return value
 
-    def write(self, cell: TableCell, value: Any) -> None:
+    def write(self, cell: TableCacheEntry, value: Any) -> None:
         """Set a cell's value; mutable values are encoded at once.
 
         Raises:
@@ -502,12 +507,12 @@ class TablePartition(ExpiringPartition):
             self.dirty.append(cell)
             self.changed_bytes += len(cell.store_key)
 
-    def delete(self, cell: TableCell) -> None:
+    def delete(self, cell: TableCacheEntry) -> None:
         """Remove a cell's key."""
-        self.set_content(cell, ABSENT)
+        self.set_value_without_encoding(cell, ABSENT)
 
-    def set_content(self, cell: TableCell, content: Any) -> None:
-        """Set a cell's content without encoding it. It is encoded when the epoch is sealed."""
+    def set_value_without_encoding(self, cell: TableCacheEntry, content: Any) -> None:
+        """Set a cache entry's value. The value is not encoded until just before the commit."""
         if self.saved is not None:
             self.saved.setdefault(cell, (cell.row, cell.value, cell.fresh))
         cell.row, cell.value, cell.fresh = None, content, True
@@ -516,8 +521,8 @@ class TablePartition(ExpiringPartition):
             self.dirty.append(cell)
             self.changed_bytes += len(cell.store_key)
 
-    def seal(self) -> SealedRows:
-        """Return the changed rows, one per key; the cells stay until `on_commit` or `on_abort`."""
+    def seal(self) -> PartitionRowChanges:
+        """Return one row per changed key. They stay cached until `on_commit` or `on_abort`."""
         rows = self.changed_rows()
         if self.expired.keys:
             self.expired.add_to(rows, self.codec.changelog_key)
@@ -525,27 +530,27 @@ class TablePartition(ExpiringPartition):
             self.closed.add_to(rows, to_changelog_key(GRACE_KEY))
         return rows
 
-    def changed_rows(self) -> SealedRows:
+    def changed_rows(self) -> PartitionRowChanges:
         """Return the rows that the epoch wrote or deleted."""
-        rows, dirty = SealedRows(), self.dirty
+        rows, dirty = PartitionRowChanges(), self.dirty
         rows.store_keys = [cell.store_key for cell in dirty]
         rows.changelog_keys = [*map(self.codec.changelog_key, rows.store_keys)]
-        rows.values = [cell.row or self._encode_cell(cell) for cell in dirty]
+        rows.values = [cell.row or self._encode_cache_entry(cell) for cell in dirty]
         self.row_bytes += sum(map(len, filter(None, rows.values)))
         return rows
 
-    def read_changes(self, store_keys: list[bytes]) -> list[ValueChange]:
+    def read_changes(self, store_keys: list[bytes]) -> list[TableValueChange]:
         """Return each key's row as of the last commit and as of now."""
         if not store_keys:
             return []
         found = self.store.get_many(self.codec.name, store_keys)
         cells = [self.by_store_key.get(each) for each in store_keys]
         return [
-            ValueChange(row, row if cell is None else self._encode_cell(cell))
+            TableValueChange(row, row if cell is None else self._encode_cache_entry(cell))
             for row, cell in zip(found, cells, strict=True)
         ]
 
-    def _encode_cell(self, cell: TableCell) -> bytes | None:
+    def _encode_cache_entry(self, cell: TableCacheEntry) -> bytes | None:
         if cell.row is None and cell.value is not ABSENT:
             cell.row = cell.mark + self.codec.encode_value(cell.value)
         return cell.row
@@ -567,7 +572,7 @@ class TablePartition(ExpiringPartition):
 
     @property
     def newest_ms(self) -> int | None:
-        """The newest event time in milliseconds, by which windows with ``expires=`` expire."""
+        """The newest event time in milliseconds. It drives the expiry set by ``expires=``."""
         return None if self.event_time_s is None else round(self.event_time_s * 1000)
 
     def on_commit(self) -> None:
@@ -581,7 +586,7 @@ class TablePartition(ExpiringPartition):
         self.settled_time = self.stream_time
         self.expiry.on_commit()
         if len(self.by_store_key) > CACHED_CELLS_MAX or self.expired.keys:
-            self.clear_cells()
+            self.clear_cache_entries()
         self.expired.clear()
         self.prefetched = {}
         self.clear_epoch_state()
@@ -596,10 +601,10 @@ class TablePartition(ExpiringPartition):
 
     def evict_cache(self) -> None:
         """Evict all cached rows. Call this only between epochs."""
-        self.clear_cells()
+        self.clear_cache_entries()
         self.clear_epoch_state()
 
-    def clear_cells(self) -> None:
+    def clear_cache_entries(self) -> None:
         """Free all cells; rows are reread on demand. Call this only between epochs."""
         self.cells.clear()
         self.by_store_key.clear()
@@ -608,7 +613,7 @@ class TablePartition(ExpiringPartition):
 
     def on_abort(self) -> None:
         """Drop all cells, because the epoch was aborted."""
-        self.clear_cells()
+        self.clear_cache_entries()
         self.dirty.clear()
         self.changed_bytes = 0
         self.expired.clear()
@@ -631,7 +636,7 @@ class TablePartition(ExpiringPartition):
         )
 
     def record_closed(self, watermark_ms: int) -> None:
-        """Record that this epoch closes the windows due at a watermark, so they stay closed."""
+        """Persist that the windows due at this watermark are closed, so that they never reopen."""
         if self.closed is not None:
             self.closed.record_closed(watermark_ms)
 
@@ -647,7 +652,10 @@ class TablePartition(ExpiringPartition):
         return first is not None and split_window_key(first).start_s * 1000 <= timestamp_ms
 
     def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
-        """Return the due time range of the windows that start by ``timestamp_ms``, or None."""
+        """Return the earliest and latest closing time of the stored windows, or None.
+
+        Only windows that start at or before ``timestamp_ms`` count.
+        """
         name = self.codec.name
         first = self.store.first_key(name)
         last = self.store.last_key(name, expired_key_range(name, timestamp_ms / 1000)[1])
@@ -684,7 +692,7 @@ class TablePartition(ExpiringPartition):
                 yield store_key, row, codec.decode_value(row)
 
     def iter_rows(self) -> Iterator[tuple[bytes, bytes, Any]]:
-        """Iterate over the store's rows with the epoch's changes over them.
+        """Iterate over the stored rows, with uncommitted changes applied.
 
         For a changed key, the row may consist only of the key's type hint.
         """
@@ -715,7 +723,7 @@ def find_equal_store_key(
         if mark is None:
             continue
         is_same_type = mark in {b"", codec.key_type_hint(key) or NO_TYPE_HINT}
-        if is_same_type and has_same_quoting(found[len(head) :], encode_key_json(inner)):
+        if is_same_type and has_same_quote_count(found[len(head) :], encode_key_json(inner)):
             return found
         with suppress(KeyDecodeError):
             stored = codec.decode_key(found, mark)
@@ -746,7 +754,7 @@ def create_savepoint(part: TablePartition) -> Savepoint | None:
     return Savepoint(roll_back, release)
 
 
-def trim_cell_caches(parts: Iterable[TablePartition], bytes_max: int) -> None:
+def trim_partition_caches(parts: Iterable[TablePartition], bytes_max: int) -> None:
     """Evict the caches of the largest partitions until the rest fits. Call this after a commit."""
     sizes = {part: cached_bytes for part in parts if (cached_bytes := part.cached_bytes)}
     excess_bytes = sum(sizes.values()) - bytes_max

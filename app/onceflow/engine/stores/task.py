@@ -15,23 +15,27 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class Task:
-    """The state of one task on this worker, from its takeover until its partitions are revoked.
+    """The state of one task (a set of co-partitioned input partitions) on this worker.
+
+    The object exists from the assignment of the partitions until they are revoked.
 
     Fields:
-        id: its partition number and partition count.
-        partitions: its input partitions.
-        store: its state store; None if no table has this partition count.
-        is_running: whether it processes records. Before that it is being restored and claimed.
-        applied_s: when changes were last written to its store, on the monotonic clock.
-        watermarks: its watermarks as of the last completed epoch.
-        pending: its watermarks as of the epoch being committed; None at other times.
+        id: the task's partition number and partition count.
+        partitions: the task's input partitions.
+        store: the task's state store; None if no table has this partition count.
+        is_running: whether the task processes records. Before that, its state is restored and its
+            previous owner is fenced.
+        applied_s: when changes were last written to the store, on the monotonic clock.
+        watermarks: the watermarks after the last completed epoch.
+        pending: the watermarks after the epoch that is being committed; None at other times.
         punctuated: the watermarks at which callbacks ran between the records of the open epoch.
         checkpointed: the table watermarks last recorded for replay checkpoints; see
             `commit.replay_checkpointer`.
-        read: ``pending`` as derived from the records alone, at the end of a bounded run.
-        has_due_left: whether the last epoch left due windows to the next one.
-        has_marked_due: whether its commit markers have ``has_due_left`` set. Downstream tables wait
-            until a commit clears that flag, so one is needed even if nothing turns out to be due.
+        read: at the end of a bounded run, the value that ``pending`` has from the records alone.
+        has_due_left: whether the last epoch left some due windows for the next epoch to close.
+        has_marked_due: whether ``has_due_left`` is set in the metadata of the committed offsets.
+            Downstream tables wait until a commit clears that flag. A commit is therefore needed
+            even if no window turns out to be due.
     """
 
     id: TaskId

@@ -1,4 +1,4 @@
-"""Pins the cluster and the topics that an application's offsets and state belong to.
+"""Detects a change of the Kafka cluster or topics that the local state was built from.
 
 Committed offsets and local state are valid only for this cluster and these topics, so their ids are
 stored next to the state stores. If a topic was recreated, its partition count changed, or the
@@ -33,8 +33,8 @@ class TopicIdGuard:
     def __init__(self, directory: Path, app: str) -> None:
         self._path = directory / FILE_NAME
         self._app = app
-        self._pinned: _PinnedIds | None = None
-        """Cached, so that removing the file cannot make a running worker accept a change."""
+        self._pinned: _StoredClusterAndTopicIds | None = None
+        """The stored ids, cached so that a running worker detects changes even without the file."""
 
     def check(
         self,
@@ -48,7 +48,7 @@ class TopicIdGuard:
         state.
         """
         notice = "No records were processed." if self._pinned is None else _STOPPING_NOTICE
-        pinned = self._pinned or _read_pinned_ids(self._path)
+        pinned = self._pinned or _read_stored_topic_ids(self._path)
         before = dict(pinned.topics), pinned.cluster_id
         # Some managed services have no cluster id; there the topic ids suffice.
         if cluster_id and pinned.cluster_id and pinned.cluster_id != cluster_id:
@@ -74,14 +74,16 @@ class TopicIdGuard:
             at = (rescaled or {}).get(name)
             is_rescaled = at is not None and at.matches_topic(*seen) and seen[1] % known[1] == 0
             if known[1] != seen[1] and not is_rescaled:
-                raise DataAtRisk(self._format_count_error(name, known[1], seen[1], notice))
+                raise DataAtRisk(
+                    self._format_partition_count_error(name, known[1], seen[1], notice)
+                )
             pinned.topics[name] = (seen[0] if known[0] == NO_TOPIC_ID else known[0], seen[1])
         pinned.cluster_id = cluster_id or pinned.cluster_id
         if self._pinned is None or before != (pinned.topics, pinned.cluster_id):
-            _write_pinned_ids(self._path, pinned)
+            _write_stored_topic_ids(self._path, pinned)
         self._pinned = pinned
 
-    def _format_count_error(self, name: str, before: int, count: int, notice: str) -> str:
+    def _format_partition_count_error(self, name: str, before: int, count: int, notice: str) -> str:
         wanted = -(-count // before) * before
         return (
             f"The topic {name} had {before} partitions when this application first read it, and "
@@ -100,14 +102,14 @@ _STOPPING_NOTICE = (
 
 
 @dataclass(slots=True)
-class _PinnedIds:
+class _StoredClusterAndTopicIds:
     cluster_id: str | None
     topics: dict[str, tuple[str, int]]
 
 
-def _read_pinned_ids(path: Path) -> _PinnedIds:
+def _read_stored_topic_ids(path: Path) -> _StoredClusterAndTopicIds:
     if not path.exists():
-        return _PinnedIds(None, {})
+        return _StoredClusterAndTopicIds(None, {})
     content = orjson.loads(path.read_bytes())
     if content.get("format") != _FORMAT:
         raise DataAtRisk(
@@ -116,10 +118,10 @@ def _read_pinned_ids(path: Path) -> _PinnedIds:
             "that wrote the file, or verify that the topics have not changed and remove it."
         )
     topics = {name: (topic_id, count) for name, (topic_id, count) in content["topics"].items()}
-    return _PinnedIds(content["cluster_id"], topics)
+    return _StoredClusterAndTopicIds(content["cluster_id"], topics)
 
 
-def _write_pinned_ids(path: Path, pinned: _PinnedIds) -> None:
+def _write_stored_topic_ids(path: Path, pinned: _StoredClusterAndTopicIds) -> None:
     """Replace the file atomically, so that a crash leaves either the old or the new version."""
     content = {"format": _FORMAT, "cluster_id": pinned.cluster_id, "topics": pinned.topics}
     path.parent.mkdir(parents=True, exist_ok=True)

@@ -17,7 +17,7 @@ from faust import Table as FaustTable
 from faust.types import TopicT
 
 from onceflow.columns.type_inspection import has_fields
-from onceflow.engine.intake.table_waits import TableWaits, get_table_waits
+from onceflow.engine.intake.table_waits import TableWaitTracker, get_table_wait_tracker
 from onceflow.engine.serde.topic_codecs import TopicCodecs, build_topic_codecs
 from onceflow.engine.serde.typed_codecs import needs_model_reader
 from onceflow.engine.stores.typed_values import create_typed_codec
@@ -66,7 +66,7 @@ def materialize_topic(
     table.apply_changes = apply_changes
 
     async def consume_changes(stream: Any) -> None:
-        waits = get_table_waits(table.app)
+        waits = get_table_wait_tracker(table.app)
         async for batch in stream.batches():
             apply_changes(table.part_for_write(), batch)
             if waits.waits:
@@ -106,7 +106,7 @@ def _resolve_source_topic_codecs(table: StoredTable, channel: Any) -> TopicCodec
     if declared is None or channel.value_type is not None or has_fields(table.value_type):
         return codecs
     decode = codecs.decode_value
-    return codecs._replace(decode_value=lambda row: declared.convert_plain_data(decode(row)))
+    return codecs._replace(decode_value=lambda row: declared.convert_to_declared_type(decode(row)))
 
 
 def _check_key_partitioning(table: StoredTable, batch: RecordBatch) -> None:
@@ -161,7 +161,7 @@ def decode_change_key(table: StoredTable, key: bytes | None, codecs: TopicCodecs
     return codecs.decode_key(key)
 
 
-def declare_table_waits(agent: Any, sources: Iterable[Any], waits: TableWaits) -> None:
+def make_agent_wait_for_tables(agent: Any, sources: Iterable[Any], waits: TableWaitTracker) -> None:
     """Make an agent's records wait for the tables that it lists in ``after=``."""
     if not isinstance(agent.wait_s, int | float) or not agent.wait_s >= 0:
         raise ConfigError(

@@ -1,12 +1,13 @@
-"""Table values of a declared type that Faust cannot decode, such as a dataclass or ``list[Order]``.
+"""Encodes table values of types that Faust cannot decode, such as dataclasses.
 
-A row is the JSON that the value's class presents to others. Queries show that JSON, and stock Faust
-and earlier releases read it. A type hint in the row turns it into the value's state (see
-`typed_json` and `object_state`), from which the value is restored without running the code of its
-class.
+Another example is ``list[Order]``. A row holds the public JSON of the value. Queries show that
+JSON, and stock Faust and earlier releases can read it. The row also has a type hint, which converts
+the JSON to the value's internal state (see `typed_json` and `object_state`). The value is restored
+from that state without running any code of its class.
 
-Rows of those other writers have no such hint. They are read by the class's library if that leaves
-their content unchanged, and field by field otherwise, so they always open.
+Rows written by Faust or by earlier releases have no type hint. Such a row is decoded by the library
+of the value's class, such as pydantic, provided that the content stays unchanged. Otherwise the row
+is decoded field by field, so it can always be read.
 """
 
 from __future__ import annotations
@@ -23,21 +24,26 @@ from typing import Any, Final, cast
 from faust.types import ModelT
 
 from onceflow.columns.json_parsing import NestedTooDeepError, read_json
-from onceflow.columns.model_decoding import DataOrigin, ModelReader, to_stored_form
+from onceflow.columns.model_decoding import ModelDataOrigin, ModelReader, to_table_storage_form
 from onceflow.columns.type_inspection import has_fields
-from onceflow.engine.serde.class_layouts import ATTRIBUTE, EXTRA, declares_fields, get_class_layout
+from onceflow.engine.serde.class_layouts import (
+    ATTRIBUTE,
+    EXTRA,
+    declares_fields,
+    get_instance_state_accessor,
+)
 from onceflow.engine.serde.json_codec import write_json, write_table_json
-from onceflow.engine.serde.json_patches import NO_PATCH, compute_patch
+from onceflow.engine.serde.json_patches import NO_PATCH, compute_json_patch
 from onceflow.engine.serde.object_state import (
     ANY,
-    ModelForm,
-    TypeForm,
+    ModelStateCodec,
+    StateCodec,
     UnresolvedAnnotationError,
     UnstorableError,
     capture_state,
-    get_value_form,
+    get_state_codec,
     is_json_type,
-    iter_nested_type_forms,
+    iter_nested_codecs,
     restore_from_state,
 )
 from onceflow.engine.serde.subscript_access import AttributeDict
@@ -45,9 +51,9 @@ from onceflow.engine.serde.typed_codecs import get_model_reader
 from onceflow.engine.serde.typed_json import (
     BY_TYPE,
     add_state_hint,
+    apply_stored_state_hint,
     decode_typed_value,
     has_type_hint,
-    read_state_hint,
     write_with_type_hint,
 )
 from onceflow.errors import ConfigError
@@ -73,15 +79,15 @@ _ORDERED: Final = (list, tuple, deque)
 class TypedValueCodec:
     """Encodes and decodes the values of one declared type."""
 
-    def __init__(self, table: str, kind: Any, form: TypeForm) -> None:
+    def __init__(self, table: str, kind: Any, form: StateCodec) -> None:
         self._table, self._kind, self.form = table, kind, form
         self._is_class = has_fields(kind)
         self._has_classes = any(
-            isinstance(each, ModelForm) for each in iter_nested_type_forms(form)
+            isinstance(each, ModelStateCodec) for each in iter_nested_codecs(form)
         )
 
     def encode_with_copy(self, value: Any) -> tuple[bytes, None]:
-        """Return a value's encoded row, and None in place of a copy of the value.
+        """Encode a value, and return ``(row, None)``. This codec never makes a copy.
 
         Raises:
             TypeError: the value would not be read back as it is.
@@ -90,7 +96,7 @@ class TypedValueCodec:
         if self._is_class and value.__class__ is not self._kind:
             if value.__class__ is bytes:
                 return value, None  # It is JSON already, as for Faust.
-            value = self.convert_plain_data({**value}) if isinstance(value, dict) else value
+            value = self.convert_to_declared_type({**value}) if isinstance(value, dict) else value
         try:
             state = capture_state(value, self.form)
         except (UnstorableError, RecursionError) as error:
@@ -100,7 +106,7 @@ class TypedValueCodec:
         except _VALIDATION_ERRORS:
             row = write_table_json(_build_fallback_json(original))
         is_plain_scalar = not self._has_classes and row[:1] not in b"{["
-        if is_plain_scalar and compute_patch(read_json(row), state) == NO_PATCH:
+        if is_plain_scalar and compute_json_patch(read_json(row), state) == NO_PATCH:
             return row, None
         return add_state_hint(row, state, BY_TYPE), None
 
@@ -109,7 +115,7 @@ class TypedValueCodec:
         restoring the object's internal state.
         """
         if self._is_class and not isinstance(value, tuple | ModelT):
-            return write_json(to_stored_form(value))
+            return write_json(to_table_storage_form(value))
         return write_with_type_hint(value)
 
     def _encode_via_library(self, value: Any, error: Exception) -> bytes:
@@ -131,7 +137,7 @@ class TypedValueCodec:
 
     def decode_value(self, row: bytes) -> Any:
         """Return the value of a row."""
-        found = read_state_hint(row, BY_TYPE)
+        found = apply_stored_state_hint(row, BY_TYPE)
         if found is not None:
             return restore_from_state(found[0], self.form)
         data = decode_typed_value(row)
@@ -144,7 +150,7 @@ class TypedValueCodec:
         value = self._choose_closest_value(
             _UNREAD if is_restored else self._decode_via_library(row), data, row
         )
-        return _attach_unknown_members(value, data)
+        return _attach_unknown_json_fields(value, data)
 
     def _decode_via_library(self, row: bytes) -> Any:
         """Decode a row with the class's own library. Return `_UNREAD` if that fails."""
@@ -160,9 +166,9 @@ class TypedValueCodec:
 
     @cached_property
     def _reader(self) -> ModelReader | None:
-        return self._create_model_reader(DataOrigin.STORED)
+        return self._create_model_reader(ModelDataOrigin.STORED)
 
-    def _create_model_reader(self, origin: DataOrigin) -> ModelReader | None:
+    def _create_model_reader(self, origin: ModelDataOrigin) -> ModelReader | None:
         try:
             return get_model_reader(self._kind, origin)
         except ConfigError:
@@ -191,11 +197,11 @@ class TypedValueCodec:
     def _count_differences_from_row(self, value: Any, row: bytes) -> float:
         """Count the differences between a value's JSON and a row."""
         form = self.form
-        has_extras = isinstance(form, ModelForm) and form.layout.has_extras
+        has_extras = isinstance(form, ModelStateCodec) and form.layout.has_extras
         if (
             has_extras
             and isinstance(value, form.cls)
-            and cast("ModelForm", form).known_names & {*value.model_extra}
+            and cast("ModelStateCodec", form).known_names & {*value.model_extra}
         ):
             return math.inf  # The alias of a field was taken for an extra field.
         try:
@@ -205,23 +211,25 @@ class TypedValueCodec:
         except _VALIDATION_ERRORS:
             return math.inf
 
-    def convert_plain_data(self, data: Any) -> Any:
+    def convert_to_declared_type(self, data: Any) -> Any:
         """Convert plain data to the declared type, or return it unchanged if it does not fit."""
-        form, origin = self.form, DataOrigin.EXTERNAL
-        if isinstance(form, ModelForm) and data.__class__ is dict:
+        form, origin = self.form, ModelDataOrigin.EXTERNAL
+        if isinstance(form, ModelStateCodec) and data.__class__ is dict:
             if dataclasses.is_dataclass(form.cls) and form.find_unknown_keys(data):
                 return data
             if data.keys() <= form.layout.fields.keys():
-                origin = DataOrigin.STORED
+                origin = ModelDataOrigin.STORED
         reader = self._create_model_reader(origin)
         if reader is None:
             return data
         try:
-            return _attach_unknown_members(reader.read(write_json(to_stored_form(data))), data)
+            return _attach_unknown_json_fields(
+                reader.read(write_json(to_table_storage_form(data))), data
+            )
         except _VALIDATION_ERRORS:
             return data
 
-    def parse_operator_json(self, text: bytes) -> Any:
+    def parse_user_entered_json(self, text: bytes) -> Any:
         """Parse JSON that an operator entered, in the format that queries return.
 
         Raises:
@@ -235,11 +243,11 @@ class TypedValueCodec:
         data = read_json(text)
         # The JSON of a topic differs from that of a row in the aliases of pydantic dataclasses.
         with suppress(*_VALIDATION_ERRORS):
-            as_in_topics = (self._create_model_reader(DataOrigin.EXTERNAL) or self._reader).read(
-                text
-            )
+            as_in_topics = (
+                self._create_model_reader(ModelDataOrigin.EXTERNAL) or self._reader
+            ).read(text)
             forms = write_json(as_in_topics), self._encode_public_json(as_in_topics)
-            fits_topic, fits_row = (_has_all_members(read_json(each), data) for each in forms)
+            fits_topic, fits_row = (_has_all_json_keys(read_json(each), data) for each in forms)
             if fits_topic and not fits_row:
                 return as_in_topics
         validated = self._reader.read(text)
@@ -251,7 +259,7 @@ def create_typed_codec(table: str, kind: Any) -> TypedValueCodec | None:
     """Return a codec for a declared value type, or None for Faust's types and plain JSON types."""
     if kind in (None, Decimal, bytes) or (isinstance(kind, type) and issubclass(kind, ModelT)):
         return None
-    form = get_value_form(kind)
+    form = get_state_codec(kind)
     return None if is_json_type(form) else TypedValueCodec(table, kind, form)
 
 
@@ -278,7 +286,7 @@ def encode_untyped_row(value: Any) -> bytes:
         return write_table_json(_build_fallback_json(value))
 
 
-def _attach_unknown_members(value: Any, data: Any) -> Any:
+def _attach_unknown_json_fields(value: Any, data: Any) -> Any:
     """Preserve the stored JSON members for which the value's class has no field.
 
     These members are set as attributes, also on nested objects. Return the value.
@@ -286,7 +294,7 @@ def _attach_unknown_members(value: Any, data: Any) -> Any:
     cls = value.__class__
     inner: Iterable[tuple[Any, Any]] = ()
     if data.__class__ is dict and declares_fields(cls):
-        form = cast("ModelForm", get_value_form(cls))
+        form = cast("ModelStateCodec", get_state_codec(cls))
         for name in form.find_unknown_keys(data) if form.layout.has_dict else ():
             if isinstance(name, str) and not hasattr(cls, name):
                 value.__dict__.setdefault(name, data[name])
@@ -301,23 +309,29 @@ def _attach_unknown_members(value: Any, data: Any) -> Any:
     elif cls in _ORDERED and data.__class__ in _ORDERED:
         inner = zip(value, data, strict=False)
     for part, stored in inner:
-        _attach_unknown_members(part, stored)
+        _attach_unknown_json_fields(part, stored)
     return value
 
 
-def _has_all_members(presented: Any, typed: Any) -> bool:
-    """Return whether a JSON document has every member name of another, at any depth."""
+def _has_all_json_keys(presented: Any, typed: Any) -> bool:
+    """Return whether every JSON object key in ``typed`` also occurs in ``presented``.
+
+    Nested objects are compared too.
+    """
     if presented.__class__ is dict and typed.__class__ is dict:
         return all(
-            key in presented and _has_all_members(presented[key], typed[key]) for key in typed
+            key in presented and _has_all_json_keys(presented[key], typed[key]) for key in typed
         )
     if presented.__class__ is list and typed.__class__ is list:
-        return all(map(_has_all_members, presented, typed))
+        return all(map(_has_all_json_keys, presented, typed))
     return True
 
 
 def _count_json_differences(presented: Any, stored: Any) -> int:
-    """Count the differences between two JSON documents in the members that both have."""
+    """Count the differences between two JSON documents.
+
+    Object keys that occur in only one of the documents are ignored.
+    """
     if presented.__class__ is dict and stored.__class__ is dict:
         return sum(
             _count_json_differences(presented[key], stored[key])
@@ -334,7 +348,7 @@ def _build_fallback_json(value: Any) -> Any:
     """Return JSON data for a value that its library cannot write. Secrets stay masked."""
     cls = value.__class__
     if declares_fields(cls):
-        state = get_class_layout(cls).get_state(value).items()
+        state = get_instance_state_accessor(cls).get_state(value).items()
         public = ((name, each) for name, each in state if not name.startswith((ATTRIBUTE, "_")))
         return {name.lstrip(EXTRA): _build_fallback_json(each) for name, each in public}
     if isinstance(value, dict):
@@ -359,14 +373,14 @@ def _is_deep_equal(found: Any, value: Any) -> bool:
             _is_deep_equal(found[key], each) for key, each in members.items()
         )
     if declares_fields(cls):
-        state_of = get_class_layout(cls).get_state
+        state_of = get_instance_state_accessor(cls).get_state
         return found.__class__ is cls and _is_deep_equal(state_of(found), state_of(value))
     if isinstance(value, list | tuple):
         items = cast("list[Any]", value)
         return len(found) == len(items) and all(map(_is_deep_equal, found, items))
     if cls.__eq__ is object.__eq__ and found is not value:
         # An object without equality, such as a lock, is compared by its visible state.
-        state_of = get_class_layout(cls).get_state
+        state_of = get_instance_state_accessor(cls).get_state
         return found.__class__ is cls and _is_deep_equal(state_of(found), state_of(value))
     try:
         return capture_state(found, ANY) == capture_state(value, ANY)

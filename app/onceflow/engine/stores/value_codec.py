@@ -12,11 +12,11 @@ from faust.exceptions import ValueDecodeError
 from faust.types import ModelT
 
 from onceflow.columns.json_parsing import read_json
-from onceflow.columns.model_decoding import DataOrigin, has_fields
+from onceflow.columns.model_decoding import ModelDataOrigin, has_fields
 from onceflow.engine.serde.json_codec import is_json_serializer
 from onceflow.engine.serde.key_identity import encode_canonical_key
 from onceflow.engine.serde.topic_codecs import build_value_decoder
-from onceflow.engine.serde.typed_codecs import dumps_value
+from onceflow.engine.serde.typed_codecs import encode_table_value
 from onceflow.engine.serde.typed_json import (
     apply_type_hint,
     decode_typed_value,
@@ -66,7 +66,7 @@ class ValueCodec:
         else:
             serializer = table.value_serializer
             self._decode = build_value_decoder(
-                registry, self.value_type, serializer, DataOrigin.STORED
+                registry, self.value_type, serializer, ModelDataOrigin.STORED
             )
             self.encode_with_copy, self.decode_value = self._encode_typed, self._decode_typed
 
@@ -81,7 +81,7 @@ class ValueCodec:
             return encode_typed_value(
                 value
             )  # as earlier versions, which would read lists otherwise
-        encoded = dumps_value(self._registry, self.value_type, value, self._value_serializer)
+        encoded = encode_table_value(self._registry, self.value_type, value, self._value_serializer)
         return b"null" if encoded is None else encoded, None
 
     def _decode_typed(self, row: bytes) -> Any:
@@ -104,7 +104,7 @@ _UNUSUAL_NUMBER = re.compile(rb"\d(?:\.0\b|e|\d{18})")
 
 
 def canonicalize_row(row: bytes) -> bytes:
-    """Return a form of a row that is identical for equal values, whatever the declared type.
+    """Normalize an encoded value, so that equal values give identical bytes in any type.
 
     The order of fields and of set members, the spelling of numbers and the names of Faust's models
     do not count. A row that is not JSON is returned unchanged.
@@ -140,7 +140,7 @@ _SCALARS = (int, float, Decimal, str, bytes)
 
 
 def _get_round_trip_safe_classes(value_type: Any, serializer: Any) -> frozenset[type[Any]]:
-    """Return the classes whose values come back from the store as they were set."""
+    """Return the classes whose values are unchanged by encoding and decoding."""
     if value_type is bytes and serializer == "raw":
         return frozenset({bytes})
     if not is_json_serializer(serializer):

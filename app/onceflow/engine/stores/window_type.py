@@ -2,7 +2,7 @@
 
 Interactive queries, state inspection, upgrades, replay and the dead-letter tools ask a table's
 `WindowType` and never test for a particular type. To add a type, subclass `WindowType`, set an
-instance as `TableKind.window_type`, and register the class in `WINDOW_TYPES` in
+instance as `TableKindBehavior.window_type`, and register the class in `WINDOW_TYPES` in
 `engine/tables/table.py`.
 """
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from onceflow.engine.stores.query_lookup import FoundRow
 
 
-class RowFormat(Enum):
+class WindowRowFormat(Enum):
     """The way in which a window type stores its windows."""
 
     VALUE = auto()
@@ -49,7 +49,7 @@ class WindowType:
     """
 
     name: ClassVar[str] = ""
-    row_format: ClassVar[RowFormat] = RowFormat.VALUE
+    row_format: ClassVar[WindowRowFormat] = WindowRowFormat.VALUE
     lookback_trait: ClassVar[str] = ""
 
     @property
@@ -61,11 +61,14 @@ class WindowType:
 
     @property
     def lookback_ms(self) -> int:
-        """How far a read reaches back before its timestamp. Rows are retained that much longer."""
+        """How far before its timestamp a read may look, in milliseconds.
+
+        The retention of rows is extended by this time.
+        """
         return 0
 
     def manifest_traits(self) -> dict[str, str]:
-        """Return the parameters that an upgrade compares to decide whether state can be reused."""
+        """Return the window parameters that must match for an upgrade to reuse the state."""
         return {}
 
     def late_before_ms(self, policy: LatenessPolicy, watermark_ms: int) -> float:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from mode.utils.times import want_seconds
 
-from onceflow.columns.aggregate import WindowedFold
+from onceflow.columns.aggregate import ColumnarWindowAggregator
 from onceflow.columns.aggregate_rows import (
     GRACE_KEY,
     NUMBERS_KEY,
@@ -27,24 +27,24 @@ from onceflow.columns.aggregate_spec import (
     AggregateSpec,
     ChangedWindows,
     format_session_keys,
-    key_at_start,
+    format_window_keys,
 )
 from onceflow.columns.batch import RecordBatch
 from onceflow.columns.sessions import INDEX_VALUE_PREFIX, encode_timer_index_value
 from onceflow.decisions.event_time.session_windows import SessionWindows
-from onceflow.engine.clients.components import components_of
+from onceflow.engine.clients.components import get_component_registry
 from onceflow.engine.clients.context import get_context
-from onceflow.engine.execution.effect_admission import AGGREGATE_UPDATE, admit_effect
-from onceflow.engine.execution.engine_loop import from_any_thread
+from onceflow.engine.execution.effect_admission import AGGREGATE_UPDATE, admit_send_or_write
+from onceflow.engine.execution.engine_loop import callable_from_any_thread
 from onceflow.engine.execution.event import current_record, filter_inherited_headers
-from onceflow.engine.execution.gate import gate_of
-from onceflow.engine.execution.timestamp_propagation import InheritedTime
-from onceflow.engine.output.sender import sender_of
-from onceflow.engine.stores.epoch_seal import SealedRows, produce_timestamped_results
+from onceflow.engine.execution.gate import get_delivery_gate
+from onceflow.engine.execution.timestamp_propagation import InheritedEventTime
+from onceflow.engine.output.sender import get_sender
+from onceflow.engine.stores.epoch_seal import PartitionRowChanges, produce_timestamped_results
 from onceflow.engine.stores.query_lookup import LookupMixin
 from onceflow.engine.stores.stored_table import check_topic_subscribed_at_start, resolve_late_topic
 from onceflow.engine.tables.aggregate_partition import (
-    Emit,
+    EmitMode,
     FixedWindowPartition,
     Output,
     SessionAggregatePartition,
@@ -58,7 +58,7 @@ from onceflow.errors import (
     TopologyError,
 )
 from onceflow.ids import TaskId
-from onceflow.state.restore import KeyLayout
+from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.task_store import TaskStore
 
 if TYPE_CHECKING:
@@ -161,7 +161,7 @@ class WindowedAggregate(LookupMixin):
         alike: topics that are created with the aggregate's partition count.
     """
 
-    layout = KeyLayout.PLAIN
+    layout = StoreKeyLayout.PLAIN
     alike: frozenset[str] = frozenset()
 
     def __init__(
@@ -181,11 +181,13 @@ class WindowedAggregate(LookupMixin):
         self.app = app
         self.name = name
         self.outputs = _parse_outputs(name, output)
-        final = self.outputs.get(Emit.FINAL)
-        if isinstance(windows, Sessions) and final is not None and final.keys is key_at_start:
-            self.outputs[Emit.FINAL] = replace(final, keys=format_session_keys)
+        final = self.outputs.get(EmitMode.FINAL)
+        if isinstance(windows, Sessions) and final is not None and final.keys is format_window_keys:
+            self.outputs[EmitMode.FINAL] = replace(final, keys=format_session_keys)
         self.spec = _build_aggregate_spec(name, windows, key, value, aggregates)
-        if self.spec.grace_ms is None and (windows.late is not None or Emit.FINAL in self.outputs):
+        if self.spec.grace_ms is None and (
+            windows.late is not None or EmitMode.FINAL in self.outputs
+        ):
             raise ConfigError(
                 f"Aggregate {name}: late= and final results require a grace period. No records "
                 "were processed. Set grace= to the time that a window stays open for out-of-order "
@@ -208,11 +210,15 @@ class WindowedAggregate(LookupMixin):
         self.parts: dict[int, FixedWindowPartition | SessionAggregatePartition] = {}
         self.windows_closed = 0
         self._touched: set[int] = set()
-        self._sealed: dict[int, SealedRows] = {}
+        self._sealed: dict[int, PartitionRowChanges] = {}
         self._has_metadata: set[int] = set()
         """The partitions whose stores contain `_metadata_rows`."""
-        self._context, self._gate, self._sender = get_context(app), gate_of(app), sender_of(app)
-        components_of(app)[AggregateRegistry].append(self)
+        self._context, self._gate, self._sender = (
+            get_context(app),
+            get_delivery_gate(app),
+            get_sender(app),
+        )
+        get_component_registry(app)[AggregateRegistry].append(self)
         self._context.has_event_time |= self.follows_clock
 
     def _partition_factory(self, spec: AggregateSpec) -> Callable[[int, TaskStore], Any]:
@@ -220,11 +226,15 @@ class WindowedAggregate(LookupMixin):
         if spec.gap_ms is not None:
             windows = SessionWindows(spec.gap_ms, spec.grace_ms or 0)
             return partial(SessionAggregatePartition, spec, windows, self.outputs)
-        changes = self.outputs.get(Emit.CHANGES) or Output(None, _no_records, _no_records)
-        fold = WindowedFold(spec, output_keys=changes.keys, output_values=changes.values)
+        changes = self.outputs.get(EmitMode.CHANGES) or Output(
+            None, _build_no_output_records, _build_no_output_records
+        )
+        fold = ColumnarWindowAggregator(
+            spec, output_keys=changes.keys, output_values=changes.values
+        )
         return partial(FixedWindowPartition, fold, self.outputs)
 
-    @from_any_thread
+    @callable_from_any_thread
     def update(self, batch: RecordBatch) -> None:
         """Add the records of a batch to their windows.
 
@@ -243,8 +253,8 @@ class WindowedAggregate(LookupMixin):
                 "committed together with its input records, so nothing was counted. Call "
                 "update(batch) inside the agent's loop over stream.batches()."
             )
-        was_untouched = record.is_untouched
-        admit_effect(self._gate, record, AGGREGATE_UPDATE, self.name)
+        was_untouched = record.has_no_sends_or_writes
+        admit_send_or_write(self._gate, record, AGGREGATE_UPDATE, self.name)
         topic_count = self._context.partition_counts[batch.topic]
         if topic_count != self.partition_count:
             raise TopologyError(
@@ -278,7 +288,7 @@ class WindowedAggregate(LookupMixin):
                 self.late,
                 batch.keys[index],
                 batch.values[index],
-                timestamp=InheritedTime(at_ms / 1000) if at_ms >= 0 else None,
+                timestamp=InheritedEventTime(at_ms / 1000) if at_ms >= 0 else None,
                 headers=[*filter_inherited_headers(own), *part.build_late_headers(at_ms)],
             )
 
@@ -289,10 +299,10 @@ class WindowedAggregate(LookupMixin):
 
     def closes_windows(self) -> bool:
         """Return whether the aggregate has an output for final results."""
-        return Emit.FINAL in self.outputs
+        return EmitMode.FINAL in self.outputs
 
     def sends_results_to(self, topics: Container[str]) -> bool:
-        final = self.outputs.get(Emit.FINAL)
+        final = self.outputs.get(EmitMode.FINAL)
         return final is not None and final.topic_name in topics
 
     @property
@@ -311,7 +321,9 @@ class WindowedAggregate(LookupMixin):
         if first is not None and last is not None and first < WINDOW_KEYS_END:
             # Earlier versions did not check this, so one of these rows may belong to a table.
             is_own = has_time_prefix(first) or has_time_prefix(last)
-            self._check_stored_state(store.get(self.name, first) or b"", metadata, is_own=is_own)
+            self._check_stored_state_is_compatible(
+                store.get(self.name, first) or b"", metadata, is_own=is_own
+            )
         if metadata == self._metadata_rows:
             self._has_metadata.add(number)
         part = self.parts[number] = self._new_part(number, store)
@@ -325,7 +337,7 @@ class WindowedAggregate(LookupMixin):
         numbers = ",".join(("count", *self.spec.numbers)).encode()
         return {NUMBERS_KEY: numbers, SIZE_KEY: b"windows of %d ms" % self.spec.size_ms}
 
-    def _check_stored_state(
+    def _check_stored_state_is_compatible(
         self, row: bytes, metadata: Mapping[bytes, bytes], *, is_own: bool
     ) -> None:
         """Raise `ConfigError` if a different aggregate or table of this name wrote the rows."""
@@ -402,7 +414,7 @@ class WindowedAggregate(LookupMixin):
                     produced[topic] += len(keys)
         return produced
 
-    def seal(self) -> dict[int, SealedRows]:
+    def seal(self) -> dict[int, PartitionRowChanges]:
         if self.follows_clock:
             for number, rows in self._sealed.items():
                 if len(rows):
@@ -461,14 +473,14 @@ def _build_aggregate_spec(
     )
 
 
-def _parse_outputs(name: str, output: Any) -> dict[Emit, Output]:
+def _parse_outputs(name: str, output: Any) -> dict[EmitMode, Output]:
     """Return an aggregate's outputs by emit mode."""
     listed = (
         [] if output is None else list(output) if isinstance(output, list | tuple) else [output]
     )
     found = [each if isinstance(each, Output) else Output(each) for each in listed]
     try:
-        outputs = {Emit(each.emit): each for each in found}
+        outputs = {EmitMode(each.emit): each for each in found}
     except ValueError as error:
         raise ConfigError(
             f"Aggregate {name}: {error}. No records were processed. Set emit= to 'changes' or "
@@ -482,7 +494,7 @@ def _parse_outputs(name: str, output: Any) -> dict[Emit, Output]:
     return outputs
 
 
-def _no_records(windows: ChangedWindows) -> list[bytes]:
+def _build_no_output_records(windows: ChangedWindows) -> list[bytes]:
     """Return no records, for an aggregate without an output for changes."""
     del windows
     return []

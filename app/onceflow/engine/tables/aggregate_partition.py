@@ -19,11 +19,11 @@ from onceflow.columns.aggregate_rows import (
 from onceflow.columns.aggregate_spec import (
     AggregateSpec,
     ChangedWindows,
-    json_object,
-    key_at_start,
+    format_window_keys,
+    format_windows_as_json,
 )
 from onceflow.columns.batch import RecordBatch
-from onceflow.columns.grouping import PaneLayout, find_records_before
+from onceflow.columns.grouping import WindowTimeSlicer, find_records_before
 from onceflow.columns.sessions import (
     SESSION_KEY_PREFIX,
     ColumnarSessionAggregator,
@@ -33,21 +33,21 @@ from onceflow.columns.sessions import (
 )
 from onceflow.decisions.event_time.bounded_run import DueTimeRange
 from onceflow.decisions.event_time.grace_period import ClosedWindowBounds, build_late_headers
-from onceflow.engine.stores.epoch_seal import SealedRows
+from onceflow.engine.stores.epoch_seal import PartitionRowChanges
 from onceflow.engine.stores.expiry import (
-    ClosedWindowsRecord,
     ExpiredRows,
     ExpiringPartition,
     ExpiryScanner,
+    WindowCloseTimeStore,
 )
 from onceflow.state.task_store import TaskStore
 
 if TYPE_CHECKING:
-    from onceflow.columns.aggregate import WindowedFold
+    from onceflow.columns.aggregate import ColumnarWindowAggregator
     from onceflow.decisions.event_time.session_windows import SessionWindows
 
 
-class Emit(StrEnum):
+class EmitMode(StrEnum):
     """When a window's result is emitted."""
 
     CHANGES = "changes"
@@ -73,9 +73,9 @@ class Output:
     """
 
     topic: Any
-    keys: Callable[[ChangedWindows], list[bytes]] = key_at_start
-    values: Callable[[ChangedWindows], list[bytes]] = json_object
-    emit: str = Emit.CHANGES
+    keys: Callable[[ChangedWindows], list[bytes]] = format_window_keys
+    values: Callable[[ChangedWindows], list[bytes]] = format_windows_as_json
+    emit: str = EmitMode.CHANGES
 
     @property
     def topic_name(self) -> str:
@@ -85,9 +85,9 @@ class Output:
 class AggregateEpochResults(NamedTuple):
     """The changed rows, closed window count and output records of one partition in an epoch."""
 
-    rows: SealedRows
+    rows: PartitionRowChanges
     closed: int
-    records: dict[Emit, tuple[Sequence[bytes], Sequence[bytes | None], Sequence[int] | None]]
+    records: dict[EmitMode, tuple[Sequence[bytes], Sequence[bytes | None], Sequence[int] | None]]
 
 
 class AggregatePartition(ExpiringPartition):
@@ -99,7 +99,7 @@ class AggregatePartition(ExpiringPartition):
         self,
         name: str,
         grace_ms: int | None,
-        outputs: Mapping[Emit, Output],
+        outputs: Mapping[EmitMode, Output],
         number: int,
         store: TaskStore,
     ) -> None:
@@ -108,9 +108,9 @@ class AggregatePartition(ExpiringPartition):
         self.number = number
         self.store = store
         self.expiry = ExpiryScanner(store, name)
-        self.grace = ClosedWindowsRecord(store, name, GRACE_KEY, grace_ms or 0)
+        self.grace = WindowCloseTimeStore(store, name, GRACE_KEY, grace_ms or 0)
 
-    def fetch_rows(self, keys: list[bytes]) -> Sequence[bytes | None]:
+    def read_stored_rows(self, keys: list[bytes]) -> Sequence[bytes | None]:
         return self.store.get_many(self.name, keys)
 
     def on_commit(self) -> None:
@@ -136,7 +136,11 @@ class FixedWindowPartition(AggregatePartition):
     """
 
     def __init__(
-        self, fold: WindowedFold, outputs: Mapping[Emit, Output], number: int, store: TaskStore
+        self,
+        fold: ColumnarWindowAggregator,
+        outputs: Mapping[EmitMode, Output],
+        number: int,
+        store: TaskStore,
     ) -> None:
         super().__init__(fold.spec.name, fold.spec.grace_ms, outputs, number, store)
         self.fold = fold
@@ -145,7 +149,7 @@ class FixedWindowPartition(AggregatePartition):
         newest = store.last_key(self.name, WINDOW_KEYS_END)
         self.settled_ms = None if newest is None else decode_window_start_ms(newest)
         self.stream_time_ms = self.settled_ms
-        self._pane_ms = PaneLayout(fold.spec.size_ms, fold.spec.step_ms).length_ms
+        self._pane_ms = WindowTimeSlicer(fold.spec.size_ms, fold.spec.step_ms).length_ms
         self._late_headers: dict[int, list[tuple[str, bytes]]] = {}
 
     @property
@@ -161,7 +165,7 @@ class FixedWindowPartition(AggregatePartition):
 
     def update(self, batch: RecordBatch) -> list[int]:
         """Add a batch; return the indexes of records that are late for some windows."""
-        self.fold.update(self.number, batch, self.fetch_rows, self.is_range_empty)
+        self.fold.update(self.number, batch, self.read_stored_rows, self.is_range_empty)
         if self.closed is None or not len(batch):
             return []
         return find_records_before(batch.timestamps, self.closed.until_ms)
@@ -171,7 +175,11 @@ class FixedWindowPartition(AggregatePartition):
         pane, closed = at_ms // self._pane_ms, self.closed
         found = self._late_headers.get(pane)
         if found is None:
-            missed = [] if closed is None else self.fold.spec.find_missed_windows(at_ms, closed)
+            missed = (
+                []
+                if closed is None
+                else self.fold.spec.find_closed_windows_containing(at_ms, closed)
+            )
             found = self._late_headers[pane] = build_late_headers(self.name, missed)
         return found
 
@@ -181,19 +189,21 @@ class FixedWindowPartition(AggregatePartition):
         """Aggregate the epoch's records, delete the closed windows, and return the results."""
         latest_ms = self.fold.latest_ms(self.number)
         folded = self.fold.collect_changes(self.number)
-        rows = SealedRows()
+        rows = PartitionRowChanges()
         rows.store_keys = rows.changelog_keys = folded.store_keys
         rows.values = cast("list[bytes | None]", folded.rows)
         closed = self._close_windows(rows, latest_ms, watermark_ms)
         emitted = AggregateEpochResults(rows, len(closed), {})
-        emitted.records[Emit.CHANGES] = folded.output_keys, folded.output_values, None
-        final = self.outputs.get(Emit.FINAL)
+        emitted.records[EmitMode.CHANGES] = folded.output_keys, folded.output_values, None
+        final = self.outputs.get(EmitMode.FINAL)
         if final is not None and closed:
-            emitted.records[Emit.FINAL] = self.fold.build_results(closed, final.keys, final.values)
+            emitted.records[EmitMode.FINAL] = self.fold.build_output_records(
+                closed, final.keys, final.values
+            )
         return emitted
 
     def _close_windows(
-        self, rows: SealedRows, latest_ms: int | None, watermark_ms: int | None
+        self, rows: PartitionRowChanges, latest_ms: int | None, watermark_ms: int | None
     ) -> dict[bytes, bytes]:
         """Delete the closed or expired windows, and return their rows by store key."""
         if latest_ms is not None:
@@ -205,17 +215,20 @@ class FixedWindowPartition(AggregatePartition):
             if closed is None:
                 return {}
             return self._delete_windows_before(
-                rows, self.fold.evict_before(self.number, closed.first_open_ms)
+                rows, self.fold.evict_windows_before(self.number, closed.first_open_ms)
             )
         if latest_ms is None or self.stream_time_ms is None or self.keeps_expired:
             return {}
         horizon = self.fold.expire_windows(self.number, self.stream_time_ms)
         return {} if horizon is None else self._delete_windows_before(rows, horizon)
 
-    def _delete_windows_before(self, rows: SealedRows, horizon: bytes) -> dict[bytes, bytes]:
-        """Add deletes of the windows before ``horizon`` to ``rows``; return the deleted rows.
+    def _delete_windows_before(
+        self, rows: PartitionRowChanges, horizon: bytes
+    ) -> dict[bytes, bytes]:
+        """Delete the windows before the store key ``horizon``, and return their rows.
 
-        Also drops the epoch's own writes there, so that each late record finds its window empty.
+        The deletions are added to ``rows``. The current epoch's writes to these windows are dropped
+        too, so that each late record finds its window empty.
         """
         pairs = zip(rows.store_keys, rows.values, strict=True)
         late = {key: row for key, row in pairs if key < horizon}
@@ -249,13 +262,19 @@ class FixedWindowPartition(AggregatePartition):
         return first is not None and decode_window_start_ms(first) <= timestamp_ms
 
     def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
-        """Return the due time range of the windows that start by ``timestamp_ms``, or None."""
+        """Return the earliest and latest closing time of the stored windows, or None.
+
+        Only windows that start at or before ``timestamp_ms`` count.
+        """
         first = self.store.first_key(self.name)
         last = self.store.last_key(self.name, encode_window_key_prefix(timestamp_ms + 1))
         if first is None or last is None:
             return None
         return DueTimeRange(
-            *(self.fold.spec.close_time_ms(decode_window_start_ms(key)) for key in (first, last))
+            *(
+                self.fold.spec.compute_window_close_time_ms(decode_window_start_ms(key))
+                for key in (first, last)
+            )
         )
 
     def on_commit(self) -> None:
@@ -282,14 +301,14 @@ class SessionAggregatePartition(AggregatePartition):
         self,
         spec: AggregateSpec,
         windows: SessionWindows,
-        outputs: Mapping[Emit, Output],
+        outputs: Mapping[EmitMode, Output],
         number: int,
         store: TaskStore,
     ) -> None:
         super().__init__(spec.name, windows.grace_ms, outputs, number, store)
         self._spec = spec
         self._windows = windows
-        self._fold = ColumnarSessionAggregator(spec, windows, self.fetch_rows)
+        self._fold = ColumnarSessionAggregator(spec, windows, self.read_stored_rows)
 
     # -- records --
 
@@ -311,12 +330,12 @@ class SessionAggregatePartition(AggregatePartition):
             for key, _ in self.expiry.scan_expired(self.horizon_key(watermark_ms))
         ]
         changes = self._fold.collect_changes(watermark_ms, due_entries)
-        rows = SealedRows()
+        rows = PartitionRowChanges()
         rows.store_keys = rows.changelog_keys = [*changes.rows]
         rows.values = [*changes.rows.values()]
         emitted = AggregateEpochResults(rows, len(changes.ended), {})
         for emit, output in self.outputs.items():
-            if emit is Emit.FINAL:
+            if emit is EmitMode.FINAL:
                 emitted.records[emit] = self._build_output_records(changes.ended, output)
             else:
                 removed_keys, _, _ = self._build_output_records(changes.removed, output)
@@ -339,8 +358,8 @@ class SessionAggregatePartition(AggregatePartition):
     # -- event time --
 
     def set_watermark(self, watermark_ms: int | None) -> None:
-        """Treat records as late for the sessions that are closed at this watermark."""
-        self._fold.set_close_time(
+        """Set the watermark. A record is late if its session is closed at this watermark."""
+        self._fold.set_session_close_time(
             self._windows.closed_until_ms(self.grace.lateness_watermark_ms(watermark_ms))
         )
 
@@ -362,7 +381,10 @@ class SessionAggregatePartition(AggregatePartition):
         )
 
     def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
-        """Return the range of due times for records up to ``timestamp_ms``, or None."""
+        """Return the earliest and latest closing time of the stored sessions, or None.
+
+        Only records up to ``timestamp_ms`` count.
+        """
         timestamp_ms += self._windows.close_delay_ms
         first_ms = self._first_index_time_ms()
         if first_ms is None or first_ms > timestamp_ms:

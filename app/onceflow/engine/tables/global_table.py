@@ -1,15 +1,18 @@
-"""GlobalTables: written like any table, readable as a whole on every worker.
+"""Global tables, which are written like any table but fully readable on every worker.
 
-A write goes to the changelog partition of its record, in the record's epoch. A read searches, in
-this order: the current record's partition, this worker's other partitions (both with the epoch's
-uncommitted writes), and a replica of all others. The replica has committed rows only, and is never
-older than this worker's claim of its partitions.
+A write goes to the changelog partition of the current record, in that record's transaction. A read
+searches three places in order:
 
-A reprocessed record may see newer rows in the replica than the aborted attempt did. An agent that
-must see the same rows again needs a table that is co-partitioned with its topic.
+1. The current record's partition, including uncommitted writes.
+2. This worker's other partitions, including uncommitted writes.
+3. A replica of all remaining partitions, which has only committed rows.
 
-Only records of one partition should write a key, as is the case if the table's key is the record's.
-Otherwise workers may see different values; the first such write is logged.
+The replica contains at least everything that was committed before this worker took over its
+partitions. A reprocessed record may see newer rows in the replica than the aborted attempt saw. An
+agent that must see the same rows again needs a table that is co-partitioned with its topic.
+
+Each key should be written by the records of only one partition. That is the case if the table key
+is the record key. Otherwise workers may see different values, and the first such write is logged.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from typing import Any
 from faust.tables.globaltable import GlobalTable as FaustGlobalTable
 from faust.types import AppT
 
-from onceflow.engine.execution.engine_loop import WrongThread, from_any_thread
+from onceflow.engine.execution.engine_loop import WrongThreadError, callable_from_any_thread
 from onceflow.engine.serde.key_identity import KeyEncodingCount
 from onceflow.engine.stores.global_replica import (
     GlobalTableReplica,
@@ -34,19 +37,19 @@ from onceflow.engine.stores.table_partition import (
     extract_type_hint,
     find_equal_store_key,
 )
-from onceflow.engine.tables.state_registry import StateRegistry
+from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 from onceflow.engine.tables.table import Table
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.state.keys import BOUNDS_BYTES
-from onceflow.state.restore import KeyLayout
+from onceflow.state.restore import StoreKeyLayout
 
 log = EventLogger(__name__)
 
-_SET_LAYOUTS = (KeyLayout.SETS, KeyLayout.WINDOWED_SETS)
+_SET_LAYOUTS = (StoreKeyLayout.SETS, StoreKeyLayout.WINDOWED_SETS)
 
 
-def list_non_global_changelogs(state_registry: StateRegistry) -> frozenset[str]:
+def list_non_global_changelogs(state_registry: StatefulOperatorRegistry) -> frozenset[str]:
     """Return the changelog topics that only this application writes.
 
     These are the changelogs of all tables and aggregates except global tables.
@@ -90,7 +93,7 @@ class ReplicatedTable(Table):
         """Return the value of ``key`` from any partition, or ABSENT."""
         try:
             part = self.part_for_read()
-        except WrongThread as wrong:
+        except WrongThreadError as wrong:
             return wrong.loop.call(self.found, key)
         if part is None:
             value = self.committed(key)
@@ -164,7 +167,7 @@ class ReplicatedTable(Table):
             for store_key, row in self.replica.scan(self.parts):
                 yield store_key, row, decode(row)
 
-    @from_any_thread
+    @callable_from_any_thread
     def __setitem__(self, key: Any, value: Any) -> None:
         part = self.part_for_write()
         cell = part.cell_to_write(key)

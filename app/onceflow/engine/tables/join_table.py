@@ -1,8 +1,10 @@
-"""The buffer of a stream-stream join: a table that each record first searches and is then added to.
+"""The table that buffers the records of a stream-stream join.
 
-Records arrive in runs, and `join_buffer` defines how they are stored. A record that must be emitted
-even without a match, as in an outer join, also gets a timer (`timers`), which its first match
-cancels.
+Each record first searches the buffer for matches, and is then added to the buffer. Records arrive
+in batches from one partition. `join_buffer` defines how they are stored.
+
+An outer join must emit a record even if it has no match. Such a record also gets a timer (see
+`timers`). The record's first match cancels that timer.
 """
 
 from __future__ import annotations
@@ -16,20 +18,20 @@ from faust.types import AppT
 from faust.windows import TumblingWindow
 
 from onceflow.decisions.joins.stream_join import JoinInterval, JoinKind, JoinSide
-from onceflow.engine.clients.components import components_of
+from onceflow.engine.clients.components import get_component_registry
 from onceflow.engine.event_time.grace_window_table import divert_late_record
 from onceflow.engine.event_time.windowed_table import CLOSING_WINDOWED_KIND, WindowedCodec
 from onceflow.engine.execution.event import RecordEvent
 from onceflow.engine.intake.topic_registry import TopicRegistry
 from onceflow.engine.joins.join_buffer import (
-    DueJoinBlocks,
+    ExpiredJoinBufferBlocks,
     JoinBufferPartition,
-    JoinRole,
-    JoinSegmentSearch,
-    build_join_role,
+    JoinSideLookupPlan,
+    JoinSideSpec,
+    build_join_side_spec,
     is_row_full,
 )
-from onceflow.engine.stores.epoch_seal import SealedRows
+from onceflow.engine.stores.epoch_seal import PartitionRowChanges
 from onceflow.engine.tables.table import Table
 from onceflow.kafka.records import RecordRun
 from onceflow.observe import catalogue
@@ -37,9 +39,9 @@ from onceflow.schemas.registered_schema import strip_schema_prefix
 from onceflow.state.join_buffer_rows import (
     BufferedRecord,
     BufferedRecordBlock,
-    pack_block,
-    pack_pair,
-    unpack_block,
+    pack_buffered_records,
+    pack_joined_values,
+    unpack_buffered_records,
 )
 
 if TYPE_CHECKING:
@@ -73,8 +75,10 @@ class StreamJoinResults:
         self.times_ms: list[int] = []
         self.offsets: list[int] = []
 
-    def value_columns(self, side: JoinSide) -> tuple[list[bytes | None], list[bytes | None]]:
-        """Return the value column of this side, and that of the other side."""
+    def get_own_and_other_values(
+        self, side: JoinSide
+    ) -> tuple[list[bytes | None], list[bytes | None]]:
+        """Return two value columns: first for the given join side, then for the opposite side."""
         return (self.lefts, self.rights) if side is JoinSide.LEFT else (self.rights, self.lefts)
 
 
@@ -88,22 +92,22 @@ def encode_join_key(key: bytes) -> bytes:
         return orjson.dumps({"hex": key.hex()})
 
 
-class JoinTable(Table):
+class StreamJoinBufferTable(Table):
     """The table that buffers the records of a stream-stream join.
 
     Args:
         app: the application.
         interval: the time range within which records match.
-        sides: per topic, the sides that its records are on.
+        sides: for each topic, the sides of the join (left, right or both) that it feeds.
         unmatched_timers: the timers of records that have no match yet; None for an inner join.
         kind: the join type.
         options: further table options.
 
     Fields:
-        sides: as passed.
-        former_timers: creates the timers that an inner join uses in place of ``unmatched_timers``
-            if it previously had another type. Records that find a match now are then not emitted as
-            unmatched if the join returns to that type.
+        sides: the ``sides`` argument.
+        former_timers: creates the timers left over from when an inner join had another join type.
+            The inner join cancels the timer of each record that finds a match. If the join type is
+            later changed back, these records are not emitted as unmatched.
     """
 
     former_timers: Callable[[], Timers]
@@ -125,18 +129,18 @@ class JoinTable(Table):
         if unmatched_timers is not None:
             unmatched_timers.fed_by, unmatched_timers.unmatched_join = self.fed_by, self
         part = partial(JoinBufferPartition, self.sides, interval)
-        codec = partial(WindowedCodec, encode=pack_block, decode=unpack_block)
+        codec = partial(WindowedCodec, encode=pack_buffered_records, decode=unpack_buffered_records)
         self.set_kind(
             CLOSING_WINDOWED_KIND._replace(
-                part=part, codec=codec, grace=interval, due=DueJoinBlocks
+                part=part, codec=codec, grace=interval, due=ExpiredJoinBufferBlocks
             )
         )
         self._roles = {
-            topic: tuple([build_join_role(side, kind, interval) for side in played])
+            topic: tuple([build_join_side_spec(side, kind, interval) for side in played])
             for topic, played in sides.items()
         }
         self.unmatched_timers = unmatched_timers
-        naming = components_of(app)[TopicRegistry].schema_topics
+        naming = get_component_registry(app)[TopicRegistry].schema_topics
         self._registry_keyed_topics = {
             topic for topic, each in naming.items() if each.keys is not None
         }
@@ -181,7 +185,7 @@ class JoinTable(Table):
         # The record has no key. As in SQL, that equals no other key.
         for role in roles:
             if role.emits_unmatched:
-                own, matches = results.value_columns(role.side)
+                own, matches = results.get_own_and_other_values(role.side)
                 own.append(value)
                 matches.append(None)
                 results.keys.append(None)
@@ -217,13 +221,13 @@ class JoinTable(Table):
 
     def _join_in_segments(
         self,
-        searches: tuple[JoinSegmentSearch, ...],
+        searches: tuple[JoinSideLookupPlan, ...],
         run: RecordRun,
         index: int,
         texts: list[bytes],
         results: StreamJoinResults,
     ) -> int:
-        """Join consecutive records that use the same time segments."""
+        """Join consecutive records that all search the same time segments of the buffer."""
         # In a self-join, each record must also match the earlier records of the same run.
         step = len(texts) if len(searches) == 1 else 1
         for start in range(0, len(texts), step):
@@ -244,16 +248,19 @@ class JoinTable(Table):
 
     def _find_matches(
         self,
-        search: JoinSegmentSearch,
+        search: JoinSideLookupPlan,
         run: RecordRun,
         index: int,
         texts: list[bytes],
         results: StreamJoinResults,
     ) -> list[str]:
-        """Add the matches of records among the buffered ones, until the pair limit is reached.
+        """Match new records against buffered records, and add the pairs to ``results``.
+
+        Stop when the limit on pairs per step is reached.
 
         Returns:
-            For each record processed, the name of the timer that emits it unmatched, or "".
+            One timer name per processed record. The timer will emit the record as unmatched. The
+            name is "" if the record needs no timer.
         """
         role, _, others = search
         names: list[str] = []
@@ -272,17 +279,17 @@ class JoinTable(Table):
 
     def _add_matched_pairs(
         self,
-        role: JoinRole,
+        role: JoinSideSpec,
         rows: Sequence[BufferedRecordBlock],
         run: RecordRun,
         index: int,
         results: StreamJoinResults,
     ) -> None:
-        """Add the pairs of one record with its matches in these rows."""
+        """Pair one record with each matching record in the given buffer rows."""
         value, at_ms, key = run.values[index], run.event_times[index], run.keys[index]
         first_ms, last_ms = at_ms + role.first_ms, at_ms + role.last_ms
         (own, matches), keys, times_ms = (
-            results.value_columns(role.side),
+            results.get_own_and_other_values(role.side),
             results.keys,
             results.times_ms,
         )
@@ -304,14 +311,17 @@ class JoinTable(Table):
     def _cancel_unmatched_timers(
         self, timers: Timers, block: BufferedRecordBlock, first_ms: int, last_ms: int
     ) -> None:
-        """Cancel the timers that would emit a row's newly matched records as unmatched."""
+        """Cancel the timers of buffered records that have just found their first match.
+
+        The timers would otherwise emit these records as unmatched.
+        """
         for place, (at_ms, name, value) in enumerate(block):
             if name and first_ms <= at_ms <= last_ms:
                 timers.cancel(name)
                 # The row in the store may keep the name: a cancelled timer does not fire.
                 block[place] = (at_ms, "", value)
 
-    def _set_unmatched_timer(self, role: JoinRole, run: RecordRun, index: int) -> str:
+    def _set_unmatched_timer(self, role: JoinSideSpec, run: RecordRun, index: int) -> str:
         """Set a timer that emits a record as unmatched once no match can arrive. Return the timer's
         name.
         """
@@ -319,12 +329,16 @@ class JoinTable(Table):
         at_ms = run.event_times[index]
         reach_ms = max(at_ms, at_ms + role.last_ms)
         value = run.values[index]
-        pair = pack_pair(value, None) if role.side is JoinSide.LEFT else pack_pair(None, value)
-        content = pack_pair(run.keys[index], pair)
-        cast("Timers", self.unmatched_timers).set_new(name, reach_ms + 1, content)
+        pair = (
+            pack_joined_values(value, None)
+            if role.side is JoinSide.LEFT
+            else pack_joined_values(None, value)
+        )
+        content = pack_joined_values(run.keys[index], pair)
+        cast("Timers", self.unmatched_timers).set_first_timer_of_key(name, reach_ms + 1, content)
         return name
 
-    def seal(self) -> dict[int, SealedRows]:
+    def seal(self) -> dict[int, PartitionRowChanges]:
         sealed = {
             number: part.seal()
             for number, part in self.parts.items()

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from onceflow.engine.stores.equal_key_lookup import (
     committed_key_seeker,
-    has_same_quoting,
+    has_same_quote_count,
     iter_equal_keys,
     iter_equal_set_prefixes,
 )
@@ -27,15 +27,16 @@ from onceflow.engine.tables.row_layouts import (
 from onceflow.environment import env
 from onceflow.kafka.partitioner import partition_for
 from onceflow.limits import STATE_ROWS_SCANNED_MAX, STATE_TIME_SLICE_S
-from onceflow.state.restore import KeyLayout
-from onceflow.state.set_rows import set_range_end
+from onceflow.state.restore import StoreKeyLayout
+from onceflow.state.set_rows import build_set_key_range_end
 from onceflow.state.task_store import TaskStore
-from onceflow.state.timer_rows import session_page_key, unpack_timed_row
+from onceflow.state.timer_rows import session_page_key, unpack_timer_or_session_row
 
 _KEYS_SAMPLED = 8
-"""The number of keys per epoch or store that are checked for being in the wrong partition.
+"""How many keys are sampled to detect keys in the wrong partition.
 
-A small sample is enough, because an application writes each kind of key with nearly every record.
+The limit applies per epoch or per store. A small sample is enough, because an application writes
+each kind of key with nearly every record.
 """
 
 _ROWS_PER_TIME_CHECK = 32
@@ -75,9 +76,10 @@ async def read_page_of_rows(
     start: bytes,
     limit: int,
 ) -> RowPage:
-    """Return the first matching rows from a store key on, yielding to the event loop often.
+    """Return one page of matching rows, beginning at the store key ``start``.
 
-    The store may be closed meanwhile; then the rows are not complete, which the caller must detect.
+    The function yields to the event loop often, so the store may be closed during the read. The
+    page is then incomplete. The caller must check for this.
     """
     rows: list[FormattedRow] = []
     turn_s = env.monotonic()
@@ -103,7 +105,10 @@ async def read_page_of_rows(
 def read_single_value(
     partition: StoredTablePartition, decoder: RowDecoder, forms: Iterable[bytes]
 ) -> tuple[WindowBounds | None, Any] | None:
-    """Return a key's value in a single-valued table, trying each encoding of the key."""
+    """Return a key's value from a table that has one value per key.
+
+    Each possible encoding of the key is tried.
+    """
     store, family = partition
     for form in forms:
         store_key = decoder.key_suffix(form)
@@ -113,7 +118,7 @@ def read_single_value(
     return None
 
 
-def iter_equal_key_forms(
+def iter_stored_equal_key_encodings(
     partition: StoredTablePartition, decoder: RowDecoder, row_filter: RowFilter, key: Any
 ) -> Iterator[bytes]:
     """Yield the stored JSON encodings of the keys that equal ``key``. Only the windows that may
@@ -134,7 +139,7 @@ def iter_equal_key_forms(
                 for each in iter_equal_keys(key, head, seek)
                 if partition.store.get(partition.family, each)
             )
-        yield from (form for each in found if has_same_quoting(form := each[len(head) :], own))
+        yield from (form for each in found if has_same_quote_count(form := each[len(head) :], own))
 
 
 def _format_matching_rows(
@@ -169,7 +174,11 @@ def _scan_candidate_rows(
     partition: StoredTablePartition, decoder: RowDecoder, row_filter: RowFilter, start: bytes
 ) -> Candidates:
     store, family = partition
-    if decoder.layout is not KeyLayout.PLAIN or decoder.bounds_bytes or b"" in row_filter.prefixes:
+    if (
+        decoder.layout is not StoreKeyLayout.PLAIN
+        or decoder.bounds_bytes
+        or b"" in row_filter.prefixes
+    ):
         yield from store.scan(family, max(start, decoder.rows_from))
         return
     for prefix in sorted(row_filter.prefixes):
@@ -182,14 +191,14 @@ def _look_up_candidate_rows(
     store, family = partition
     for key in keys:
         if decoder.has_members:
-            yield from store.scan(family, max(start, key), set_range_end(key))
+            yield from store.scan(family, max(start, key), build_set_key_range_end(key))
             continue
         row = store.get(family, key)
         if key >= start:
             yield key, row
         if row is not None and isinstance(decoder, TimerOrSessionRowDecoder):
             for page in sorted(
-                session_page_key(key, last_ms) for last_ms in unpack_timed_row(row).pages
+                session_page_key(key, last_ms) for last_ms in unpack_timer_or_session_row(row).pages
             ):
                 if page >= start:
                     yield page, store.get(family, page)

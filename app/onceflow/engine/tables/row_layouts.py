@@ -34,28 +34,33 @@ from onceflow.decisions.event_time.versioned_values import VersionTreeHead
 from onceflow.decisions.joins.stream_join import JoinInterval, JoinSide
 from onceflow.engine.serde.json_codec import is_json_serializer, write_json
 from onceflow.engine.serde.typed_json import decode_typed_value, has_type_hint
-from onceflow.engine.stores.window_type import RowFormat
+from onceflow.engine.stores.window_type import WindowRowFormat
 from onceflow.engine.tables.aggregate import WindowedAggregate
 from onceflow.engine.tables.timers import Timers
 from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.state import versioned_rows
-from onceflow.state.join_buffer_rows import unpack_block
+from onceflow.state.join_buffer_rows import unpack_buffered_records
 from onceflow.state.keys import (
     BOUNDS_BYTES,
     GRACE_KEY,
     SIDES_KEY,
-    encode_seconds,
+    encode_sortable_seconds,
     split_window_key,
     to_record_key,
 )
-from onceflow.state.restore import KeyLayout
-from onceflow.state.set_rows import quote_raw_bytes, set_prefix, split_member_key, unquote_raw_bytes
-from onceflow.state.timer_rows import ROWS_FROM, to_main_row_key, unpack_timed_row
+from onceflow.state.restore import StoreKeyLayout
+from onceflow.state.set_rows import (
+    build_set_key_prefix,
+    quote_raw_bytes,
+    split_member_key,
+    unquote_raw_bytes,
+)
+from onceflow.state.timer_rows import ROWS_FROM, to_main_row_key, unpack_timer_or_session_row
 
-SET_LAYOUTS = {KeyLayout.SETS: False, KeyLayout.WINDOWED_SETS: True}
+SET_LAYOUTS = {StoreKeyLayout.SETS: False, StoreKeyLayout.WINDOWED_SETS: True}
 """Maps each key layout of set tables to whether it is windowed."""
 
-_WINDOWED = (KeyLayout.WINDOWED, KeyLayout.WINDOWED_SETS)
+_WINDOWED = (StoreKeyLayout.WINDOWED, StoreKeyLayout.WINDOWED_SETS)
 
 
 _SAFE_DEPTH = 100
@@ -77,7 +82,7 @@ _ALL_TIME = WindowBounds(0, 1 << 62)
 
 
 class RowKeyParts(NamedTuple):
-    """Parts of a row's key: the bytes of the key, its window, and the member of a set."""
+    """The parts of a store key: the encoded table key, the window, and the set member."""
 
     inner: bytes
     window: WindowBounds | None = None
@@ -97,14 +102,14 @@ class TableRowDecoder:
         decode: decodes encoded values and members; None shows them as `decode_for_display` does.
     """
 
-    layout: KeyLayout
+    layout: StoreKeyLayout
     json_keys: bool
     json_values: bool
     open_ms: int = -99
     size_ms: int | None = None
     decode: Callable[[bytes], Any] | None = None
     rows_from: ClassVar[bytes] = b""
-    """The first store key of the table's own rows."""
+    """The store key at which the table's entries begin."""
 
     @property
     def bounds_bytes(self) -> int | None:
@@ -116,45 +121,45 @@ class TableRowDecoder:
 
     @property
     def has_members(self) -> bool:
-        """Whether a key has a row for each member of a set."""
+        """Whether the table is a set table, which stores one row per set member."""
         return self.layout in SET_LAYOUTS
 
     @property
-    def is_single(self) -> bool:
-        return self.layout is KeyLayout.PLAIN
+    def has_one_value_per_key(self) -> bool:
+        return self.layout is StoreKeyLayout.PLAIN
 
     def key_suffix(self, form: bytes) -> bytes:
         """Return the part of a store key that follows the window bounds, for an encoded key."""
-        return set_prefix(quote_raw_bytes(form)) if self.has_members else form
+        return build_set_key_prefix(quote_raw_bytes(form)) if self.has_members else form
 
     def bounds_prefix(self, start_ms: int) -> bytes:
         """Return the lowest store key prefix of windows that start at or after ``start_ms``."""
-        return encode_seconds(start_ms / 1000)
+        return encode_sortable_seconds(start_ms / 1000)
 
     @property
     def metadata_keys(self) -> tuple[bytes, ...]:
         """The store keys of metadata rows."""
-        return (GRACE_KEY, SIDES_KEY) if self.layout is KeyLayout.WINDOWED else ()
+        return (GRACE_KEY, SIDES_KEY) if self.layout is StoreKeyLayout.WINDOWED else ()
 
     def split_key(self, store_key: bytes) -> RowKeyParts:
-        if self.layout is KeyLayout.PLAIN:
+        if self.layout is StoreKeyLayout.PLAIN:
             return RowKeyParts(store_key)
-        if self.layout is KeyLayout.WINDOWED:
-            return RowKeyParts(split_window_key(store_key).inner, _parse_window(store_key))
+        if self.layout is StoreKeyLayout.WINDOWED:
+            return RowKeyParts(split_window_key(store_key).inner, _parse_window_bounds(store_key))
         windowed = SET_LAYOUTS[self.layout]
         bounds, inner, member = split_member_key(store_key, windowed=windowed)
-        return RowKeyParts(inner, _parse_window(bounds) if windowed else None, member)
+        return RowKeyParts(inner, _parse_window_bounds(bounds) if windowed else None, member)
 
     def format_key(self, inner: bytes) -> Any:
         """Return a key as a JSON-serializable value."""
-        is_inside = self.layout is not KeyLayout.PLAIN
+        is_inside = self.layout is not StoreKeyLayout.PLAIN
         return decode_for_display(
             unquote_raw_bytes(inner) if is_inside else inner, is_json=self.json_keys
         )
 
     def record_key(self, inner: bytes) -> bytes:
         """Return the record key that determined the row's partition."""
-        found = inner if self.layout is KeyLayout.PLAIN else unquote_raw_bytes(inner)
+        found = inner if self.layout is StoreKeyLayout.PLAIN else unquote_raw_bytes(inner)
         return to_record_key(inner) if found is inner else found
 
     def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:
@@ -203,7 +208,7 @@ class TimerOrSessionRowDecoder(TableRowDecoder):
         del key
         return [
             (WindowBounds(first_ms, last_ms + self.gap_ms), self.decode_value(raw))
-            for first_ms, last_ms, raw in unpack_timed_row(row).spans
+            for first_ms, last_ms, raw in unpack_timer_or_session_row(row).spans
         ]
 
 
@@ -233,7 +238,7 @@ class JoinBufferDecoder(TableRowDecoder):
                 WindowBounds(at_ms + first_ms, at_ms + last_ms),
                 {side.value: decode_for_display(value, is_json=True)},
             )
-            for at_ms, _, value in unpack_block(row)
+            for at_ms, _, value in unpack_buffered_records(row)
         ]
 
 
@@ -242,7 +247,7 @@ class VersionedRowDecoder(TableRowDecoder):
     """Decodes the rows of versioned tables. Each row may hold several versions."""
 
     open_ms: int = 1
-    is_single: ClassVar[bool] = True  # pyright: ignore[reportIncompatibleMethodOverride]
+    has_one_value_per_key: ClassVar[bool] = True  # pyright: ignore[reportIncompatibleMethodOverride]
     bounds_bytes: ClassVar[int] = 0  # pyright: ignore[reportIncompatibleMethodOverride]
 
     def key_suffix(self, form: bytes) -> bytes:
@@ -257,7 +262,7 @@ class VersionedRowDecoder(TableRowDecoder):
         return RowKeyParts(inner, _ALL_TIME, bounds)
 
     def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:
-        """Return the values, and the time for which each was valid."""
+        """Return each stored version of the value, with the period in which it was valid."""
         del key
         content = versioned_rows.unpack_version_row(row)
         if isinstance(content, VersionTreeHead):
@@ -276,13 +281,13 @@ class AggregateRowDecoder:
     """Decoder for the rows of a columnar windowed aggregate."""
 
     spec: AggregateSpec
-    layout: KeyLayout = KeyLayout.PLAIN
+    layout: StoreKeyLayout = StoreKeyLayout.PLAIN
     metadata_keys: tuple[bytes, ...] = (GRACE_KEY_OF_AGGREGATE, NUMBERS_KEY, SIZE_KEY)
     rows_from: ClassVar[bytes] = b""
     open_ms: ClassVar[int] = 1
     bounds_bytes: ClassVar[int] = START_BYTES
     has_members: ClassVar[bool] = False
-    is_single: ClassVar[bool] = False
+    has_one_value_per_key: ClassVar[bool] = False
 
     @property
     def size_ms(self) -> int | None:
@@ -355,7 +360,7 @@ class SessionAggregateDecoder(AggregateRowDecoder):
 RowDecoder = TableRowDecoder | AggregateRowDecoder
 
 
-def with_hex_values(decoder: RowDecoder) -> RowDecoder:
+def make_decoder_return_hex_values(decoder: RowDecoder) -> RowDecoder:
     """Return a decoder that leaves the application's values encoded, as hexadecimal digits.
 
     Decoders of aggregates and join buffers are returned unchanged, since they do not use the
@@ -438,7 +443,10 @@ def decode_for_display(raw: bytes | None, *, is_json: bool) -> Any:
 
 
 def _restore_special_floats(row: bytes) -> bytes:
-    """Return a row in which NaN and infinities, stored as null with a type hint, are restored."""
+    """Restore the NaN and infinity values in a row.
+
+    These values are stored as JSON null, together with a type hint.
+    """
     try:
         return write_json(decode_typed_value(row))
     except (DecodeError, ValueError, TypeError):
@@ -457,7 +465,7 @@ def row_sort_key(key: RowKeyParts) -> tuple[bytes, WindowBounds, bytes]:
     return key.inner, key.window or WindowBounds(0, 0), key.member or b""
 
 
-def _parse_window(store_key: bytes) -> WindowBounds:
+def _parse_window_bounds(store_key: bytes) -> WindowBounds:
     parts = split_window_key(store_key)
     return WindowBounds(round(parts.start_s * 1000), round(parts.end_s * 1000))
 
@@ -483,15 +491,15 @@ def create_row_decoder(source: Any) -> RowDecoder:
 
 
 def adapt_decoder_to_row_format(
-    decoder: TableRowDecoder, row_format: RowFormat, gap_ms: int = 0
+    decoder: TableRowDecoder, row_format: WindowRowFormat, gap_ms: int = 0
 ) -> TableRowDecoder:
     """Adapt a decoder for one value per row to the row format of a window type."""
     match row_format:
-        case RowFormat.VALUE:
+        case WindowRowFormat.VALUE:
             return decoder
-        case RowFormat.BLOCK:
+        case WindowRowFormat.BLOCK:
             return replace(decoder, open_ms=1, size_ms=None)
-        case RowFormat.SESSIONS:
+        case WindowRowFormat.SESSIONS:
             return TimerOrSessionRowDecoder(
                 decoder.layout, decoder.json_keys, decoder.json_values, gap_ms=gap_ms
             )

@@ -1,11 +1,13 @@
-"""Set tables: Faust's API and changelog, with a store row per member.
+"""Set tables, which have Faust's API and changelog but store one row per member.
 
-A set object holds no members: each operation reads the epoch's cells and the store. A member is a
-cell, so aborts, seals and restores work as in every table. Only the changelog differs: it is
-Faust's log of operations (add or discard one member), and must never be compacted or truncated.
+A set object holds no members itself. Each operation reads the table's cache and the store. Each
+member is an ordinary cache entry, so commits, aborts and restores work as in any other table.
 
-Members are equal if their encoded bytes are. Faust compares them as Python does, so that there
-``1 == 1.0 == True``.
+Only the changelog differs. As in Faust, it is a log of operations, each of which adds or discards
+one member. The changelog must therefore never be compacted or truncated.
+
+Two members are equal if their encoded bytes are equal. Faust instead uses Python's equality, under
+which ``1 == 1.0 == True``.
 """
 
 from __future__ import annotations
@@ -18,34 +20,34 @@ from faust.tables import sets as faust_sets
 from faust.types import AppT, TopicT
 
 from onceflow.engine.event_time.windowed_table import WindowSet, WindowWrapper
-from onceflow.engine.execution.engine_loop import from_any_thread
+from onceflow.engine.execution.engine_loop import callable_from_any_thread
 from onceflow.engine.serde.json_codec import is_json_serializer
 from onceflow.engine.serde.key_identity import KeyEncodingCount, count_equal_key_encodings
-from onceflow.engine.stores.epoch_seal import SealedRows
+from onceflow.engine.stores.epoch_seal import PartitionRowChanges
 from onceflow.engine.stores.equal_key_lookup import (
     Seek,
     committed_key_seeker,
-    has_same_quoting,
+    has_same_quote_count,
     iter_equal_keys,
     iter_equal_set_prefixes,
 )
-from onceflow.engine.stores.stored_table import TableKind
-from onceflow.engine.stores.table_cell import ABSENT, TableCell
-from onceflow.engine.stores.table_codec import PlainTableCodec
+from onceflow.engine.stores.stored_table import TableKindBehavior
+from onceflow.engine.stores.table_cell import ABSENT, TableCacheEntry
+from onceflow.engine.stores.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.tables.global_table import ReplicatedTable
 from onceflow.engine.tables.table import Table
 from onceflow.errors import ConfigError
-from onceflow.state.keys import BOUNDS_BYTES, split_window_key, window_bounds
-from onceflow.state.restore import KeyLayout
+from onceflow.state.keys import BOUNDS_BYTES, encode_window_bounds, split_window_key
+from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.set_rows import (
     ADD,
     DISCARD,
     PRESENT,
+    build_set_key_prefix,
+    build_set_key_range_end,
     encode_operation_key,
     quote_raw_bytes,
-    set_prefix,
-    set_range_end,
     split_member_key,
 )
 
@@ -56,7 +58,7 @@ class SetTableCodec:
     windowed = marks_keys = False
     stable = frozenset({bool})
 
-    def __init__(self, plain: PlainTableCodec, *, is_windowed: bool) -> None:
+    def __init__(self, plain: UnwindowedTableCodec, *, is_windowed: bool) -> None:
         self.name = plain.name
         self.is_windowed = is_windowed
         self._plain = plain
@@ -75,20 +77,20 @@ class SetTableCodec:
         return self._plain.variety(key[0] if self.is_windowed else key)
 
     def iter_equal_prefixes(self, key: Any, seek: Seek) -> Iterator[bytes]:
-        """Yield the prefixes under which sets with an equal key have members."""
+        """Yield the store key prefix of each non-empty set whose key equals the given key."""
         own, start = self.encode_prefix(key), BOUNDS_BYTES if self.is_windowed else 0
-        text_start = len(set_prefix(b"", own[:start]))
+        text_start = len(build_set_key_prefix(b"", own[:start]))
         for prefix in iter_equal_set_prefixes(
             key[0] if self.is_windowed else key, own[:start], seek
         ):
-            if has_same_quoting(prefix[text_start:], own[text_start:]):
+            if has_same_quote_count(prefix[text_start:], own[text_start:]):
                 yield prefix
 
     def _build_prefix(self, key: Any, encoded: Callable[[Any], bytes]) -> bytes:
         if not self.is_windowed:
-            return set_prefix(encoded(key))
+            return build_set_key_prefix(encoded(key))
         inner, (start_s, end_s) = key
-        return set_prefix(encoded(inner), window_bounds(start_s, end_s))
+        return build_set_key_prefix(encoded(inner), encode_window_bounds(start_s, end_s))
 
     def _legacy_inner_key(self, key: Any) -> bytes:
         return self._plain.legacy_inner_key(key) or self._plain.encode_inner_key(key)
@@ -135,7 +137,7 @@ class SetTableCodec:
         return PRESENT
 
     def encode_with_copy(self, value: Any) -> tuple[bytes, Any]:
-        """Return a member's empty row, and None in place of a copy of the value."""
+        """Return ``(empty row, None)``, because a set member has no value to encode or copy."""
         del value
         return PRESENT, None
 
@@ -145,16 +147,18 @@ class SetTableCodec:
         return True
 
 
-class SetPartition(TablePartition):
+class SetTablePartition(TablePartition):
     """A table partition whose changelog is a log of set operations."""
 
     __slots__ = ("_changed", "_sorted")
 
     def __init__(self, codec: Any, number: int, store: Any) -> None:
         super().__init__(codec, number, store)
-        self._changed: dict[bytes, dict[bytes, TableCell]] = {}
-        """The members that the epoch changed, by set prefix. `iter_member_keys` fills this lazily
-        from ``dirty``; the first ``_sorted`` cells are already indexed.
+        self._changed: dict[bytes, dict[bytes, TableCacheEntry]] = {}
+        """The members changed in the current epoch, grouped by the store key prefix of the set.
+
+        `iter_member_keys` builds this index lazily from ``dirty``. The first ``_sorted`` entries of
+        ``dirty`` are already indexed.
         """
         self._sorted = 0
 
@@ -169,10 +173,10 @@ class SetPartition(TablePartition):
         (of_set, member), codec = key, cast("SetTableCodec", self.codec)
         own = codec.encode_prefix(of_set)
         prefixes, text = self.find_equal_prefixes(of_set, seek) or [own], store_key[len(own) :]
-        is_varied = self.store_keys.may_have_other_spelling(count_equal_key_encodings(member))
+        is_varied = self.store_keys.may_have_other_key_encoding(count_equal_key_encodings(member))
         for prefix in prefixes:
             for found in iter_equal_keys(member, prefix, seek) if is_varied else ():
-                if mark_at(found) is not None and has_same_quoting(found[len(prefix) :], text):
+                if mark_at(found) is not None and has_same_quote_count(found[len(prefix) :], text):
                     return found
             if prefix != own and mark_at(prefix + text) is not None:
                 return prefix + text
@@ -183,12 +187,12 @@ class SetPartition(TablePartition):
         the key can be encoded in only one way.
         """
         codec = cast("SetTableCodec", self.codec)
-        is_varied = self.store_keys.may_have_other_spelling(codec.variety(key))
+        is_varied = self.store_keys.may_have_other_key_encoding(codec.variety(key))
         return [*codec.iter_equal_prefixes(key, seek)] if is_varied else []
 
-    def seal(self) -> SealedRows:
-        """Return one operation per changed member."""
-        rows = SealedRows()
+    def seal(self) -> PartitionRowChanges:
+        """Return one changelog operation (add or discard) per changed set member."""
+        rows = PartitionRowChanges()
         codec = cast("SetTableCodec", self.codec)
         rows.changelog_values = []
         for cell in self.dirty:
@@ -201,7 +205,7 @@ class SetPartition(TablePartition):
 
     @staticmethod
     def _add_changelog_operation(
-        rows: SealedRows, store_key: bytes, value: Any, codec: SetTableCodec
+        rows: PartitionRowChanges, store_key: bytes, value: Any, codec: SetTableCodec
     ) -> None:
         present = value is not ABSENT
         key, member = codec.encode_operation(ADD if present else DISCARD, store_key)
@@ -216,7 +220,7 @@ class SetPartition(TablePartition):
         self._sorted = 0
 
     def iter_member_keys(self, prefix: bytes) -> Iterator[bytes]:
-        """Iterate over the store keys of a set, as the epoch sees them."""
+        """Iterate over the store keys of a set's members, including uncommitted changes."""
         is_windowed = cast("SetTableCodec", self.codec).is_windowed
         for cell in self.dirty[self._sorted :]:
             *_, member = split_member_key(cell.store_key, windowed=is_windowed)
@@ -224,7 +228,9 @@ class SetPartition(TablePartition):
             self._changed.setdefault(of_set, {})[cell.store_key] = cell
         self._sorted = len(self.dirty)
         changed = self._changed.get(prefix, {})
-        for store_key, _ in self.store.scan(self.codec.name, prefix, set_range_end(prefix)):
+        for store_key, _ in self.store.scan(
+            self.codec.name, prefix, build_set_key_range_end(prefix)
+        ):
             if store_key not in changed:
                 yield store_key
         for store_key, cell in changed.items():
@@ -232,8 +238,12 @@ class SetPartition(TablePartition):
                 yield store_key
 
 
-class TableSet(MutableSet[Any]):
-    """One set of a set table. Operators return ordinary sets; changes belong to the epoch."""
+class TableBackedSet(MutableSet[Any]):
+    """The mutable set that a set table holds for one key.
+
+    Changes are committed with the current transaction. Operators such as ``|`` return ordinary
+    sets.
+    """
 
     __slots__ = ("_key", "_table")
 
@@ -257,18 +267,18 @@ class TableSet(MutableSet[Any]):
     def __repr__(self) -> str:
         return repr(set(self))
 
-    def _get_member_cell(self, member: Any) -> tuple[TablePartition, TableCell]:
+    def _get_member_cell(self, member: Any) -> tuple[TablePartition, TableCacheEntry]:
         part = self._table.part_for_write()
         return part, part.cell_to_write((self._key, member))
 
-    @from_any_thread
+    @callable_from_any_thread
     def add(self, value: Any) -> None:
         """Add a member."""
         part, cell = self._get_member_cell(value)
         if cell.fresh and cell.value is ABSENT:
             part.write(cell, True)
 
-    @from_any_thread
+    @callable_from_any_thread
     def discard(self, value: Any) -> None:
         """Remove a member if it is present."""
         part, cell = self._get_member_cell(value)
@@ -327,15 +337,15 @@ class TableSet(MutableSet[Any]):
         return set(self)
 
 
-class SetWindowSet(WindowSet, faust_sets.SetWindowSet):  # pyright: ignore[reportIncompatibleVariableOverride] - both find it in the wrapper
-    """The sets of one key in the windows of the current record."""
+class WindowedSetsOfKey(WindowSet, faust_sets.SetWindowSet):  # pyright: ignore[reportIncompatibleVariableOverride] - both find it in the wrapper
+    """A view of one key's sets, one set for each window of the current record."""
 
-    def _value_at(self, timestamp: float) -> Any:
+    def _get_value_at_time(self, timestamp: float) -> Any:
         wrapper: Any = self.wrapper
         table: Any = self.table
         return table[(self.key, wrapper.find_latest_window(timestamp))]
 
-    @from_any_thread
+    @callable_from_any_thread
     def _apply_set_operation(self, op: str, element: Any, event: Any = None) -> None:
         wrapper: Any = self.wrapper
         table: Any = self.table
@@ -347,19 +357,21 @@ class SetWindowSet(WindowSet, faust_sets.SetWindowSet):  # pyright: ignore[repor
         part.stream_time = max(part.stream_time, timestamp)
 
 
-class SetWindowWrapper(WindowWrapper):
+class WindowedSetTableWrapper(WindowWrapper):
     """A windowed set table."""
 
-    ValueType = SetWindowSet
+    ValueType = WindowedSetsOfKey
 
 
 class _SetTable(Table):
     """The base class of set tables and global set tables."""
 
-    WindowWrapper = SetWindowWrapper
-    kind = TableKind(SetPartition, partial(SetTableCodec, is_windowed=False), KeyLayout.SETS)
-    windowed = TableKind(
-        SetPartition, partial(SetTableCodec, is_windowed=True), KeyLayout.WINDOWED_SETS
+    WindowWrapper = WindowedSetTableWrapper
+    kind = TableKindBehavior(
+        SetTablePartition, partial(SetTableCodec, is_windowed=False), StoreKeyLayout.SETS
+    )
+    windowed = TableKindBehavior(
+        SetTablePartition, partial(SetTableCodec, is_windowed=True), StoreKeyLayout.WINDOWED_SETS
     )
 
     def __init__(self, app: AppT, **options: Any) -> None:
@@ -386,9 +398,9 @@ class _SetTable(Table):
         """Describe the changelog, which must keep every operation."""
         del options
         retention = {"retention.ms": "-1", "retention.bytes": "-1"}
-        return self._describe_changelog(retention, compacting=False, deleting=True)
+        return self._declare_changelog_topic(retention, compacting=False, deleting=True)
 
-    @from_any_thread
+    @callable_from_any_thread
     def members(self, key: Any) -> list[Any]:
         """Return the members of a set, as the current record sees them."""
         codec = self.create_codec()
@@ -404,7 +416,7 @@ class _SetTable(Table):
         own = self.part_for_read()
         parts = self.parts.values() if own is None or self.is_global else [own]
         prefixes = dict.fromkeys(self.create_codec().all_prefixes(key))
-        for part in cast("Iterable[SetPartition]", parts):
+        for part in cast("Iterable[SetTablePartition]", parts):
             seek = (
                 committed_key_seeker(part.store, self.name) if own is None else part.store_keys.seek
             )
@@ -414,15 +426,15 @@ class _SetTable(Table):
     def _member_store_keys(self, prefix: bytes) -> Iterable[bytes]:
         part = self.part_for_read()
         if part is not None:
-            return cast("SetPartition", part).iter_member_keys(prefix)
+            return cast("SetTablePartition", part).iter_member_keys(prefix)
         return [
             row
             for each in self.parts.values()
-            for row in each.store.scan_keys(self.name, prefix, set_range_end(prefix))
+            for row in each.store.scan_keys(self.name, prefix, build_set_key_range_end(prefix))
         ]
 
-    def __getitem__(self, key: Any) -> TableSet:
-        return TableSet(self, key)
+    def __getitem__(self, key: Any) -> TableBackedSet:
+        return TableBackedSet(self, key)
 
     def get(self, key: Any, default: Any = ABSENT) -> Any:
         """Return the set of a key.
@@ -431,7 +443,7 @@ class _SetTable(Table):
             key: The key to read.
             default: If given, it is returned instead of an empty set.
         """
-        return TableSet(self, key) if default is ABSENT or key in self else default
+        return TableBackedSet(self, key) if default is ABSENT or key in self else default
 
     def __contains__(self, key: object) -> bool:
         prefixes = self._find_set_prefixes(key)
@@ -442,7 +454,7 @@ class _SetTable(Table):
         for (key, _), _ in super()._iter_items():
             if key not in seen:
                 seen.add(key)
-                yield key, TableSet(self, key)
+                yield key, TableBackedSet(self, key)
 
     def __setitem__(self, key: Any, value: Any) -> NoReturn:
         del value
@@ -470,7 +482,7 @@ class _SetTable(Table):
             "was written. Modify the set with table[key].add(member), .discard(member) or .clear()."
         )
 
-    @from_any_thread
+    @callable_from_any_thread
     def clear(self) -> None:
         """Empty all sets in the partition of the current record."""
         part = self.part_for_write()
@@ -501,12 +513,12 @@ class SetGlobalTable(  # pyright: ignore[reportIncompatibleMethodOverride, repor
     def _member_store_keys(self, prefix: bytes) -> Iterable[bytes]:
         rows: dict[bytes, None] = {}
         part = self.part_for_read()
-        stop = set_range_end(prefix)
+        stop = build_set_key_range_end(prefix)
         for each in self.parts.values():
             if part is None:
                 rows.update(dict.fromkeys(each.store.scan_keys(self.name, prefix, stop)))
             else:
-                rows.update(dict.fromkeys(cast("SetPartition", each).iter_member_keys(prefix)))
+                rows.update(dict.fromkeys(cast("SetTablePartition", each).iter_member_keys(prefix)))
         if self.replica is not None:
             rows.update(dict.fromkeys(self.replica.scan_keys(prefix, stop, self.parts)))
         return rows

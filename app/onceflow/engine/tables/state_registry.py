@@ -6,7 +6,7 @@ from collections.abc import Container, Iterable
 from typing import TYPE_CHECKING, cast
 
 from onceflow.engine.joins.table_join import JoinRegistry
-from onceflow.engine.stores.expiry import TimeSource
+from onceflow.engine.stores.expiry import ExpiryTimeSource
 from onceflow.engine.tables.aggregate import AggregateRegistry, WindowedAggregate
 
 if TYPE_CHECKING:
@@ -15,10 +15,10 @@ if TYPE_CHECKING:
     from onceflow.engine.stores.stored_table import StoredTable
 
 
-class StateRegistry:
+class StatefulOperatorRegistry:
     """The stateful operators of one application.
 
-    Lower layers use it through `topology.dataflow_graph.DeclaredState` and
+    Lower layers use it through `topology.dataflow_graph.TableAndAggregateProvider` and
     `event_time.state_view.EventTimeStateView`.
 
     Attributes:
@@ -54,7 +54,7 @@ class StateRegistry:
             table.name
             for table in self.list_tables()
             if table.name not in excluded
-            and table.kind.time_source is TimeSource.PARTITION
+            and table.kind.time_source is ExpiryTimeSource.PARTITION
             and any(part.expiry.backlog for part in table.parts.values())
         ]
         joins = (each for each in self.table_joins if each.name not in excluded)

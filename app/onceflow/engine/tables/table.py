@@ -20,7 +20,7 @@ from onceflow.engine.event_time.windowed_table import (
 )
 from onceflow.engine.joins.foreign_key_join import JoinOptions, join_tables
 from onceflow.engine.stores.query_lookup import LookupMixin
-from onceflow.engine.stores.stored_table import StoredTable, TableKind
+from onceflow.engine.stores.stored_table import StoredTable, TableKindBehavior
 from onceflow.engine.stores.topic_materialization import materialize_topic, write_latest_values
 from onceflow.engine.stores.window_type import WindowType
 from onceflow.errors import ConfigError
@@ -28,7 +28,10 @@ from onceflow.errors import ConfigError
 WINDOW_TYPES: Final[dict[str, type[WindowType]]] = {
     each.name: each for each in (SlidingWindowType, SessionWindowType)
 }
-"""The window types by name, for tools that have a table's manifest but not its declaration."""
+"""The window types by name.
+
+Tools use this when they have only a table's stored description, not the application's code.
+"""
 
 
 class Table(LookupMixin, StoredTable):
@@ -48,7 +51,7 @@ class Table(LookupMixin, StoredTable):
     """
 
     WindowWrapper = WindowWrapper
-    windowed: ClassVar[TableKind] = WINDOWED_KIND
+    windowed: ClassVar[TableKindBehavior] = WINDOWED_KIND
 
     def __init__(self, app: AppT, **options: Any) -> None:
         super().__init__(app, **options)

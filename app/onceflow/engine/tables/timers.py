@@ -12,15 +12,15 @@ from typing import Any, NamedTuple, NoReturn, cast
 from faust.types import AppT
 
 from onceflow.decisions.event_time.timer_index import TimerOrSession, timer_due_ms
-from onceflow.engine.event_time.callbacks import CallbackArguments
+from onceflow.engine.event_time.callbacks import WindowOrTimerCallbackArgs
 from onceflow.engine.event_time.timer_partition import (
     TimerOrSessionCodec,
     TimerOrSessionPartition,
     timed_table_kind,
 )
 from onceflow.engine.event_time.windowed_table import to_unix_seconds
-from onceflow.engine.execution.engine_loop import from_any_thread
-from onceflow.engine.stores.expiry import TimeSource
+from onceflow.engine.execution.engine_loop import callable_from_any_thread
+from onceflow.engine.stores.expiry import ExpiryTimeSource
 from onceflow.engine.stores.stored_table import parse_duration_ms
 from onceflow.engine.tables.table import Table
 from onceflow.errors import ConfigError
@@ -29,7 +29,7 @@ _TIMESTAMP_S_MAX = 253_402_300_800.0
 """The year 10000 in Unix seconds. A larger timestamp is probably in milliseconds."""
 
 
-_TIME_SOURCES = {"event": TimeSource.TASK, "wall": TimeSource.WALL}
+_TIME_SOURCES = {"event": ExpiryTimeSource.TASK, "wall": ExpiryTimeSource.WALL}
 """The time sources of timers, by the name that users pass as ``clock=``."""
 
 
@@ -65,15 +65,18 @@ class TimerPartition(TimerOrSessionPartition):
     def _decode_value(self, span: TimerOrSession) -> Any:
         return None if span.row is None else self.codec.value_of(span.row)
 
-    def build_arguments(self, key: Any, span: TimerOrSession) -> CallbackArguments:
-        """Return the callback's arguments. Their timestamp is the time the timer was set for."""
+    def build_callback_arguments(self, key: Any, span: TimerOrSession) -> WindowOrTimerCallbackArgs:
+        """Return the arguments for a timer's callback.
+
+        The callback's timestamp is the time for which the timer was set.
+        """
         set_ms = span.first_ms
-        return CallbackArguments(
+        return WindowOrTimerCallbackArgs(
             key, self._decode_value(span), set_ms, self.codec.text_of(key), span.row, set_ms
         )
 
-    def span_to_item(self, key: Any, span: TimerOrSession) -> tuple[Any, Timer]:
-        """Return the key with its timer."""
+    def to_table_item(self, key: Any, span: TimerOrSession) -> tuple[Any, Timer]:
+        """Convert a stored timer to a ``(key, Timer)`` pair."""
         return key, Timer(span.first_ms / 1000, self._decode_value(span))
 
 
@@ -116,8 +119,10 @@ class Timers(Table):
 
     @property
     def callback_delay_ms(self) -> int:
-        """The delay until a timer fires, counted from the time for which it was set. If
-        ``ahead_ms`` is set, the delay is counted from the record that set the timer.
+        """The event-time delay before a timer's callback runs.
+
+        Normally the delay is counted from the timer's own time. If ``ahead_ms`` is set, it is
+        counted from the time of the record that set the timer.
         """
         return self._ahead_ms + self._grace_ms
 
@@ -128,7 +133,7 @@ class Timers(Table):
             "windows."
         )
 
-    @from_any_thread
+    @callable_from_any_thread
     def set(self, key: Any, at: Any, value: Any = None) -> None:
         """Set the timer of a key, replacing any pending timer of that key.
 
@@ -150,19 +155,20 @@ class Timers(Table):
             )
         part = cast("TimerPartition", self.part_for_write())
         part.store_timers_or_sessions(
-            part.get_timed_cell(key), (self._build_stored_timer(part, round(at_s * 1000), value),)
+            part.get_timer_or_session_cell(key),
+            (self._build_stored_timer(part, round(at_s * 1000), value),),
         )
 
-    def set_new(self, key: Any, at_ms: int, value: Any) -> None:
+    def set_first_timer_of_key(self, key: Any, at_ms: int, value: Any) -> None:
         """Set the timer of a key that never had one, without reading the store."""
         part = cast("TimerPartition", self.part_for_write())
-        part.store_first_span(key, self._build_stored_timer(part, at_ms, value))
+        part.store_first_timer_or_session(key, self._build_stored_timer(part, at_ms, value))
 
     def _build_stored_timer(self, part: TimerPartition, at_ms: int, value: Any) -> TimerOrSession:
         due_ms = timer_due_ms(at_ms + self._grace_ms, part.watermark_ms, part.closing_ms)
         return TimerOrSession(at_ms, due_ms, None if value is None else part.codec.row_of(value))
 
-    @from_any_thread
+    @callable_from_any_thread
     def cancel(self, key: Any) -> None:
         """Delete the pending timer of a key, if there is one.
 
@@ -170,7 +176,7 @@ class Timers(Table):
             key: The key of the timer.
         """
         part = cast("TimerPartition", self.part_for_write())
-        part.store_timers_or_sessions(part.get_timed_cell(key), ())
+        part.store_timers_or_sessions(part.get_timer_or_session_cell(key), ())
 
 
 class DormantTimers(Timers):

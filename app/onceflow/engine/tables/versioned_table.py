@@ -1,8 +1,9 @@
-"""Tables with a history: ``app.Table(..., history=86400).follow(changes)``.
+"""Versioned tables, which keep past values: ``app.Table(..., history=86400)``.
 
-`decisions.event_time.versioned_values` assigns a key's versions to rows, and `state.versioned_rows`
-defines their format. Old rows are deleted by their task's watermark, like windows with grace, but
-without a callback.
+Such a table is filled by ``follow(topic)``. `decisions.event_time.versioned_values` assigns a key's
+versions to rows, and `state.versioned_rows` defines the row format. Old rows are deleted as the
+task's watermark advances. This works as for windows with a grace period, except that no callback
+runs.
 """
 
 from __future__ import annotations
@@ -26,20 +27,20 @@ from onceflow.decisions.event_time.versioned_values import (
     VersionTreeWriter,
     find_version_at,
 )
-from onceflow.engine.clients.faust_internals import relative_now
-from onceflow.engine.event_time.due_rows import DueWindows
+from onceflow.engine.clients.faust_internals import get_table_current_time_s
+from onceflow.engine.event_time.due_rows import ClosedWindowCollector
 from onceflow.engine.event_time.grace_window_table import GraceWindowPartition, is_part_of_batch
 from onceflow.engine.event_time.windowed_table import (
     CLOSING_WINDOWED_KIND,
     WindowedCodec,
     to_unix_seconds,
 )
-from onceflow.engine.execution.engine_loop import WrongThread
+from onceflow.engine.execution.engine_loop import WrongThreadError
 from onceflow.engine.execution.event import current_record
 from onceflow.engine.serde.topic_codecs import TopicCodecs
 from onceflow.engine.stores.stored_table import StoredTable, parse_duration_ms
-from onceflow.engine.stores.table_cell import ABSENT, TableCell
-from onceflow.engine.stores.table_codec import PlainTableCodec
+from onceflow.engine.stores.table_cell import ABSENT, TableCacheEntry
+from onceflow.engine.stores.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.topic_materialization import decode_change_key, materialize_topic
 from onceflow.engine.tables.table import Table
 from onceflow.errors import ConfigError, HistoryGone
@@ -47,9 +48,9 @@ from onceflow.observe import catalogue
 from onceflow.state.keys import split_window_key
 from onceflow.state.versioned_rows import (
     HEADS_FROM,
-    node_store_key,
+    build_version_node_key,
     pack_version_row,
-    split_node_key,
+    split_version_node_key,
     unpack_version_row,
 )
 
@@ -69,11 +70,14 @@ No clock is precise enough for such a small difference to be real.
 """
 
 _HEADS = split_window_key(HEADS_FROM)[1:]
-"""The placeholder window bounds in the store key of the row with a key's latest version."""
+"""Dummy window bounds, used in the store key of each key's latest version."""
 
 
 class VersionedPartition(GraceWindowPartition):
-    """One partition of a versioned table. Cells hold a `VersionTreeHead` or `VersionNode`."""
+    """One partition of a versioned table.
+
+    Each cached value is a `VersionTreeHead` or a `VersionNode`.
+    """
 
     __slots__ = ("_cached_bytes", "_history", "_missed", "_retained_from_ms", "watermark_ms")
 
@@ -111,78 +115,91 @@ class VersionedPartition(GraceWindowPartition):
         )
         raise NotImplementedError(message)
 
-    def _read_content(self, store_key: bytes) -> Any:
-        cell = self.find_cell_by_store_key(store_key)
+    def _read_decoded_row(self, store_key: bytes) -> Any:
+        cell = self.find_cache_entry_by_store_key(store_key)
         if cell is None:
             return None
         content = cell.value if cell.fresh else self.decode_cell(cell)
         return None if content is ABSENT else content
 
-    def decode_cell(self, cell: TableCell) -> Any:
+    def decode_cell(self, cell: TableCacheEntry) -> Any:
         """Decode a cell's row, and count its size towards the cache limit."""
         self._cached_bytes += len(cell.row or b"")
         return super().decode_cell(cell)
 
-    def _write_content(
+    def _write_decoded_row(
         self, store_key: bytes, content: VersionTreeHead | VersionNode, mark: bytes = b""
     ) -> None:
-        cell = self.find_cell_by_store_key(store_key)
+        cell = self.find_cache_entry_by_store_key(store_key)
         if cell is None:
-            cell = self.by_store_key[store_key] = TableCell(store_key, None, mark)
-        self.set_content(cell, content)
+            cell = self.by_store_key[store_key] = TableCacheEntry(store_key, None, mark)
+        self.set_value_without_encoding(cell, content)
 
-    def _read_node(self, text: bytes, address: VersionNodeAddress) -> VersionNode | None:
-        return self._read_content(node_store_key(address, text))
+    def _read_version_node(self, text: bytes, address: VersionNodeAddress) -> VersionNode | None:
+        return self._read_decoded_row(build_version_node_key(address, text))
 
-    def _write_node(self, text: bytes, address: VersionNodeAddress, node: VersionNode) -> None:
-        self._write_content(node_store_key(address, text), node)
+    def _write_version_node(
+        self, text: bytes, address: VersionNodeAddress, node: VersionNode
+    ) -> None:
+        self._write_decoded_row(build_version_node_key(address, text), node)
 
-    def find_key_json(self, key: Any) -> bytes:
+    def find_stored_key_encoding(self, key: Any) -> bytes:
         """Return the JSON under which a key's versions are stored. This may be the JSON of an equal
         key.
         """
         text = self.codec.encode_inner_key(key)
-        if key.__class__ is str or self.find_cell_by_store_key(HEADS_FROM + text) is not None:
+        if (
+            key.__class__ is str
+            or self.find_cache_entry_by_store_key(HEADS_FROM + text) is not None
+        ):
             return text
         seek = self.store_keys.seek
         found = self.find_equal_key((key, _HEADS), HEADS_FROM + text, seek, self._current_type_hint)
         return found[len(HEADS_FROM) :]
 
-    def find_committed_key_json(self, key: Any) -> bytes:
-        """Return a key's stored JSON as of the last commit. Thread-safe: it uses no cells."""
+    def find_committed_key_encoding(self, key: Any) -> bytes:
+        """Return the JSON under which a key's committed versions are stored.
+
+        This method is thread-safe, because it bypasses the cache.
+        """
         return self.find_committed_key((key, _HEADS))[len(HEADS_FROM) :]
 
     # -- versions --
 
     def add_versions(self, key: Any, versions: Iterable[ValueVersion]) -> None:
         """Add versions of a key, in arrival order."""
-        text = self.find_key_json(key)
-        head: VersionTreeHead | None = self._read_content(HEADS_FROM + text)
+        text = self.find_stored_key_encoding(key)
+        head: VersionTreeHead | None = self._read_decoded_row(HEADS_FROM + text)
         if head is not None and self.watermark_ms is not None:
             head.drop_expired_nodes(self.watermark_ms - self._history.grace_ms + 1)
         changes = VersionTreeWriter(
             self._history,
             self.watermark_ms,
-            partial(self._read_node, text),
-            partial(self._write_node, text),
+            partial(self._read_version_node, text),
+            partial(self._write_version_node, text),
         )
         for version in versions:
             head = changes.add(head, version)
             self.changed_bytes += len(version.row or b"")
-        self._write_content(
+        self._write_decoded_row(
             HEADS_FROM + text, cast("VersionTreeHead", head), self.codec.key_type_hint((key,))
         )
 
     def find_version_at(self, key: Any, at_ms: int) -> ValueVersion | None:
-        """Return a key's version at a time, as the epoch sees it; None if it has expired."""
-        text = self.find_key_json(key)
-        head = self._read_content(HEADS_FROM + text)
+        """Return the version of a key that was valid at a time; None if it has expired.
+
+        Uncommitted changes are included.
+        """
+        text = self.find_stored_key_encoding(key)
+        head = self._read_decoded_row(HEADS_FROM + text)
         if head is None:
             self._missed = HEADS_FROM + text
-        return find_version_at(head, at_ms, self._retained_from_ms, partial(self._read_node, text))
+        return find_version_at(
+            head, at_ms, self._retained_from_ms, partial(self._read_version_node, text)
+        )
 
     def find_committed_version(self, text: bytes, at_ms: int) -> ValueVersion | None:
-        """Return the committed version of a key, given as JSON, at a time."""
+        """Return the committed version that was valid at ``at_ms``. ``text`` is the key's JSON."""
         name = self.codec.name
 
         def read_stored(store_key: bytes) -> Any:
@@ -190,7 +207,7 @@ class VersionedPartition(GraceWindowPartition):
             return None if row is None else unpack_version_row(row)
 
         def read_node(place: VersionNodeAddress) -> VersionNode | None:
-            return read_stored(node_store_key(place, text))
+            return read_stored(build_version_node_key(place, text))
 
         return find_version_at(
             read_stored(HEADS_FROM + text), at_ms, self._retained_from_ms, read_node
@@ -207,12 +224,14 @@ class VersionedPartition(GraceWindowPartition):
 
     def purge_deleted_key(self, text: bytes, end_ms: int) -> None:
         """Remove the last row of a deleted key, if all its versions ended by ``end_ms``."""
-        head: VersionTreeHead | None = self._read_content(HEADS_FROM + text)
+        head: VersionTreeHead | None = self._read_decoded_row(HEADS_FROM + text)
         if head is not None and head.is_expired(end_ms):
-            self.delete(cast("TableCell", self.find_cell_by_store_key(HEADS_FROM + text)))
+            self.delete(
+                cast("TableCacheEntry", self.find_cache_entry_by_store_key(HEADS_FROM + text))
+            )
 
     def take_missed_keys(self) -> Iterator[bytes]:
-        """Yield the last key that was looked up and had no versions, if any, and reset it."""
+        """Yield the most recent key that a lookup did not find, and then forget that key."""
         missed, self._missed = self._missed, b""
         if missed:
             yield missed
@@ -229,7 +248,7 @@ class VersionedPartition(GraceWindowPartition):
         self._retained_from_ms = -math.inf
 
 
-class DueVersionRows(DueWindows):
+class ExpiredVersionRows(ClosedWindowCollector):
     """The version rows that are older than the table's history retention."""
 
     part: VersionedPartition
@@ -239,7 +258,7 @@ class DueVersionRows(DueWindows):
         of that key's version tree.
         """
         super().pop_due(row_key)
-        address, text = split_node_key(row_key)
+        address, text = split_version_node_key(row_key)
         if address.level == TOMBSTONE_LEVEL:
             self.part.purge_deleted_key(text, address.end_ms)
 
@@ -298,7 +317,7 @@ class KeyVersions:
 
     def now(self) -> Any:
         """Return the value at the current wall-clock time."""
-        return self.at(relative_now(self._table))
+        return self.at(get_table_current_time_s(self._table))
 
     def delta(self, d: Any) -> Any:
         """Return the value at an earlier time.
@@ -351,14 +370,14 @@ class VersionedTable(Table):
         codec = partial(WindowedCodec, encode=pack_version_row, decode=unpack_version_row)
         self.set_kind(
             CLOSING_WINDOWED_KIND._replace(
-                part=part, codec=codec, grace=retention, due=DueVersionRows
+                part=part, codec=codec, grace=retention, due=ExpiredVersionRows
             )
         )
         self.split_keys = None  # its rows are tree nodes, not values
 
     @cached_property
-    def _value_codec(self) -> PlainTableCodec:
-        return PlainTableCodec(self)
+    def _value_codec(self) -> UnwindowedTableCodec:
+        return UnwindowedTableCodec(self)
 
     def validate_declaration(self) -> None:
         if not self.materialized_topics:
@@ -430,7 +449,7 @@ class VersionedTable(Table):
             )
         try:
             part = cast("VersionedPartition | None", self.part_for_read())
-        except WrongThread as wrong:
+        except WrongThreadError as wrong:
             return wrong.loop.call(self._find_row_at, key, timestamp)
         at_ms = _floor_to_ms(at_s)
         found = (
@@ -439,19 +458,20 @@ class VersionedTable(Table):
             else part.find_version_at(key, at_ms)
         )
         if found is None:
-            raise self._history_gone_error(key, timestamp)
+            raise self._build_history_expired_error(key, timestamp)
         return found.row
 
     def _find_committed_version(self, key: Any, at_ms: int) -> ValueVersion | None:
-        """Return a version from whichever partition of this worker has one."""
+        """Search all of this worker's partitions for the committed version of a key."""
         parts = cast("Iterable[VersionedPartition]", self.parts.values())
         found = [
-            each.find_committed_version(each.find_committed_key_json(key), at_ms) for each in parts
+            each.find_committed_version(each.find_committed_key_encoding(key), at_ms)
+            for each in parts
         ]
         having = (each for each in found if each is not None and each.row is not None)
         return next(having, None if None in found else NO_VERSION)
 
-    def _history_gone_error(self, key: Any, timestamp: Any) -> HistoryGone:
+    def _build_history_expired_error(self, key: Any, timestamp: Any) -> HistoryGone:
         self.context.metrics.update(catalogue.LATE_LOOKUPS, 1, self.name)
         return HistoryGone(
             f"Table {self.name}: the value of {key!r} at {timestamp} is no longer available, "

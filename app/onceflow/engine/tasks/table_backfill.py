@@ -1,9 +1,12 @@
-"""Backfills a materialized table with the records that were consumed while the table did not exist.
+"""Fills a new materialized table with records that were consumed before it existed.
 
-A partition has one position for all of its readers. So a table that is new, or comes back after a
-program without it ran, would lack the records that other readers processed meanwhile. The takeover
-reads them, and the task's first epoch writes all of them into the table; after an abort the next
-attempt does. `OffsetBackupRecord.tables` names the tables that have missed no records.
+All agents and tables that read a partition share one consumer offset. A new table would therefore
+lack the records that were already processed. The same applies to a table that was removed from the
+application and later added again.
+
+The worker reads the missed records when it takes over the partition. The task's first epoch writes
+all of them to the table. If that epoch aborts, the next epoch writes them again.
+`OffsetBackupRecord.tables` names the tables that have missed no records.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from faust.exceptions import DecodeError
 
 from onceflow.columns.batch import RecordBatch
-from onceflow.engine.execution.batch_slicing import split_run
+from onceflow.engine.execution.batch_slicing import split_record_run
 from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
 from onceflow.engine.execution.timestamp_extraction import assign_event_times
 from onceflow.engine.execution.uncommitted_records import BackfillChunk, BackfillRecords
@@ -42,8 +45,10 @@ if TYPE_CHECKING:
 log = EventLogger(__name__)
 
 BACKFILL_RECORDS_MAX: Final = 200_000
-"""The most records that a takeover backfills into new tables. They are written in one epoch and
-stay in memory until it commits, which takes about 100 MB and two seconds.
+"""The maximum number of records to backfill when a worker takes over partitions.
+
+The records are written in one transaction, and stay in memory until it commits. At the limit, that
+takes about 100 MB and two seconds.
 """
 
 _UNREADABLE: Final = (DecodeError, DeserializationError, SerializationError, TypeError, ValueError)
@@ -57,11 +62,14 @@ class BackfillRange(NamedTuple):
     until: int
 
 
-def _split_into_chunks(run: RecordRun, until: int, app_id: str) -> Iterator[BackfillChunk]:
-    """Yield the records of a run below an offset, without those for other applications."""
+def _split_into_backfill_chunks(run: RecordRun, until: int, app_id: str) -> Iterator[BackfillChunk]:
+    """Split the records below the offset ``until`` into batches for a backfill.
+
+    Records that are addressed to other applications are skipped.
+    """
     rest: RecordRun | None = run
     while rest is not None:
-        run, rest = split_run(rest, count_leading_same_recipients(rest))
+        run, rest = split_record_run(rest, count_leading_same_recipients(rest))
         if is_for_other_app((app_id, ""), run):
             continue
         below = bisect_left(run.offsets, until)
@@ -126,7 +134,7 @@ class TableBackfill(EpochListener):
                 for run in reader.poll(RESTORE_POLL_RECORDS, RESTORE_POLL_S):
                     assign_event_times(run, self._times)
                     until = missed[run.partition].until
-                    found[run.partition] += _split_into_chunks(run, until, self._app_id)
+                    found[run.partition] += _split_into_backfill_chunks(run, until, self._app_id)
         finally:
             reader.close()
         return found
@@ -144,7 +152,7 @@ class TableBackfill(EpochListener):
         return at is not None and at.missed is not None and table in at.missed.tables
 
     def on_commit(self, ended: EpochEnded) -> None:
-        """Forget the records, which are in the tables now."""
+        """Discard the backfilled records, because they are now committed to the tables."""
         del ended
         for at in self._inputs.values():
             at.missed = None

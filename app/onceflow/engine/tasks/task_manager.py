@@ -1,9 +1,11 @@
-"""Opens, restores, updates and closes the stores of this worker's partitions.
+"""Opens, restores, updates and closes the state stores of this worker's partitions.
 
-A task is one partition number of a co-partitioned set of topics and tables; it has one RocksDB with
-a column family per table. Restores run on a thread, outside of the group's callbacks. They end when
-every changelog's *position* has reached the high watermark taken at the start (not at a last
-record: transactions end in control records that are never delivered).
+A task is one partition number of a co-partitioned set of topics and tables. Each task has one
+RocksDB database, with one column family per table.
+
+A restore runs on a thread, outside the consumer's rebalance callbacks. It ends when the consumer's
+*position* in each changelog reaches the high watermark fetched at the start. Waiting for a last
+record would not work, because transactions end in control records that are never delivered.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from onceflow.decisions.commit.copartition import find_complete_tasks as tasks_of
+from onceflow.decisions.commit.copartition import find_fully_assigned_tasks as tasks_of
 from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.engine.clients.context import WorkerContext, wall_ms
 from onceflow.engine.event_time.task_watermarks import TaskWatermarks
@@ -43,17 +45,17 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.execution.read_progress import ReadProgress
     from onceflow.engine.intake.topic_registry import TopicRegistry
-    from onceflow.engine.stores.epoch_seal import SealedEpoch
+    from onceflow.engine.stores.epoch_seal import EpochStoreChanges
     from onceflow.engine.stores.global_replica import GlobalReplicaManager
     from onceflow.engine.stores.static_member_id import StaticMemberId
     from onceflow.engine.stores.store_manager import StoreManager, WorkerLivenessFiles
-    from onceflow.engine.tables.state_registry import StateRegistry
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 log = EventLogger(__name__)
 
 
-class _ChangelogRestore(NamedTuple):
+class _TablePartitionBeingRestored(NamedTuple):
     task: TaskId
     table: str
     loader: RestoreLoader
@@ -73,7 +75,7 @@ class TaskManager:
     def __init__(
         self,
         context: WorkerContext,
-        state_registry: StateRegistry,
+        state_registry: StatefulOperatorRegistry,
         topic_registry: TopicRegistry,
         graph: DataflowGraph,
         clients: KafkaClients,
@@ -99,8 +101,10 @@ class TaskManager:
         self.scattered: set[str] = set()
         self._shapes: dict[str, RowDecoder] = {}
 
-    def check_key_partitioning(self, table: Any, number: int, store_keys: Iterable[bytes]) -> None:
-        """Add the table to ``scattered`` if these keys do not hash to their partition."""
+    def record_if_keys_misplaced(
+        self, table: Any, number: int, store_keys: Iterable[bytes]
+    ) -> None:
+        """Record a table in ``scattered`` if a sampled key hashes to a different partition."""
         name = table.name
         if name not in self.scattered:
             shape = self._shapes.get(name) or self._shapes.setdefault(
@@ -109,7 +113,7 @@ class TaskManager:
             if has_keys_in_wrong_partition(shape, store_keys, number, table.partition_count):
                 self.scattered.add(name)
 
-    def _get_tables(self, task: TaskId) -> dict[str, Any]:
+    def _get_tables_of_task(self, task: TaskId) -> dict[str, Any]:
         """Return the tables and aggregates with the task's partition count."""
         return {
             source.name: source
@@ -120,17 +124,21 @@ class TaskManager:
     def _list_open_stores(self) -> list[tuple[Task, TaskStore]]:
         return [(task, task.store) for task in self.open.values() if task.store is not None]
 
-    def _group_by_task(self, partitions: Iterable[Partition]) -> dict[TaskId, frozenset[Partition]]:
+    def _group_partitions_by_task(
+        self, partitions: Iterable[Partition]
+    ) -> dict[TaskId, frozenset[Partition]]:
         found = tasks_of(frozenset(partitions), self._context.partition_counts)
         return {task: frozenset(inputs) for task, inputs in found.items()}
 
     def report_takeover_started(self, partitions: Iterable[Partition]) -> None:
         """Report that the tasks of these partitions are being taken over."""
-        self._context.health.set_assigned_tasks([*self.open, *self._group_by_task(partitions)])
+        self._context.health.set_assigned_tasks(
+            [*self.open, *self._group_partitions_by_task(partitions)]
+        )
 
     def log_takeover_done(self, partitions: Iterable[Partition], fenced: Iterable[str]) -> None:
-        """Log that no other worker can write for these partitions any more."""
-        for task, inputs in self._group_by_task(partitions).items():
+        """Log that this worker has taken over these partitions and fenced earlier owners."""
+        for task, inputs in self._group_partitions_by_task(partitions).items():
             log.info(
                 LogEvent.TASK_TAKEN_OVER,
                 task=format_task_name(task),
@@ -146,15 +154,15 @@ class TaskManager:
             if partition.topic in table.materialized_topics and table.partition_count == count
         ]
 
-    def list_tables_without_gaps(self, partition: Partition) -> tuple[str, ...]:
-        """Return the names of the tables materialized from a partition that need no backfill."""
+    def list_tables_needing_no_backfill(self, partition: Partition) -> tuple[str, ...]:
+        """Return the names of the materialized tables that missed no record of a partition."""
         tables = self._get_materialized_tables(partition)
         return tuple(each.name for each in tables if not self.backfill.is_pending(each, partition))
 
     def find_tables_to_backfill(
         self, partition: Partition, complete: Collection[str] | None
     ) -> list[Any]:
-        """Return the tables materialized from a partition that have missed some of its records."""
+        """Return the materialized tables that missed some records of a partition."""
         count = self._context.partition_counts[partition.topic]
         store = self.get_store(TaskId(count, partition.number))
         if store is None:
@@ -172,7 +180,7 @@ class TaskManager:
         """Reopen the partitions of these tables, to discard their caches."""
         for task, store in self._list_open_stores():
             number = task.id.number
-            for name, table in self._get_tables(task.id).items():
+            for name, table in self._get_tables_of_task(task.id).items():
                 if name in names and number in table.parts and (not numbers or number in numbers):
                     table.close_part(number)
                     table.open_part(number, store)
@@ -182,7 +190,7 @@ class TaskManager:
         """Return a task's store, or None if the task is not open here or has no tables."""
         return self.open[task].store if task in self.open else None
 
-    def start_claimed_tasks(self) -> bool:
+    def mark_restored_tasks_running(self) -> bool:
         """Mark all newly restored tasks as running. Return whether there were any."""
         claimed = [task for _, task in sorted(self.open.items()) if not task.is_running]
         for task in claimed:
@@ -203,25 +211,25 @@ class TaskManager:
 
     async def restore(self, partitions: Iterable[Partition]) -> None:
         """Open the tasks of these input partitions and restore their stores."""
-        identity = await self._store_manager.fetch_identity()
+        identity = await self._store_manager.fetch_cluster_and_topic_ids()
         await self._wait_for_closing_stores()
-        opened = self._group_by_task(partitions)
+        opened = self._group_partitions_by_task(partitions)
         self._context.report_state(WorkerState.RESTORING)
-        restoring: dict[Partition, _ChangelogRestore] = {}
+        restoring: dict[Partition, _TablePartitionBeingRestored] = {}
         for task, inputs in opened.items():
             self.open[task] = Task(task, inputs, applied_s=env.monotonic())
             self._context.health.task(task, TaskState.RESTORING)
-            tables = self._get_tables(task)
+            tables = self._get_tables_of_task(task)
             if not tables:
                 continue
             name = f"{task.partition_count}-{task.number}"
             store = self._store_manager.open_store(name, identity, list(tables))
-            self._report_rebuilds(task, store)
+            self._report_rebuilt_stores(task, store)
             self.open[task].store = store
             for name, table in tables.items():
                 changelog = Partition(table.changelog_topic_name, task.number)
                 loader = RestoreLoader(store, name, table.layout)
-                restoring[changelog] = _ChangelogRestore(task, name, loader, store)
+                restoring[changelog] = _TablePartitionBeingRestored(task, name, loader, store)
         if restoring:
             await self._restore_changelogs(restoring)
         await self._replicas.wait_until_caught_up()
@@ -229,15 +237,15 @@ class TaskManager:
             store = self.open[task].store
             if store is None:
                 continue
-            for name, table in self._get_tables(task).items():
+            for name, table in self._get_tables_of_task(task).items():
                 table.open_part(task.number, store)
-                self.check_key_partitioning(table, task.number, store.scan_keys(name))
+                self.record_if_keys_misplaced(table, task.number, store.scan_keys(name))
         self._replicas.on_partitions_changed()
         for table in self._state_registry.list_tables():
             await table.call_recover_callbacks()
         await self._context.app.on_rebalance_complete.send()
 
-    def _report_rebuilds(self, task: TaskId, store: TaskStore) -> None:
+    def _report_rebuilt_stores(self, task: TaskId, store: TaskStore) -> None:
         for name, reason in store.rebuild_reasons.items():
             log.warning(
                 LogEvent.STORE_REBUILT,
@@ -248,20 +256,22 @@ class TaskManager:
                 "changelog",
             )
 
-    async def _restore_changelogs(self, restoring: dict[Partition, _ChangelogRestore]) -> None:
+    async def _restore_changelogs(
+        self, restoring: dict[Partition, _TablePartitionBeingRestored]
+    ) -> None:
         """Replay changelogs until each position reaches its high watermark."""
         started_s = env.monotonic()
         positions: dict[Partition, int] = {}
         marks, cut = await self._clients.admin.fetch_watermarks(restoring), dict[str, str]()
         for partition, each in restoring.items():
-            if not each.store.validate_position_or_clear(each.table, marks[partition].high):
-                self._report_rebuilds(each.task, each.store)
+            if not each.store.validate_changelog_offset_or_clear(each.table, marks[partition].high):
+                self._report_rebuilt_stores(each.task, each.store)
             position = each.store.changelog_position(each.table)
             positions[partition] = LOG_START if position is None else position
             begin = max(position or 0, marks[partition].low)
             if (
                 begin > (position or 0)
-                and self._get_tables(each.task)[each.table].layout.is_permanent
+                and self._get_tables_of_task(each.task)[each.table].layout.is_permanent
             ):
                 cut[each.table] = partition.topic
             self._context.status_board.update_restore_progress(
@@ -271,7 +281,9 @@ class TaskManager:
             await self._store_manager.check_truncated_changelogs(cut)
         loaders = {partition: each.loader for partition, each in restoring.items()}
         open_reader = partial(self._clients.open_reader, watermarks=marks)
-        job = ChangelogRestoreJob(open_reader, positions, loaders, self._context.hit_crash_point)
+        job = ChangelogRestoreJob(
+            open_reader, positions, loaders, self._context.crash_if_configured
+        )
         stores = self._store_manager
         before = stores.restored
 
@@ -285,7 +297,7 @@ class TaskManager:
             raise ConfigError(str(error)) from error
         for each in restoring.values():
             each.loader.mark_caught_up(now_ms=wall_ms())
-            self._report_remaining(each, 0)
+            self._report_offsets_left_to_restore(each, 0)
         log.info(
             LogEvent.TASK_RESTORED,
             tasks=_list_task_names(restoring),
@@ -295,9 +307,9 @@ class TaskManager:
         )
 
     def _report_progress(
-        self, job: ChangelogRestoreJob, restoring: dict[Partition, _ChangelogRestore]
+        self, job: ChangelogRestoreJob, restoring: dict[Partition, _TablePartitionBeingRestored]
     ) -> None:
-        left = job.get_remaining()
+        left = job.get_remaining_offsets()
         log.info(
             LogEvent.TASK_RESTORING,
             tasks=_list_task_names(restoring),
@@ -306,12 +318,14 @@ class TaskManager:
         )
         of_tasks: dict[TaskId, int] = {}
         for partition, each in restoring.items():
-            self._report_remaining(each, left[partition])
+            self._report_offsets_left_to_restore(each, left[partition])
             of_tasks[each.task] = of_tasks.get(each.task, 0) + left[partition]
         for task, remaining in of_tasks.items():
             self._context.health.task(task, TaskState.RESTORING, remaining)
 
-    def _report_remaining(self, restoring: _ChangelogRestore, remaining: int) -> None:
+    def _report_offsets_left_to_restore(
+        self, restoring: _TablePartitionBeingRestored, remaining: int
+    ) -> None:
         task, table = format_task_name(restoring.task), restoring.table
         self._context.metrics.update(catalogue.RESTORE_REMAINING, remaining, task, table)
         self._context.status_board.update_restore_progress(task, table, remaining)
@@ -321,7 +335,7 @@ class TaskManager:
         update, index_bytes = self._context.metrics.update, 0
         for task, store in self._list_open_stores():
             label = format_task_name(task.id)
-            for name, source in self._get_tables(task.id).items():
+            for name, source in self._get_tables_of_task(task.id).items():
                 part = source.parts.get(task.id.number)
                 if part is not None and part.event_time_s is not None:
                     update(catalogue.EVENT_TIME_WATERMARK, part.event_time_s, label, name)
@@ -334,7 +348,7 @@ class TaskManager:
                 index_bytes += sizes.index_bytes
         self._store_manager.update_metrics(index_bytes)
 
-    def apply(self, sealed: SealedEpoch, held: frozenset[Partition]) -> None:
+    def apply(self, sealed: EpochStoreChanges, held: frozenset[Partition]) -> None:
         """Write a committed epoch into the stores of tasks that this worker still owns.
 
         INV-STATE-1: call it only after Kafka committed the epoch.
@@ -369,13 +383,13 @@ class TaskManager:
         """
         for task, store in self._list_open_stores():
             quiet_s = env.monotonic() - task.applied_s
-            if quiet_s > STORE_HEARTBEAT_S and self._is_open(task.id):
+            if quiet_s > STORE_HEARTBEAT_S and self._is_task_open(task.id):
                 store.apply({}, now_ms=wall_ms())
                 task.applied_s = env.monotonic()
                 return
 
-    def _is_open(self, task: TaskId) -> bool:
-        return any(task.number in table.parts for table in self._get_tables(task).values())
+    def _is_task_open(self, task: TaskId) -> bool:
+        return any(task.number in table.parts for table in self._get_tables_of_task(task).values())
 
     async def close(self, partitions: Iterable[Partition]) -> None:
         """Close the tasks that any of these partitions belongs to.
@@ -386,7 +400,7 @@ class TaskManager:
         closing: list[TaskStore] = []
         for task in [each for each in self.open.values() if each.partitions & gone]:
             del self.open[task.id]
-            for table in self._get_tables(task.id).values():
+            for table in self._get_tables_of_task(task.id).values():
                 table.close_part(task.id.number)
             if task.store is not None:
                 closing.append(task.store)
@@ -413,7 +427,7 @@ class TaskManager:
         await self._wait_for_closing_stores()
 
 
-def _list_task_names(restoring: Mapping[Partition, _ChangelogRestore]) -> list[str]:
+def _list_task_names(restoring: Mapping[Partition, _TablePartitionBeingRestored]) -> list[str]:
     return [format_task_name(task) for task in sorted({each.task for each in restoring.values()})]
 
 
@@ -454,14 +468,14 @@ class ChangelogRestoreJob:
             raise
         await thread
 
-    def get_remaining(self) -> dict[Partition, int]:
+    def get_remaining_offsets(self) -> dict[Partition, int]:
         """Return how many offsets each partition has left, as of the last read."""
         return self._left
 
     def _read_to_end(self) -> None:
         reader = self._open_reader(self._positions)
         try:
-            self._update_remaining(reader)
+            self._update_remaining_offsets(reader)
             while reader.count_remaining() and not self._stopping.is_set():
                 self._read_for_interval(reader)
         finally:
@@ -474,14 +488,14 @@ class ChangelogRestoreJob:
         ):
             for run in reader.poll(RESTORE_POLL_RECORDS, RESTORE_POLL_S):
                 self._crash(CrashPoint.DURING_RESTORE)
-                pieces = self._loaders[run.partition].load_in_chunks(
+                pieces = self._loaders[run.partition].write_changelog_in_chunks(
                     run.keys, run.values, run.offsets, now_ms=wall_ms()
                 )
                 for _ in pieces:
                     pass
                 self.records += len(run)
-        self._update_remaining(reader)
+        self._update_remaining_offsets(reader)
 
-    def _update_remaining(self, reader: ChangelogReader) -> None:
+    def _update_remaining_offsets(self, reader: ChangelogReader) -> None:
         high = reader.high_watermarks
         self._left = {p: max(0, high[p] - reader.position(p)) for p in self._positions}

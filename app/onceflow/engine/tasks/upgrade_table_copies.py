@@ -1,15 +1,17 @@
-"""Keeps the carried tables of a standby version current; see `decisions.upgrade.manifest`.
+"""Copies tables from the active version to the standby during a blue/green upgrade.
 
-A background task reads the active version's changelogs, for the tasks of this worker. Each epoch
-appends the buffered records to the standby's own changelogs, and applies them to its stores like
-any other change. So restoration, global tables and a later upgrade need no special case.
+`decisions.upgrade.manifest` decides which tables are copied (*carried*). A background task reads
+the active version's changelogs for this worker's partitions. Each epoch appends the buffered
+records to the standby's own changelogs, and applies them to the standby's stores like any other
+change. Restores, global tables and later upgrades therefore need no special case.
 
-The position in the source is committed as a metadata record, with the records or after them. A new
-owner resumes there, and may copy some records twice. That sets entries back for a moment, which is
-why a cutover requires the *recorded* position to be at the end of the source.
+The offset in the source changelog is committed as a metadata record, together with the copied
+records or after them. A new owner of the partition resumes at that offset, and may copy some
+records twice. Entries then briefly return to older values. A cutover therefore requires the
+*committed* offset to be at the end of the source.
 
-A copy that could have missed tombstones, because Kafka removes them after a while, is cleared and
-begins again.
+Kafka removes tombstones after a while. If a copy could have missed a tombstone, the table is
+cleared and copied again.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
-from onceflow.decisions.upgrade.manifest import ChangelogCopyPosition, TablePlan
+from onceflow.decisions.upgrade.manifest import ChangelogCopyPosition, StandbyTablePlan
 from onceflow.engine.clients.context import wall_ms
 from onceflow.engine.clients.upgrade_metadata import (
     MetadataRecord,
@@ -32,7 +34,7 @@ from onceflow.engine.clients.upgrade_metadata import (
     find_copy_position,
 )
 from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
-from onceflow.engine.stores.epoch_seal import SealedRows
+from onceflow.engine.stores.epoch_seal import PartitionRowChanges
 from onceflow.engine.stores.store_manager import DELETE_RETENTION_MS
 from onceflow.environment import env
 from onceflow.errors import DataAtRisk, OnceflowError
@@ -43,17 +45,17 @@ from onceflow.observe.health import format_task_name
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.state.keys import to_changelog_keys
-from onceflow.state.restore import KeyLayout, to_store_rows
+from onceflow.state.restore import StoreKeyLayout, to_store_rows
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.context import WorkerContext
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.offset_backup import OffsetBackup
-    from onceflow.engine.execution.epoch_inbox import EpochInbox
+    from onceflow.engine.execution.epoch_inbox import CommitEventInbox
     from onceflow.engine.stores.store_manager import StoreManager
     from onceflow.engine.stores.task import OpenTasks, Task
-    from onceflow.engine.tables.state_registry import StateRegistry
-    from onceflow.kafka.blocking_requests import LogOffsets
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
+    from onceflow.kafka.blocking_requests import LogStartAndEndOffsets
     from onceflow.kafka.changelog_reader import ChangelogReader
     from onceflow.kafka.records import RecordRun
 
@@ -80,26 +82,27 @@ _MEASURE_S: Final = 5.0
 
 @dataclass(slots=True, eq=False)
 class _ChangelogPartitionCopy:
-    """The copy of one changelog partition.
+    """The state of copying one changelog partition from the active version.
 
     Attributes:
-        is_global: whether other workers need to know its position, because they read the table.
+        is_global: whether the table is global. Other workers then need to know the copy's position.
         position: how far committed epochs have copied; None until the source has been checked.
         recorded: the last position that was committed as a metadata record.
-        recorded_s: when this worker recorded that.
-        requested: the last role number with which it recorded a position, and when it first did.
-        clearing_from: the store key at which clearing continues; None if the table is not cleared.
-        is_outdated: whether it has to be replaced by a copy that clears the table.
-        runs: the records that were read and are not committed.
-        read_to: the offset after those records, and after any transaction markers behind them.
-        end: an end offset of the source, and the Unix time at which it was looked up.
+        recorded_s: when this worker committed ``recorded``.
+        requested: the upgrade role number at the last recorded position, and the time when a
+            position was first recorded under that number.
+        clearing_from: the next store key to delete; None unless the table is being cleared.
+        is_outdated: whether the table must be cleared and copied again.
+        runs: the records that were read but are not committed yet.
+        read_to: the offset after ``runs``, and after any transaction markers that follow them.
+        end: an end offset of the source, and the Unix time at which that offset was fetched.
         trusted_ms: how long the copy may be incomplete before it could miss tombstones.
     """
 
     task: Task
     table: str
-    plan: TablePlan
-    layout: KeyLayout
+    plan: StandbyTablePlan
+    layout: StoreKeyLayout
     is_global: bool
     position: ChangelogCopyPosition | None = None
     recorded: ChangelogCopyPosition | None = None
@@ -119,17 +122,18 @@ class _ChangelogPartitionCopy:
     def compute_position_after(
         self, known: ChangelogCopyPosition, runs: int
     ) -> ChangelogCopyPosition:
-        """Return the position once the first ``runs`` of the buffer are committed."""
+        """Return the copy's position after committing the first ``runs`` buffered batches."""
         offset = self.runs[runs].offsets[0] if runs < len(self.runs) else self.read_to
         if self.end is not None and offset >= self.end[0]:
             return replace(known, offset=offset, complete_ms=self.end[1])
         return replace(known, offset=offset)
 
     def should_record_position(self, position: ChangelogCopyPosition, role: UpgradeRole) -> bool:
-        """Return whether a position should be written as a metadata record.
+        """Return whether the copy's position should be saved in Kafka as a metadata record.
 
-        A command requests positions by raising the role number. The request lasts as long as a
-        cutover can, because the active version still commits while it drains.
+        A CLI command asks for current positions by incrementing the upgrade role number. Positions
+        are then saved for the maximum duration of a cutover, because the active version keeps
+        committing while it drains.
         """
         recorded, (number, requested_s), now_s = self.recorded, self.requested, env.monotonic()
         if recorded is None or position.complete_ms - recorded.complete_ms > self.trusted_ms // 8:
@@ -144,19 +148,22 @@ class _ChangelogPartitionCopy:
         is_old = wall_ms() - position.complete_ms > self.trusted_ms
         return is_old and 0 < position.offset < end and not self.layout.has_sets
 
-    def can_resume(self, position: ChangelogCopyPosition, topic_id: str, marks: LogOffsets) -> bool:
-        """Return whether the source still has every deletion from a position on.
+    def can_resume(
+        self, position: ChangelogCopyPosition, topic_id: str, marks: LogStartAndEndOffsets
+    ) -> bool:
+        """Return whether copying can resume at a position without missing any tombstone.
 
-        The changelog of a windowed table may have a retention time, if Faust created it.
+        Retention can remove tombstones too: Faust creates the changelog of a windowed table with a
+        retention time.
         """
-        is_cut = 0 < position.offset < marks.low and self.layout is KeyLayout.WINDOWED
+        is_cut = 0 < position.offset < marks.low and self.layout is StoreKeyLayout.WINDOWED
         return is_same_topic(position.topic_id, topic_id) and not (
             is_cut or self.may_miss_tombstones(position, marks.high)
         )
 
 
-class _CopyProgress(NamedTuple):
-    """The progress that the open epoch makes on one partition copy."""
+class _UncommittedCopyProgress(NamedTuple):
+    """How far the current transaction advances the copy of one changelog partition."""
 
     copy: _ChangelogPartitionCopy
     runs: int
@@ -166,19 +173,19 @@ class _CopyProgress(NamedTuple):
 
 
 @dataclass(slots=True)
-class CopiedTable:
-    """The changelog records that one epoch copies into a table. Implements `Sealable`."""
+class CopiedChangelogRecords:
+    """The changelog records that one epoch copies into a table. Implements `EpochChangeSource`."""
 
     name: str
     changelog_topic_name: str
-    rows: dict[int, SealedRows] = field(default_factory=dict[int, SealedRows])
+    rows: dict[int, PartitionRowChanges] = field(default_factory=dict[int, PartitionRowChanges])
 
-    def seal(self) -> dict[int, SealedRows]:
+    def seal(self) -> dict[int, PartitionRowChanges]:
         return self.rows
 
 
 @dataclass(eq=False)
-class TableCopier(EpochListener):
+class UpgradeTableCopier(EpochListener):
     """Copies tables from the active version to a standby during a blue/green upgrade.
 
     Attributes:
@@ -186,9 +193,9 @@ class TableCopier(EpochListener):
     """
 
     context: WorkerContext
-    state_registry: StateRegistry
+    state_registry: StatefulOperatorRegistry
     clients: KafkaClients
-    inbox: EpochInbox
+    inbox: CommitEventInbox
     offset_backup: OffsetBackup
     stores: StoreManager
     tasks: OpenTasks
@@ -196,7 +203,7 @@ class TableCopier(EpochListener):
 
     def __post_init__(self) -> None:
         self._copies: dict[Partition, _ChangelogPartitionCopy] = {}
-        self._sealed: list[_CopyProgress] = []
+        self._sealed: list[_UncommittedCopyProgress] = []
         self._job: asyncio.Task[None] | None = None
         self._has_space = asyncio.Event()
 
@@ -256,7 +263,7 @@ class TableCopier(EpochListener):
         """Fill the buffers until the job is cancelled. Retries transient errors."""
         while True:
             try:
-                await self._init_positions(
+                await self._init_copy_start_offsets(
                     [each for each in copies.values() if each.position is None]
                 )
                 await self._read_changelogs(copies)
@@ -264,8 +271,8 @@ class TableCopier(EpochListener):
                 self.context.transient_errors.record_or_raise(error)
                 await asyncio.sleep(REPLICA_POLL_S)
 
-    async def _init_positions(self, copies: list[_ChangelogPartitionCopy]) -> None:
-        """Find out where new copies resume, and check that they can."""
+    async def _init_copy_start_offsets(self, copies: list[_ChangelogPartitionCopy]) -> None:
+        """Determine the start offset of each new copy, and check that it is safe to resume."""
         if not copies:
             return
         admin, period = self.clients.admin, self.context.upgrade.plan.period
@@ -305,12 +312,12 @@ class TableCopier(EpochListener):
         thread, loop = env.executor(1, "onceflow-copies"), asyncio.get_running_loop()
         opened: list[ChangelogReader] = []
 
-        def on_thread(call: Callable[[], T]) -> asyncio.Future[T]:
+        def run_on_reader_thread(call: Callable[[], T]) -> asyncio.Future[T]:
             return loop.run_in_executor(thread, call)
 
         try:
             starts = {source: copy.read_to for source, copy in copies.items()}
-            await on_thread(lambda: opened.append(self.clients.open_reader(starts)))
+            await run_on_reader_thread(lambda: opened.append(self.clients.open_reader(starts)))
             reader, measured_s = opened[0], float("-inf")
             while True:
                 if env.monotonic() - measured_s > _MEASURE_S:
@@ -319,7 +326,9 @@ class TableCopier(EpochListener):
                 while self._count_buffered_epochs() >= 2:  # noqa: PLR2004 - epochs
                     self._has_space.clear()
                     await self._has_space.wait()
-                runs = await on_thread(lambda: reader.poll(RESTORE_POLL_RECORDS, REPLICA_POLL_S))
+                runs = await run_on_reader_thread(
+                    lambda: reader.poll(RESTORE_POLL_RECORDS, REPLICA_POLL_S)
+                )
                 for run in runs:
                     copies[run.partition].runs.append(run)
                 for source, copy in copies.items():
@@ -331,7 +340,7 @@ class TableCopier(EpochListener):
             thread.shutdown(wait=False)
 
     async def _measure_lag(self, copies: Mapping[Partition, _ChangelogPartitionCopy]) -> None:
-        """Update the lag, and notice copies that have been behind for too long."""
+        """Update the lag, and flag copies that have lagged long enough to miss tombstones."""
         now_ms = wall_ms()
         ends = await self.clients.admin.fetch_end_offsets(copies)
         for source, copy in copies.items():
@@ -349,7 +358,9 @@ class TableCopier(EpochListener):
     def _count_buffered_epochs(self) -> float:
         """Return how many epochs it would take to copy the buffered records."""
         return sum(
-            _compute_copy_limit_share(run) for copy in self._copies.values() for run in copy.runs
+            _compute_fraction_of_copy_limit(run)
+            for copy in self._copies.values()
+            for run in copy.runs
         )
 
     # -- epochs --
@@ -376,10 +387,15 @@ class TableCopier(EpochListener):
         """Return whether a copied table may still hold old entries that must be deleted first."""
         return any(each.recorded is None or each.is_outdated for each in self._copies.values())
 
-    def take_epoch_records(self) -> tuple[list[CopiedTable], list[MetadataRecord]]:
-        """Return the open epoch's copied and metadata records. They stay buffered until commit."""
+    def collect_records_to_commit(
+        self,
+    ) -> tuple[list[CopiedChangelogRecords], list[MetadataRecord]]:
+        """Return the changelog records and metadata records for the current transaction.
+
+        The changelog records stay in the buffer until the transaction commits.
+        """
         budget = 1.0
-        tables: dict[str, CopiedTable] = {}
+        tables: dict[str, CopiedChangelogRecords] = {}
         self._sealed = []
         for copy in sorted(self._copies.values(), key=lambda each: len(each.runs)):
             if copy.position is None or budget <= 0:
@@ -387,22 +403,26 @@ class TableCopier(EpochListener):
             if keys := self._find_keys_to_clear(copy):
                 rows, budget = (
                     _build_tombstones(copy, keys),
-                    budget - len(keys) / _get_records_limit(),
+                    budget - len(keys) / _get_copy_limit_per_epoch(),
                 )
-                self._sealed.append(_CopyProgress(copy, 0, copy.position, False, keys[-1] + b"\0"))
+                self._sealed.append(
+                    _UncommittedCopyProgress(copy, 0, copy.position, False, keys[-1] + b"\0")
+                )
             else:
                 runs: list[RecordRun] = []
                 while budget > 0 and len(runs) < len(copy.runs):
                     runs.append(copy.runs[len(runs)])
-                    budget -= _compute_copy_limit_share(runs[-1])
+                    budget -= _compute_fraction_of_copy_limit(runs[-1])
                 rows, position = (
-                    _build_sealed_rows(copy, runs),
+                    _build_row_changes_from_records(copy, runs),
                     copy.compute_position_after(copy.position, len(runs)),
                 )
                 is_recorded = copy.should_record_position(position, self.context.upgrade.role)
-                self._sealed.append(_CopyProgress(copy, len(runs), position, is_recorded))
+                self._sealed.append(
+                    _UncommittedCopyProgress(copy, len(runs), position, is_recorded)
+                )
             if len(rows):
-                table = CopiedTable(copy.table, copy.plan.definition.changelog)
+                table = CopiedChangelogRecords(copy.table, copy.plan.definition.changelog)
                 tables.setdefault(copy.table, table).rows[copy.source.number] = rows
         recorded = [each for each in self._sealed if each.is_recorded]
         return [*tables.values()], [
@@ -415,7 +435,9 @@ class TableCopier(EpochListener):
         if copy.clearing_from is None or store is None:
             return []
         keys = list(
-            islice(store.scan_keys(copy.table, copy.clearing_from or None), _get_records_limit())
+            islice(
+                store.scan_keys(copy.table, copy.clearing_from or None), _get_copy_limit_per_epoch()
+            )
         )
         if keys and copy.layout.has_sets:
             raise DataAtRisk(
@@ -441,32 +463,36 @@ class TableCopier(EpochListener):
         self._has_space.set()
 
     def on_abort(self, ended: EpochEnded) -> None:
-        """Keep the records of the epoch for the next one."""
+        """Keep the aborted epoch's records buffered, so that the next epoch copies them."""
         del ended
         self._sealed = []
 
 
-def _get_records_limit() -> int:
+def _get_copy_limit_per_epoch() -> int:
     return env.limit("copied_records", EPOCH_RECORDS_MAX)
 
 
-def _compute_copy_limit_share(run: RecordRun) -> float:
+def _compute_fraction_of_copy_limit(run: RecordRun) -> float:
     """Return which fraction of one epoch's copy limit these records use."""
-    return max(len(run) / _get_records_limit(), run.size_bytes / EPOCH_BYTES_MAX)
+    return max(len(run) / _get_copy_limit_per_epoch(), run.size_bytes / EPOCH_BYTES_MAX)
 
 
-def _build_tombstones(copy: _ChangelogPartitionCopy, store_keys: list[bytes]) -> SealedRows:
-    rows, is_windowed = SealedRows(), copy.layout is KeyLayout.WINDOWED
+def _build_tombstones(
+    copy: _ChangelogPartitionCopy, store_keys: list[bytes]
+) -> PartitionRowChanges:
+    rows, is_windowed = PartitionRowChanges(), copy.layout is StoreKeyLayout.WINDOWED
     rows.store_keys, rows.values = store_keys, [None] * len(store_keys)
     rows.changelog_keys = to_changelog_keys(store_keys) if is_windowed else store_keys
     return rows
 
 
-def _build_sealed_rows(copy: _ChangelogPartitionCopy, runs: list[RecordRun]) -> SealedRows:
+def _build_row_changes_from_records(
+    copy: _ChangelogPartitionCopy, runs: list[RecordRun]
+) -> PartitionRowChanges:
     keys = [key for run in runs for key in run.keys]
     values = [value for run in runs for value in run.values]
     changes = to_store_rows(copy.table, copy.layout, keys, values)
-    rows = SealedRows()
+    rows = PartitionRowChanges()
     rows.store_keys, rows.values = list(changes), list(changes.values())
     rows.changelog_keys, rows.changelog_values = [key or b"" for key in keys], values
     return rows

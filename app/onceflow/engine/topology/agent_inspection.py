@@ -60,8 +60,9 @@ _LEAF_TYPES = (
     *(str, bytes, int, float, complex, Decimal, date, time, timedelta, tzinfo, UUID, Enum),
     *(type(None), Logger, re.Pattern, BuiltinFunctionType, ModuleType, FieldDescriptorT),
 )
-"""The types whose values cannot lead to tables or topics. Attributes that code loads from a module
-are inspected separately.
+"""The types whose values cannot refer to tables or topics, and are not inspected.
+
+If code loads an attribute from a module, that attribute is inspected separately.
 """
 
 _LIBRARIES: Final = sys.stdlib_module_names | {
@@ -78,7 +79,10 @@ _UNBOUNDED_NAMES: Final = frozenset(
 
 
 class GroupByCall(NamedTuple):
-    """A ``group_by`` with an internal topic, whose name contains ``name``."""
+    """A ``group_by`` call found in an agent's code.
+
+    ``name`` becomes part of the name of the repartition topic.
+    """
 
     name: str
     partitions: int | None
@@ -121,7 +125,7 @@ def find_objects_used_by(function: Callable[..., Any]) -> ObjectsUsedByCode:
             found.has_derived_streams = True
         if any("through" in code.co_names for code in codes):
             found.may_feed_others = True
-        for value in chain.from_iterable(iter_loaded_values(code, known) for code in codes):
+        for value in chain.from_iterable(iter_values_loaded_by_code(code, known) for code in codes):
             if id(value) in seen:
                 continue
             seen.add(id(value))
@@ -134,18 +138,18 @@ def find_objects_used_by(function: Callable[..., Any]) -> ObjectsUsedByCode:
 
 
 def iter_code_objects(code: CodeType) -> Iterator[CodeType]:
-    """Yield the code and that of all nested functions."""
+    """Yield a code object, followed by the code objects of all its nested functions."""
     yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from iter_code_objects(constant)
 
 
-def iter_loaded_values(code: CodeType, known: dict[str, Any]) -> Iterator[Any]:
-    """Yield the values of names and of module attributes that the code loads.
+def iter_values_loaded_by_code(code: CodeType, known: dict[str, Any]) -> Iterator[Any]:
+    """Yield the values of the variables and module attributes that a code object loads.
 
-    Other attributes are skipped, because they may be named like an agent: ``add`` of a set, say.
-    The attributes of library modules are skipped too.
+    Attributes of other objects are skipped, because their names could be mistaken for agents. For
+    example, a set has an ``add`` attribute. The attributes of library modules are skipped too.
     """
     for name, *attributes in _scan_bytecode(code).loads:
         value = known.get(name)
@@ -254,10 +258,10 @@ def get_static_attributes(value: object) -> dict[str, Any]:
 
 
 @dataclass(frozen=True, slots=True)
-class AgentConnections:
-    """The topics and tables of one agent, each in the order of its code.
+class AgentTopicsAndTables:
+    """The topics and tables that one agent uses, in the order in which its code names them.
 
-    ``sends`` has a topic that the agent reads only if it sends to itself.
+    An input topic appears in ``sends`` only if the agent also sends to that topic.
     """
 
     reads: tuple[str, ...]
@@ -265,7 +269,7 @@ class AgentConnections:
     tables: tuple[Any, ...]
 
 
-def find_agent_connections(agent: Any, sources: Iterable[Any]) -> AgentConnections:
+def find_agent_connections(agent: Any, sources: Iterable[Any]) -> AgentTopicsAndTables:
     """Return the topics of an agent, and the tables and aggregates (``sources``) that it uses."""
     known = {id(source) for source in sources}
     reads = get_topic_names(agent.channel)
@@ -279,7 +283,7 @@ def find_agent_connections(agent: Any, sources: Iterable[Any]) -> AgentConnectio
             sends += get_topic_names(found.channel)
         else:
             sends += [name for name in get_topic_names(found) if name not in reads]
-    return AgentConnections(tuple(reads), tuple(dict.fromkeys(sends)), tuple(tables.values()))
+    return AgentTopicsAndTables(tuple(reads), tuple(dict.fromkeys(sends)), tuple(tables.values()))
 
 
 def select_referenced_tables(mentioned: ObjectsUsedByCode, tables: Iterable[Any]) -> list[Any]:
@@ -324,17 +328,21 @@ def find_reachable_objects(function: Any, known: Iterable[Any]) -> list[Any] | N
         if id(value) in tables or isinstance(value, (AgentT, TopicT)):
             found.append(value)
             continue
-        inside = _get_referents(value)
+        inside = _get_referenced_values(value)
         if inside is None or len(seen) > _OBJECTS_MAX:
             return None
         waiting += inside
     return found
 
 
-def _get_referents(value: Any) -> list[Any] | None:
-    """Return the values that a value refers to; None if they are not known."""
+def _get_referenced_values(value: Any) -> list[Any] | None:
+    """Return the objects that an object refers to; None if they cannot be determined."""
     if isinstance(value, FunctionType):
-        return [] if _is_known_library_module(value.__module__) else _get_loaded_values(value)
+        return (
+            []
+            if _is_known_library_module(value.__module__)
+            else _get_values_loaded_by_function(value)
+        )
     if isinstance(value, WindowWrapperT):
         return [value.table]
     if isinstance(value, type):
@@ -359,7 +367,7 @@ def _get_class_members(value: type) -> list[Any]:
     return [*own, *value.__bases__]
 
 
-def _get_loaded_values(function: FunctionType) -> list[Any] | None:
+def _get_values_loaded_by_function(function: FunctionType) -> list[Any] | None:
     """Return the values that a function's code loads by name.
 
     Return None if the function may also reach values that cannot be determined.
@@ -371,13 +379,13 @@ def _get_loaded_values(function: FunctionType) -> list[Any] | None:
     ):
         return None
     known = get_function_scope(function)
-    loaded = [value for code in codes for value in iter_loaded_values(code, known)]
+    loaded = [value for code in codes for value in iter_values_loaded_by_code(code, known)]
     defaults = function.__defaults__ or (), (function.__kwdefaults__ or {}).values()
     return [*loaded, *chain(*defaults)]
 
 
 def _has_non_library_import(code: CodeType) -> bool:
-    """Return whether code imports anything but libraries when it runs."""
+    """Return whether the code imports a module at run time that is not a known library."""
     return not all(map(_is_known_library_module, _scan_bytecode(code).imports))
 
 

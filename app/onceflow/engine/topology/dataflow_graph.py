@@ -1,9 +1,11 @@
-"""The dataflow graph that connects an application's topics, agents, tables and callbacks.
+"""The dataflow graph of an application's topics, agents, tables and callbacks.
 
-The graph is built from their code when the worker starts. Edges that streams discover later, such
-as the topic of a ``group_by``, are added by `DataflowGraph.add_forwarding_edges`. Most relations
-have two forms: the objects that the code names, which is enough for display, and the objects that
-it may reach, which must be complete.
+The graph is built by inspecting the application's code when the worker starts. Some edges are only
+discovered at run time, such as the topic of a ``group_by``. `DataflowGraph.add_forwarding_edges`
+adds these edges.
+
+Most relations have two forms. The objects that the code *names* are enough for display. The objects
+that the code can *reach* are used where the result must be complete.
 """
 
 from __future__ import annotations
@@ -15,9 +17,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from faust.types import AgentT, AppT
 
-from onceflow.engine.clients.components import components_of
+from onceflow.engine.clients.components import get_component_registry
 from onceflow.engine.topology.agent_inspection import (
-    AgentConnections,
+    AgentTopicsAndTables,
     ObjectsUsedByCode,
     find_agent_connections,
     find_callback_topics,
@@ -32,10 +34,11 @@ if TYPE_CHECKING:
 
 
 class UpstreamTopicSources(NamedTuple):
-    """The input topics whose records make the application send to one of its own topics.
+    """The upstream topics of a topic that the application both writes and reads.
 
     Fields:
-        topics: the topics whose records cause these sends, directly or by closing a window.
+        topics: the topics whose records cause writes to that topic, directly or by closing a
+            window.
         later_ms: how long after its event time a record may be sent.
     """
 
@@ -74,8 +77,8 @@ class DeclaredTable(Protocol):
         ...
 
 
-class DeclaredState(Protocol):
-    """Lists tables and aggregates; implemented by `tables.state_registry.StateRegistry`."""
+class TableAndAggregateProvider(Protocol):
+    """Lists tables and aggregates; implemented by `StatefulOperatorRegistry`."""
 
     @property
     def aggregates(self) -> Sequence[object]:
@@ -100,7 +103,9 @@ class DataflowGraph:
         groupings: the ``key`` and ``partitions`` arguments of each `App.group_by`, by agent name.
     """
 
-    def __init__(self, context: WorkerContext, state: DeclaredState, caused: set[str]) -> None:
+    def __init__(
+        self, context: WorkerContext, state: TableAndAggregateProvider, caused: set[str]
+    ) -> None:
         self.caused = caused
         self.origins: dict[str, set[str]] = {}
         self.groupings: dict[str, tuple[object, int | None]] = {}
@@ -116,12 +121,12 @@ class DataflowGraph:
 
     # -- what the code names --
 
-    def get_connections(self, agent: Any) -> AgentConnections:
+    def get_agent_topics_and_tables(self, agent: Any) -> AgentTopicsAndTables:
         """Return the topics and tables that the code of an agent names."""
         return find_agent_connections(agent, self._state.list_state_sources())
 
     def get_output_topics(self, source: Any) -> list[str]:
-        """Return the topics that a table or aggregate sends to, by itself or by a callback."""
+        """Return the topics that a table, its callback or an aggregate sends results to."""
         sent_to = (
             [name for each in source.outputs.values() for name in get_topic_names(each.topic)]
             if source in self._state.aggregates
@@ -129,17 +134,19 @@ class DataflowGraph:
         )
         return [*sent_to, *filter(None, [source.late])]
 
-    def get_sent_topics(self) -> set[str]:
-        """Return the topics that the application sends to, as far as its code names them."""
-        agents = [self.get_connections(agent).sends for agent in self._agents.values()]
+    def get_all_output_topics(self) -> set[str]:
+        """Return the topics that the application sends to, as found by inspecting its code."""
+        agents = [self.get_agent_topics_and_tables(agent).sends for agent in self._agents.values()]
         return set[str]().union(
             *agents, *map(self.get_output_topics, self._state.list_state_sources())
         )
 
-    def map_agent_written_topics(self) -> dict[str, set[str]]:
+    def map_agents_to_state_topics(self) -> dict[str, set[str]]:
         """Return, per agent, the changelog and output topics of its tables and aggregates."""
         return {
-            name: set().union(*map(self._get_written_topics, self.get_connections(agent).tables))
+            name: set().union(
+                *map(self._get_written_topics, self.get_agent_topics_and_tables(agent).tables)
+            )
             for name, agent in self._agents.items()
         }
 
@@ -148,17 +155,17 @@ class DataflowGraph:
         sent_to = [name for each in outputs.values() for name in get_topic_names(each.topic)]
         return {str(source.changelog_topic_name), *sent_to}
 
-    def map_table_sources(self) -> dict[str, set[str]]:
-        """Return per table or aggregate the topics of the agents that use it.
+    def map_tables_to_input_topics(self) -> dict[str, set[str]]:
+        """Map each table or aggregate to the input topics of the agents that use it.
 
-        Agents that use a table on a stream derived by ``group_by`` or ``through`` are left out:
-        which topic's records reach it is known only when they run. For a materialized table, only
-        its source topics count.
+        A table is left out if an agent may use it on a stream derived by ``group_by`` or
+        ``through``. The input topic of such a stream is known only at run time. A materialized
+        table is mapped to its source topics only.
         """
         found: dict[str, set[str]] = {}
         unknown: set[str] = set()
         for agent in self._agents.values():
-            connections = self.get_connections(agent)
+            connections = self.get_agent_topics_and_tables(agent)
             names = {str(table.name) for table in connections.tables}
             if agent.referenced_objects.has_derived_streams or not connections.reads:
                 unknown |= names.difference([str(each.name) for each in agent.join_tables])
@@ -177,11 +184,11 @@ class DataflowGraph:
     def reachable_by_agent(self) -> Mapping[str, list[Any] | None]:
         """The tables, topics and agents that each agent's code can reach; None if unknown."""
         return {
-            name: self._find_reachable([agent.fun, *agent.join_tables, *agent._sinks])  # noqa: SLF001 - Faust has no other way
+            name: self._find_objects_reachable_from([agent.fun, *agent.join_tables, *agent._sinks])  # noqa: SLF001 - Faust has no other way
             for name, agent in self._agents.items()
         }
 
-    def _find_reachable(self, functions: Iterable[Any]) -> list[Any] | None:
+    def _find_objects_reachable_from(self, functions: Iterable[Any]) -> list[Any] | None:
         sources, found = self._state.list_state_sources(), list[Any]()
         for function in functions:
             reached = find_reachable_objects(function, sources)
@@ -194,12 +201,16 @@ class DataflowGraph:
     def reachable_by_callbacks(self) -> list[Any] | None:
         """Objects that ``on_window_close`` and ``on_due`` callbacks can reach; None if unknown."""
         callbacks = [each.callback_function for each in self._state.list_tables()]
-        return self._find_reachable([each for each in callbacks if not is_onceflow_function(each)])
+        return self._find_objects_reachable_from(
+            [each for each in callbacks if not is_onceflow_function(each)]
+        )
 
-    def find_callback_tables(self, table: Any) -> list[Any]:
+    def find_tables_used_by_callback(self, table: Any) -> list[Any]:
         """Return the other tables that a table's callback uses, as far as its code shows."""
         tables = self._state.list_tables()
-        reached = {id(each) for each in self._find_reachable([table.callback_function]) or ()}
+        reached = {
+            id(each) for each in self._find_objects_reachable_from([table.callback_function]) or ()
+        }
         reached |= {
             id(each) for each in select_referenced_tables(table.callback_references, tables)
         }
@@ -228,11 +239,14 @@ class DataflowGraph:
                 )
 
     def find_origin_topics(self, topics: Iterable[str]) -> set[str]:
-        """Return these topics, and all topics that streams forward or repartition into them."""
+        """Return the given topics, plus every topic that is forwarded or repartitioned to them."""
         return _transitive_closure(topics, self.origins)
 
     def find_upstream_topics(self, topics: Iterable[str]) -> set[str]:
-        """Return these topics, and all topics whose records make the application write to them."""
+        """Return the given topics, plus every topic that is upstream of them.
+
+        A topic is upstream if its records make the application write to one of the given topics.
+        """
         causes = {topic: each.topics for topic, each in self.find_internal_topic_sources().items()}
         return _transitive_closure(topics, causes, self.origins)
 
@@ -244,7 +258,7 @@ class DataflowGraph:
         ]
         steps += [(sources, {topic}) for topic, sources in self.origins.items()]
         steps += [
-            ({*self.get_feeding_topics(e)}, self._find_result_topics(e, set()))
+            ({*self.get_topics_that_update_table(e)}, self._find_result_topics(e, set()))
             for e in self._state.list_state_sources()
         ]
         targets: dict[str, set[str]] = {}
@@ -264,7 +278,7 @@ class DataflowGraph:
             }
         if is_onceflow_function(source.callback_function):
             return set()
-        reached = self._find_reachable([source.callback_function])
+        reached = self._find_objects_reachable_from([source.callback_function])
         found: set[str] = set()
         for each in source.callback_references.objects if reached is None else reached:
             if id(each) not in seen and any(
@@ -291,7 +305,7 @@ class DataflowGraph:
             self._feeds.clear()
             self._causes = None
 
-    def get_feeding_topics(self, table: Any) -> frozenset[str]:
+    def get_topics_that_update_table(self, table: Any) -> frozenset[str]:
         """Return the topics whose records may change a table. The table's windows close by the
         watermarks of these topics.
 
@@ -300,21 +314,24 @@ class DataflowGraph:
         self._invalidate_if_stale()
         known = self._feeds.get(id(table))
         if known is None:
-            found = self._find_feeding_topics(table, set()) or self._context.partition_counts
+            found = (
+                self._find_topics_that_update_table(table, set()) or self._context.partition_counts
+            )
             known = self._feeds[id(table)] = frozenset(found)
         return known
 
     def find_internal_topic_sources(self) -> Mapping[str, UpstreamTopicSources]:
-        """Return the source topics of each topic that the app writes and reads into windows.
+        """Map each intermediate topic that feeds an event-time table to its upstream topics.
 
-        This covers the topics that feed any event-time table. A source that is itself downstream of
-        the topic is omitted, because waiting for it would be circular.
+        An intermediate topic is a topic that the application both writes and reads. An upstream
+        topic that is also downstream of the intermediate topic is omitted, because waiting for it
+        would be circular.
         """
         self._invalidate_if_stale()
         if self._causes is None:
             sent = self._collect_internal_sends()
             feeding = [
-                self.get_feeding_topics(each)
+                self.get_topics_that_update_table(each)
                 for each in self._state.list_tables()
                 if each.follows_clock
             ]
@@ -337,7 +354,10 @@ class DataflowGraph:
         return self._causes
 
     def _collect_internal_sends(self) -> dict[str, set[tuple[str, int]]]:
-        """Return the source topics and send delays of each topic that the app writes and reads."""
+        """Map each intermediate topic to its upstream topics and their send delays.
+
+        An intermediate topic is a topic that the application both writes and reads.
+        """
         found: dict[str, set[tuple[str, int]]] = {}
 
         def add_sends(objects: Iterable[Any], sources: Iterable[str], later_ms: int) -> None:
@@ -353,12 +373,12 @@ class DataflowGraph:
         for table in self._state.list_tables():
             callback = table.callback_function
             if callback is not None and not is_onceflow_function(callback):
-                reached = self._find_reachable([callback])
+                reached = self._find_objects_reachable_from([callback])
                 named = table.callback_references.objects if reached is None else reached
-                add_sends(named, self.get_feeding_topics(table), table.callback_delay_ms)
+                add_sends(named, self.get_topics_that_update_table(table), table.callback_delay_ms)
         return found
 
-    def _find_feeding_topics(self, table: Any, seen: set[int]) -> set[str]:
+    def _find_topics_that_update_table(self, table: Any, seen: set[int]) -> set[str]:
         if table.fed_by is not None or table.materialized_topics:
             return {*(table.fed_by or ()), *table.materialized_topics}
         seen.add(id(table))
@@ -366,7 +386,7 @@ class DataflowGraph:
         has_writer = False
         for name, agent in self._agents.items():
             reached = (
-                self.get_connections(agent).tables
+                self.get_agent_topics_and_tables(agent).tables
                 if is_onceflow_function(agent.fun)
                 else self.reachable_by_agent[name]
             )
@@ -376,10 +396,12 @@ class DataflowGraph:
             callback = other.callback_function
             if other is table or is_onceflow_function(callback):
                 continue
-            reached = self._find_reachable([callback])
+            reached = self._find_objects_reachable_from([callback])
             if reached is None or any(each is table for each in reached):
                 has_writer = True  # if it was seen, its topics were found on another path
-                found |= set() if id(other) in seen else self._find_feeding_topics(other, seen)
+                found |= (
+                    set() if id(other) in seen else self._find_topics_that_update_table(other, seen)
+                )
         return found if found or has_writer else {*self._context.partition_counts}
 
     def _find_agent_inputs(self, agent: Any) -> set[str]:
@@ -399,7 +421,10 @@ class DataflowGraph:
 def is_used_by_agents_of_same_topic(
     graph: DataflowGraph, table: Any, agents: Mapping[str, Any]
 ) -> bool:
-    """Return whether two agents of the same topic may use a table, as far as their code shows."""
+    """Return whether a table may be used by two agents that read the same topic.
+
+    The answer is based on inspecting the agents' code.
+    """
     readers = Counter(
         topic
         for name, agent in agents.items()
@@ -420,8 +445,9 @@ def _transitive_closure(topics: Iterable[str], *sources: Mapping[str, Iterable[s
 
 
 def is_onceflow_function(function: Any) -> bool:
-    """Return whether a function is onceflow's own code, or None. Such a function uses no table but
-    its own.
+    """Return whether a function is part of onceflow rather than of the application.
+
+    Also return True for None. A function of onceflow uses only the table that it belongs to.
     """
     if function is None:
         return True
@@ -429,6 +455,6 @@ def is_onceflow_function(function: Any) -> bool:
     return hasattr(function, "__module__") and str(function.__module__).startswith("onceflow.")
 
 
-def graph_of(app: AppT) -> DataflowGraph:
+def get_dataflow_graph(app: AppT) -> DataflowGraph:
     """Return the graph of an app whose broker is ``onceflow://``."""
-    return components_of(app)[DataflowGraph]
+    return get_component_registry(app)[DataflowGraph]

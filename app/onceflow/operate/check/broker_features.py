@@ -13,8 +13,8 @@ from onceflow.engine.runtime.topology_description import TopicRole
 from onceflow.kafka import broker_probe
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.features import ACCEPT_NO_TOPIC_IDS, NO_TOPIC_IDS, BrokerFeature
-from onceflow.operate.check.rules import AppKafkaState, Finding, FindingFactory
-from onceflow.operate.topology import ResourceType
+from onceflow.operate.check.rules import AppKafkaState, CheckFindingFactory, Finding
+from onceflow.operate.topology import AclResourceType
 from onceflow.settings import Settings
 
 _TRIMMED_TOPIC_ROLES = frozenset({TopicRole.OUTBOX, TopicRole.REPARTITION})
@@ -35,13 +35,13 @@ def check_optional_broker_features(
     for feature, problem in problems.items():
         if feature is BrokerFeature.TOPIC_IDS and settings.topic_ids == "required":
             message = f"{problem}, so workers will not start: {feature.consequence}"
-            yield FindingFactory("features", feature.name.lower()).failure(
+            yield CheckFindingFactory("features", feature.name.lower()).failure(
                 message, ACCEPT_NO_TOPIC_IDS
             )
         else:
             yield _build_feature_warning(feature, problem)
     if versions and not problems:
-        yield FindingFactory("features").ok(
+        yield CheckFindingFactory("features").ok(
             "the brokers provide the optional requests that are needed"
         )
 
@@ -61,7 +61,7 @@ def _explain_missing_feature(
     feature: BrokerFeature, versions: Mapping[int, int], facts: AppKafkaState | None
 ) -> str:
     """Return the reason why a feature is unavailable, or "" if it is available."""
-    topics: Mapping[str, broker_probe.TopicFacts] = {} if facts is None else facts.topics
+    topics: Mapping[str, broker_probe.TopicInspectionResult] = {} if facts is None else facts.topics
     if feature is BrokerFeature.TOPIC_IDS:
         is_missing = feature.is_missing(versions) or not all(t.has_id for t in topics.values())
         return NO_TOPIC_IDS if is_missing else ""
@@ -70,7 +70,7 @@ def _explain_missing_feature(
     denied = [
         acl.name
         for acl in (() if facts is None else facts.resources.rights)
-        if acl.resource is ResourceType.TOPIC
+        if acl.resource is AclResourceType.TOPIC
         and feature.operation in acl.operations
         and acl.name in topics
         and (granted := topics[acl.name].operations) is not None
@@ -81,7 +81,7 @@ def _explain_missing_feature(
 
 def _build_feature_warning(feature: BrokerFeature, problem: str) -> Finding:
     action = f"{feature.action[0].upper()}{feature.action[1:]}."
-    report = FindingFactory("features", feature.name.lower())
+    report = CheckFindingFactory("features", feature.name.lower())
     return report.warning(f"{problem}: {feature.consequence}", action)
 
 
@@ -107,7 +107,7 @@ async def check_history_retention(admin: KafkaAdmin, facts: AppKafkaState, keep_
         return _build_feature_warning(
             BrokerFeature.ALTER_CONFIGS, f"workers cannot set {COMPACTION_LAG_CONFIG} ({rejection})"
         )
-    report = FindingFactory("history")
+    report = CheckFindingFactory("history")
     if short:
         return report.warning(
             f"{describe_compaction_lag_problem(known, keep_ms)}, so Kafka can compact "

@@ -32,12 +32,12 @@ from onceflow.engine.runtime.topology_description import (
     Topology,
     describe_topology,
 )
-from onceflow.engine.runtime.wiring import Components
+from onceflow.engine.runtime.wiring import EngineComponents
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka import broker_probe
 from onceflow.kafka.admin import KafkaAdmin, describe_group
-from onceflow.kafka.broker_probe import ClusterFacts, TopicFacts
+from onceflow.kafka.broker_probe import ClusterInspectionResult, TopicInspectionResult
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.features import BrokerFeature
@@ -54,7 +54,7 @@ from onceflow.operate.check.broker_features import (
     check_optional_broker_features,
 )
 from onceflow.operate.check.key_placement import check_key_placement
-from onceflow.operate.check.rules import AppKafkaState, CheckReport, Finding, FindingFactory
+from onceflow.operate.check.rules import AppKafkaState, CheckFindingFactory, CheckReport, Finding
 from onceflow.operate.check.schemas import check_schema_compatibility
 from onceflow.operate.dlq.dead_letters import DeadLetter, parse_dead_letters
 from onceflow.operate.progress import pluralize
@@ -69,12 +69,12 @@ _RECENT_MS = 3_600_000
 
 
 async def check_recent_dead_letters(
-    admin: KafkaAdmin, config: ClientConfig, dead_letters: TopicFacts | None
+    admin: KafkaAdmin, config: ClientConfig, dead_letters: TopicInspectionResult | None
 ) -> list[Finding]:
     """Return a warning for each agent that dead-lettered records within the last hour."""
     if dead_letters is None:
         return list(report_failing_agents(()))
-    report = FindingFactory("agents")
+    report = CheckFindingFactory("agents")
     if dead_letters.is_denied:
         return [report.skipped("not authorized to describe the dead-letter topic")]
     partitions = [Partition(dead_letters.name, n) for n in range(dead_letters.partition_count)]
@@ -97,15 +97,16 @@ def report_failing_agents(dead_letters: Iterable[DeadLetter]) -> Iterator[Findin
             error, at_s = redact_and_truncate(dead_letter.error), dead_letter.timestamp_ms / 1000
             rows[by] = count_agent_failure(rows.get(by), dead_letter.agent, error, at_s)
     for by, row in rows.items():
-        yield FindingFactory("agents", by).warning(row.what, row.do[0].upper() + row.do[1:])
+        yield CheckFindingFactory("agents", by).warning(row.what, row.do[0].upper() + row.do[1:])
     if not rows:
-        yield FindingFactory("agents").ok("no agent dead-lettered a record in the last hour")
+        yield CheckFindingFactory("agents").ok("no agent dead-lettered a record in the last hour")
 
 
 def _read_newest_dead_letters(
     config: ClientConfig, starts: Mapping[Partition, int], ends: Mapping[Partition, int]
 ) -> list[DeadLetter]:
-    """Return the newest dead letters of each partition between ``starts`` and ``ends``. Blocks.
+    """Return each partition's newest dead letters between ``starts`` and ``ends``. This call does
+    blocking I/O.
 
     Records after ``ends`` belong to open transactions.
     """
@@ -135,7 +136,7 @@ def find_existing_ancestor(directory: Path) -> Path:
 
 def check_data_directory_disk(directory: Path, free_bytes: int, *, is_writable: bool) -> Finding:
     free = f"{free_bytes / _MIB / 1024:.1f} GiB free"
-    report = FindingFactory("disk", str(directory))
+    report = CheckFindingFactory("disk", str(directory))
     if not is_writable:
         return report.failure(
             "the current user cannot write to this directory",
@@ -153,7 +154,7 @@ def check_data_directory_disk(directory: Path, free_bytes: int, *, is_writable: 
 def check_open_file_limit(limit: int, stores_max: int) -> Finding:
     """Check that the open-file limit suffices for a worker that owns every partition."""
     needed = min_open_file_limit(stores_max)
-    report = FindingFactory("open-files")
+    report = CheckFindingFactory("open-files")
     if limit < needed:
         return report.warning(
             f"the open-file limit is {limit}, but a worker that owns every partition "
@@ -166,12 +167,12 @@ def check_open_file_limit(limit: int, stores_max: int) -> Finding:
 def check_http_port(settings: Settings, *, is_free: bool) -> Finding:
     address = settings.http_address
     if address is None:
-        return FindingFactory("http").warning(
+        return CheckFindingFactory("http").warning(
             "the HTTP server is disabled, so there are no metrics and no health probes",
             "Set http (ONCEFLOW_HTTP) to enable it.",
         )
     where = host_port(address.host, address.port)
-    report = FindingFactory("http", where)
+    report = CheckFindingFactory("http", where)
     if is_free:
         return report.ok("the port is free")
     if settings.is_explicit("http"):
@@ -187,11 +188,11 @@ async def check_coordinator_health(settings: Settings, timeout_s: float) -> Find
     """Check the coordinator cluster, which responds only if a majority of its nodes is running."""
     options = options_from_settings(settings, timeout_s)
     if options is None:
-        return FindingFactory("coordinator").ok(
+        return CheckFindingFactory("coordinator").ok(
             "not configured; if a sink needs a coordinator, 'onceflow worker' runs a single node"
         )
     where = settings.coordinator or ""
-    report = FindingFactory("coordinator", where)
+    report = CheckFindingFactory("coordinator", where)
     try:
         async with CoordinatorClient(options) as client:
             contradictions, total = await client.fetch_alarms()
@@ -212,8 +213,8 @@ async def check_coordinator_health(settings: Settings, timeout_s: float) -> Find
 
 
 async def _check_sink_opens(sink: Any, label: str, scope: Scope, timeout_s: float) -> Finding:
-    """Check that a sink can be opened. Like a worker's start, this creates missing tables."""
-    report = FindingFactory("sinks", sink.name)
+    """Check that a sink can be opened. Opening a sink creates its missing database tables."""
+    report = CheckFindingFactory("sinks", sink.name)
     if isinstance(sink, Files):
         return report.skipped(
             "only workers open a file sink, because opening it starts rolling its files", ""
@@ -233,7 +234,7 @@ async def _check_sink_opens(sink: Any, label: str, scope: Scope, timeout_s: floa
 
 def report_skipped_sinks(sinks: Iterable[SinkNode], why: str) -> Iterator[Finding]:
     for sink in sinks:
-        yield FindingFactory("sinks", sink.name).skipped(
+        yield CheckFindingFactory("sinks", sink.name).skipped(
             f"{sink.called}: {why}", "Add --sinks to open it."
         )
 
@@ -275,7 +276,7 @@ class _PreflightCheckRunner:
             except OnceflowError as error:
                 self.findings.append(rules.report_kafka_unreachable(error))
                 self.findings.append(
-                    FindingFactory("brokers").skipped("requires a Kafka connection")
+                    CheckFindingFactory("brokers").skipped("requires a Kafka connection")
                 )
             else:
                 cluster_id = cluster.cluster_id
@@ -294,7 +295,9 @@ class _PreflightCheckRunner:
             self.traces,
         )
 
-    async def _check_brokers_and_topics(self, admin: KafkaAdmin, cluster: ClusterFacts) -> None:
+    async def _check_brokers_and_topics(
+        self, admin: KafkaAdmin, cluster: ClusterInspectionResult
+    ) -> None:
         settings, timeout_s = self.target.settings, min(self.timeout_s, 5.0)
         versions = await asyncio.to_thread(
             broker_probe.fetch_api_versions, self.target.config, timeout_s
@@ -321,11 +324,11 @@ class _PreflightCheckRunner:
                     await check_history_retention(admin, facts, settings.keep_past_ms)
                 )
         except OnceflowError as error:
-            self.findings.append(FindingFactory("brokers").from_error(error))
+            self.findings.append(CheckFindingFactory("brokers").from_error(error))
 
     async def _describe_topics(
         self, admin: KafkaAdmin, names: frozenset[str]
-    ) -> tuple[Mapping[str, TopicFacts], Mapping[str, Mapping[str, str] | None]]:
+    ) -> tuple[Mapping[str, TopicInspectionResult], Mapping[str, Mapping[str, str] | None]]:
         topics = await broker_probe.examine_topics(admin, names)
         seen = [name for name, facts in topics.items() if not facts.is_denied]
         found = await asyncio.gather(
@@ -340,7 +343,7 @@ class _PreflightCheckRunner:
         names = frozenset(each.name for each in resources.topics)
         topics, configs = await self._describe_topics(admin, names)
         # Topics without a declared partition count keep their existing count.
-        runtime = cast("Components", self.target.runtime)
+        runtime = cast("EngineComponents", self.target.runtime)
         runtime.topic_creator.partition_counts.update(
             {name: each.partition_count for name, each in topics.items() if not each.is_denied}
         )
@@ -369,11 +372,13 @@ class _PreflightCheckRunner:
 
     # -- test transaction --
 
-    async def _check_transactions(self, admin: KafkaAdmin, cluster: ClusterFacts) -> None:
+    async def _check_transactions(
+        self, admin: KafkaAdmin, cluster: ClusterInspectionResult
+    ) -> None:
         if OptionalPreflightCheck.TRANSACTION not in self.attempts:
             self.findings += [
-                FindingFactory("transactions").skipped("not tested (--no-probe)"),
-                FindingFactory("clock").skipped("not compared (--no-probe)"),
+                CheckFindingFactory("transactions").skipped("not tested (--no-probe)"),
+                CheckFindingFactory("clock").skipped("not compared (--no-probe)"),
             ]
             return
         name = broker_probe.PROBE_PREFIX + secrets.token_hex(4)
@@ -400,13 +405,14 @@ class _PreflightCheckRunner:
         self.findings.append(rules.check_clock_skew(compared))
 
     async def _create_probe_topic(
-        self, admin: KafkaAdmin, cluster: ClusterFacts, name: str
+        self, admin: KafkaAdmin, cluster: ClusterInspectionResult, name: str
     ) -> tuple[str | None, bool]:
         """Create the temporary topic for the test transaction.
 
         Returns:
-            The topic name, or None if it could not be created or could not be deleted afterwards;
-            and whether the broker sets the timestamps, which some brokers do not allow.
+            A pair. The first item is the topic's name, or None if creation failed or the brokers do
+            not allow deleting topics. The second item says whether the broker sets the record
+            timestamps (``LogAppendTime``). Some brokers do not allow that setting.
         """
         may_delete = (cluster.settings or {}).get("delete.topic.enable") != "false"
         why = (
@@ -425,7 +431,7 @@ class _PreflightCheckRunner:
             else:
                 return name, bool(config)
         self.findings.append(
-            FindingFactory("probe").warning(
+            CheckFindingFactory("probe").warning(
                 "the test topic was not created, so only the start of a transaction was tested: "
                 f"{why}",
                 "This is expected if only administrators may create topics.",
@@ -443,7 +449,7 @@ class _PreflightCheckRunner:
             return
         self.traces.append(f"topic {name}: created and deleted")
         self.findings.append(
-            FindingFactory("probe").ok(
+            CheckFindingFactory("probe").ok(
                 "a test topic was created, written to in a transaction, and deleted"
             )
         )

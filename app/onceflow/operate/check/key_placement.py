@@ -19,14 +19,14 @@ from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka import changelog_reader
 from onceflow.kafka.admin import KafkaAdmin
-from onceflow.kafka.broker_probe import TopicFacts
+from onceflow.kafka.broker_probe import TopicInspectionResult
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.records import RecordRun
-from onceflow.operate.check.rules import Finding, FindingFactory
+from onceflow.operate.check.rules import CheckFindingFactory, Finding
 
 
 async def check_key_placement(
-    admin: KafkaAdmin, config: ClientConfig, sources: Collection[TopicFacts]
+    admin: KafkaAdmin, config: ClientConfig, sources: Collection[TopicInspectionResult]
 ) -> list[Finding]:
     """Return a warning for each topic that has a recent record in the wrong partition."""
     counts = {each.name: each.partition_count for each in sources if each.partition_count > 1}
@@ -40,14 +40,16 @@ async def check_key_placement(
         }
         runs = await asyncio.to_thread(_read_newest_records, config, starts)
     except OnceflowError as error:
-        return [FindingFactory("keys").skipped(f"the newest records could not be read: {error}")]
+        return [
+            CheckFindingFactory("keys").skipped(f"the newest records could not be read: {error}")
+        ]
     misplaced = {
         run.topic: (run.number, *where)
         for run in runs
         if (where := find_misplaced_key(run, counts[run.topic]))
     }
     warnings = [
-        FindingFactory("keys", topic).warning(
+        CheckFindingFactory("keys", topic).warning(
             f"{key} is in partition {number}, but the Java producer and onceflow would put it in "
             f"partition {chosen}: the state of one key can be split across partitions",
             PARTITIONER_ADVICE[0].upper() + PARTITIONER_ADVICE[1:] + ".",
@@ -55,14 +57,17 @@ async def check_key_placement(
         for topic, (number, key, chosen) in misplaced.items()
     ]
     return warnings or [
-        FindingFactory("keys").ok(
+        CheckFindingFactory("keys").ok(
             "the newest records are in the partitions that their keys hash to"
         )
     ]
 
 
 def _read_newest_records(config: ClientConfig, starts: Mapping[Partition, int]) -> list[RecordRun]:
-    """Return the records from these offsets on, including those of open transactions. Blocks."""
+    """Read each partition from its offset in ``starts`` to its end.
+
+    The result includes the records of open transactions. This call does blocking I/O.
+    """
     if not starts:
         return []
     reader = changelog_reader.ChangelogReader(config, starts, isolation="read_uncommitted")

@@ -20,12 +20,16 @@ from onceflow.engine.stores.topic_materialization import materializer_agent_name
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.kafka.admin import ConsumerGroupInfo
 from onceflow.kafka.blocking_requests import CONSUMER_OFFSETS_TOPIC
-from onceflow.kafka.broker_probe import ClusterFacts, TopicFacts, TransactionProbeResult
+from onceflow.kafka.broker_probe import (
+    ClusterInspectionResult,
+    TopicInspectionResult,
+    TransactionProbeResult,
+)
 from onceflow.kafka.features import BrokerFeature
 from onceflow.kafka.membership import TOO_OLD, TOO_OLD_ACTION, supports_consumer_protocol
 from onceflow.observe.redaction import redact_text
 from onceflow.operate.progress import pluralize
-from onceflow.operate.topology import AclNeededBy, KafkaResources, ResourceType
+from onceflow.operate.topology import AclNeededBy, AclResourceType, KafkaResources
 from onceflow.settings import GroupProtocol, Settings
 
 
@@ -49,7 +53,7 @@ class Finding:
     action: str = ""
 
 
-class FindingFactory(NamedTuple):
+class CheckFindingFactory(NamedTuple):
     """Creates the findings of one check, optionally for one subject such as a topic."""
 
     check: str
@@ -150,7 +154,7 @@ def check_api_versions(versions: Mapping[int, int]) -> Finding:
 
     Kafka 2.5 introduced fencing by group metadata and stable offsets.
     """
-    report = FindingFactory("version")
+    report = CheckFindingFactory("version")
     if not versions:
         return report.skipped("the client library did not report the brokers' API versions")
     if any(versions.get(request, 0) < minimum for request, minimum in _MIN_API_VERSIONS.items()):
@@ -171,21 +175,23 @@ def check_group_protocol(versions: Mapping[int, int], settings: Settings) -> Ite
     if settings.group_protocol is GroupProtocol.CONSUMER and not supports_consumer_protocol(
         versions
     ):
-        yield FindingFactory("group-protocol").failure(TOO_OLD, TOO_OLD_ACTION)
+        yield CheckFindingFactory("group-protocol").failure(TOO_OLD, TOO_OLD_ACTION)
 
 
-def report_reachable_brokers(cluster: ClusterFacts) -> Finding:
+def report_reachable_brokers(cluster: ClusterInspectionResult) -> Finding:
     brokers = ", ".join(f"{each.broker_id} at {each.address}" for each in cluster.brokers)
-    return FindingFactory("kafka").ok(
+    return CheckFindingFactory("kafka").ok(
         f"cluster {cluster.cluster_id or 'without an id'}, brokers {brokers}"
     )
 
 
-def check_broker_settings(cluster: ClusterFacts, settings: Settings) -> Iterator[Finding]:
+def check_broker_settings(
+    cluster: ClusterInspectionResult, settings: Settings
+) -> Iterator[Finding]:
     """Check that the brokers' configuration is compatible with the application's settings."""
     broker = cluster.settings
     if broker is None:
-        yield FindingFactory("broker-settings").skipped(
+        yield CheckFindingFactory("broker-settings").skipped(
             "not authorized to describe the brokers' configuration",
             "Grant DESCRIBE_CONFIGS on the cluster to the principal that runs this command.",
         )
@@ -196,16 +202,16 @@ def check_broker_settings(cluster: ClusterFacts, settings: Settings) -> Iterator
         ("offsets-retention", "offsets.retention.minutes", _check_offsets_retention),
     ):
         if name in broker:
-            yield compare(FindingFactory(check), broker, settings)
+            yield compare(CheckFindingFactory(check), broker, settings)
         else:  # some managed services hide these settings
-            yield FindingFactory(check).skipped(
+            yield CheckFindingFactory(check).skipped(
                 f"the brokers do not report {name}",
                 "Look it up in the documentation of your Kafka service.",
             )
     if settings.group_protocol is GroupProtocol.CONSUMER:
         protocols = broker.get("group.coordinator.rebalance.protocols", "classic")
         if "consumer" not in protocols.split(","):
-            yield FindingFactory("group-protocol").failure(
+            yield CheckFindingFactory("group-protocol").failure(
                 f"group_protocol is consumer, but the brokers enable only {protocols}",
                 "Set group_protocol=classic, or add consumer to the brokers' "
                 "group.coordinator.rebalance.protocols.",
@@ -213,7 +219,7 @@ def check_broker_settings(cluster: ClusterFacts, settings: Settings) -> Iterator
 
 
 def _check_transaction_timeout(
-    report: FindingFactory, broker: Mapping[str, str], settings: Settings
+    report: CheckFindingFactory, broker: Mapping[str, str], settings: Settings
 ) -> Finding:
     ours, maximum = settings.transaction_timeout_ms, int(broker["transaction.max.timeout.ms"])
     if ours > maximum:
@@ -227,7 +233,7 @@ def _check_transaction_timeout(
 
 
 def _check_session_timeout(
-    report: FindingFactory, broker: Mapping[str, str], settings: Settings
+    report: CheckFindingFactory, broker: Mapping[str, str], settings: Settings
 ) -> Finding:
     ours = settings.session_timeout_ms
     minimum = int(broker.get("group.min.session.timeout.ms", 6_000))
@@ -242,7 +248,7 @@ def _check_session_timeout(
 
 
 def _check_offsets_retention(
-    report: FindingFactory, broker: Mapping[str, str], _settings: Settings
+    report: CheckFindingFactory, broker: Mapping[str, str], _settings: Settings
 ) -> Finding:
     """Check how long Kafka retains committed offsets.
 
@@ -274,7 +280,7 @@ def check_poll_interval(settings: Settings) -> Finding:
         round(settings.record_bound_s * 1000),
     )
     is_classic = settings.group_protocol is GroupProtocol.CLASSIC
-    report = FindingFactory("poll-interval")
+    report = CheckFindingFactory("poll-interval")
     if is_classic and interval_ms < settings.session_timeout_ms:
         return report.failure(
             f"kafka.max.poll.interval.ms is {interval_ms}, below session_timeout_ms "
@@ -292,11 +298,11 @@ def check_poll_interval(settings: Settings) -> Finding:
 
 
 def check_system_topic_replication(
-    topics: Mapping[str, TopicFacts], configs: Mapping[str, Mapping[str, str] | None]
+    topics: Mapping[str, TopicInspectionResult], configs: Mapping[str, Mapping[str, str] | None]
 ) -> Iterator[Finding]:
     """Check the replication of Kafka's internal topics for transactions and offsets."""
     for name in INTERNAL_TOPICS:
-        topic, report = topics.get(name), FindingFactory("replication", name)
+        topic, report = topics.get(name), CheckFindingFactory("replication", name)
         if topic is None:
             yield report.skipped("the topic does not exist yet; Kafka creates it on first use")
         elif topic.is_denied:
@@ -305,10 +311,10 @@ def check_system_topic_replication(
             yield check_replication(topic, configs.get(name))
 
 
-def check_replication(topic: TopicFacts, config: Mapping[str, str] | None) -> Finding:
+def check_replication(topic: TopicInspectionResult, config: Mapping[str, str] | None) -> Finding:
     """Check that a topic is available, and would survive the loss of a broker."""
     name, replicas = topic.name, topic.replicas_min
-    report = FindingFactory("replication", name)
+    report = CheckFindingFactory("replication", name)
     if topic.leaderless:
         return report.failure(
             f"no leader for {_format_partitions(topic.leaderless)}: reads and writes fail there",
@@ -347,7 +353,7 @@ def _format_partitions(numbers: tuple[int, ...]) -> str:
 
 def report_test_transaction(outcome: TransactionProbeResult, id_prefix: str) -> Iterator[Finding]:
     """Report the result of the test transaction."""
-    report = FindingFactory("transactions")
+    report = CheckFindingFactory("transactions")
     if outcome.error is not None and outcome.failed_at is not None:
         message = (
             f"the test transaction failed at the {outcome.failed_at.value} step: {outcome.error}"
@@ -364,7 +370,7 @@ def report_test_transaction(outcome: TransactionProbeResult, id_prefix: str) -> 
 
 def check_clock_skew(outcome: TransactionProbeResult) -> Finding:
     """Check the clock skew between this machine and a broker."""
-    report = FindingFactory("clock")
+    report = CheckFindingFactory("clock")
     if outcome.skew_s is None:
         return report.skipped("no test record with a broker timestamp was written")
     skew_s, uncertainty_s = abs(outcome.skew_s), outcome.skew_error_s
@@ -386,7 +392,7 @@ def check_clock_skew(outcome: TransactionProbeResult) -> Finding:
 
 def report_kafka_unreachable(error: Exception) -> Finding:
     """Return the finding that reports an unreachable Kafka cluster."""
-    return FindingFactory("kafka").failure(
+    return CheckFindingFactory("kafka").failure(
         str(error),
         "Start the brokers, or fix the address. 'onceflow kafka status' shows a local cluster.",
     )
@@ -396,29 +402,31 @@ _TOPOLOGY_COMMAND = "onceflow topology MODULE:APP -o commands"
 _TOMBSTONE_RETENTION_MIN_MS = 3_600_000
 """The lowest ``delete.retention.ms`` of a changelog that passes without a warning.
 
-A stopped worker can reuse its state store for half of ``delete.retention.ms``. With less than half
-an hour, nearly every restart would need a full restore.
+A restarted worker reuses its state store only if its downtime was below half of
+``delete.retention.ms``. If the allowed downtime were under half an hour, nearly every restart would
+need a full restore.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class AppKafkaState:
-    """An application, and the state of its topics and group in Kafka.
+    """An application's definition, and the state of its topics and group in Kafka.
 
     Attributes:
-        topology, resources: the parts of the application, and what it needs in Kafka.
-        may_make_topics: whether it creates missing topics itself (``topic_allow_declare``).
-        topics: topics of the application that exist, by name.
-        configs: settings of these topics; None without the ACL to describe them.
-        group: None if the brokers do not support DescribeGroups.
-        forbidden: missing topics that this principal may not create.
-        timed: topics whose event times are in the records.
+        topology: the application's topics, agents, tables and sinks.
+        resources: the topics, ids and ACLs that the application needs in Kafka.
+        may_make_topics: whether the application creates missing topics (``topic_allow_declare``).
+        topics: the application's existing topics, by name.
+        configs: the settings of each topic; None if the ACL to describe them is missing.
+        group: the consumer group; None if the brokers do not support DescribeGroups.
+        forbidden: the missing topics that this principal may not create.
+        timed: the topics whose event times are extracted from the records' contents.
     """
 
     topology: Topology
     resources: KafkaResources
     may_make_topics: bool
-    topics: Mapping[str, TopicFacts]
+    topics: Mapping[str, TopicInspectionResult]
     configs: Mapping[str, Mapping[str, str] | None]
     group: ConsumerGroupInfo | None
     forbidden: frozenset[str] = frozenset()
@@ -467,7 +475,7 @@ def _check_app_topic_layout(facts: AppKafkaState, topic: TopicNode) -> Iterator[
     if topic_facts.is_denied:
         return
     is_counted = topic.is_own and topic.roles[0] is not TopicRole.DEAD_LETTER
-    report = FindingFactory("topics", topic.name)
+    report = CheckFindingFactory("topics", topic.name)
     if is_counted and topic_facts.partition_count != topic.partitions:
         yield report.failure(
             f"the topic has {pluralize(topic_facts.partition_count, 'partition')}, but the "
@@ -494,7 +502,7 @@ def _check_internal_topic_config(facts: AppKafkaState, topic: TopicNode) -> Iter
     if wrong:
         actual = ", ".join(f"{name}={config[name]}" for name in wrong)
         effects = "; ".join(dict.fromkeys(_MISCONFIGURATION_EFFECTS[name] for name in wrong))
-        yield FindingFactory("topic-settings", topic.name).failure(
+        yield CheckFindingFactory("topic-settings", topic.name).failure(
             f"the topic has {actual}: {effects}", _format_alter_command(topic.name, wrong)
         )
 
@@ -507,7 +515,7 @@ def _format_alter_command(topic: str, settings: Mapping[str, str]) -> str:
 
 
 def _check_missing_topic(facts: AppKafkaState, topic: TopicNode) -> Finding:
-    report = FindingFactory("topics", topic.name)
+    report = CheckFindingFactory("topics", topic.name)
     if not facts.may_make_topics:
         return report.failure(
             "the topic does not exist, and topic_allow_declare is off",
@@ -538,7 +546,7 @@ def _check_copartitioning(facts: AppKafkaState, table: TableNode) -> Finding:
     }
     wrong = {name: count for name, count in sources.items() if count != table.partitions}
     # A table that is only read in an agent may be written by another, on another topic.
-    report = FindingFactory("co-partitioning", table.name)
+    report = CheckFindingFactory("co-partitioning", table.name)
     if wrong and len(wrong) == len(sources):
         names = ", ".join(f"{name} has {count}" for name, count in sorted(wrong.items()))
         exists = table.changelog in facts.topics
@@ -554,7 +562,7 @@ def _check_copartitioning(facts: AppKafkaState, table: TableNode) -> Finding:
 
 def _check_changelog_cleanup(facts: AppKafkaState, table: TableNode) -> Finding:
     name = table.changelog
-    report = FindingFactory("changelog", name)
+    report = CheckFindingFactory("changelog", name)
     if name not in facts.topics:
         return report.ok("a worker will create the topic")
     config = facts.configs.get(name)
@@ -598,7 +606,7 @@ def _check_windowed_input_topics(facts: AppKafkaState, table: TableNode) -> Iter
     for source in sorted(facts.topology.get_table_source_topics(table)):
         times = (facts.configs.get(source) or {}).get("message.timestamp.type")
         if times == "LogAppendTime" and source not in own | facts.timed:
-            yield FindingFactory("event-time", source).warning(
+            yield CheckFindingFactory("event-time", source).warning(
                 f"the topic has message.timestamp.type=LogAppendTime: {_ARRIVAL_TIME_WARNING}",
                 f"To use event time, specify the field that contains it: app.topic({source!r}, "
                 "time=...). Or, if producers set it as the record timestamp: "
@@ -606,7 +614,7 @@ def _check_windowed_input_topics(facts: AppKafkaState, table: TableNode) -> Iter
             )
         retention_ms = _get_retention_ms(facts, source)
         if retention_ms is not None and retention_ms < needed_s * 1000:
-            yield FindingFactory("retention", source).warning(
+            yield CheckFindingFactory("retention", source).warning(
                 f"the topic retains records for {retention_ms / 1000:g} s, but a window of "
                 f"{table.name} is kept for {needed_s:g} s: deleted records cannot be reprocessed, "
                 "or read by a worker that lags behind",
@@ -620,11 +628,11 @@ def _check_source_retention(facts: AppKafkaState, name: str) -> Iterator[Finding
         return
     materialized = [each for each in facts.topology.tables if name in each.follows]
     if materialized:
-        yield _check_materialized_retention(facts, name, materialized)
+        yield _check_materialized_topic_retention(facts, name, materialized)
         readers = {each.end for each in facts.topology.edges if each.start == f"topic:{name}"}
         if readers <= {f"agent:{materializer_agent_name(each.name)}" for each in materialized}:
             return
-    report = FindingFactory("retention", name)
+    report = CheckFindingFactory("retention", name)
     if "compact" in config.get("cleanup.policy", "delete").split(","):
         yield report.warning(
             "the topic is compacted: a record is never processed if compaction removes it before "
@@ -645,13 +653,13 @@ def _check_source_retention(facts: AppKafkaState, name: str) -> Iterator[Finding
     yield report.ok(f"records are kept {retention}")
 
 
-def _check_materialized_retention(
+def _check_materialized_topic_retention(
     facts: AppKafkaState, name: str, materialized: list[TableNode]
 ) -> Finding:
     """Check that a topic retains enough records to rebuild its materialized tables."""
     config, tables = facts.configs.get(name) or {}, ", ".join(each.name for each in materialized)
     retention_ms = _get_retention_ms(facts, name)
-    report = FindingFactory("retention", name)
+    report = CheckFindingFactory("retention", name)
     if retention_ms is not None:
         return report.warning(
             f"the topic is materialized into {tables}, but retains records for only "
@@ -681,7 +689,7 @@ def _get_retention_ms(facts: AppKafkaState, name: str) -> int | None:
 
 def _check_acls(facts: AppKafkaState) -> Finding:
     action = "Grant the ACLs; 'onceflow topology MODULE:APP -o commands' prints the commands."
-    report = FindingFactory("rights")
+    report = CheckFindingFactory("rights")
     if lacking := _format_missing_acls(facts, AclNeededBy.WORKERS):
         return report.failure(f"missing ACLs: {lacking}", action)
     if lacking := _format_missing_acls(facts, AclNeededBy.COMMANDS):
@@ -692,11 +700,13 @@ def _check_acls(facts: AppKafkaState) -> Finding:
 
 def _format_missing_acls(facts: AppKafkaState, user: AclNeededBy) -> str:
     """Return the ACLs that workers or commands lack, as text; "" if none is missing."""
-    granted: dict[tuple[ResourceType, str], frozenset[str] | None] = {
-        (ResourceType.TOPIC, name): frozenset() if topic_facts.is_denied else topic_facts.operations
+    granted: dict[tuple[AclResourceType, str], frozenset[str] | None] = {
+        (AclResourceType.TOPIC, name): frozenset()
+        if topic_facts.is_denied
+        else topic_facts.operations
         for name, topic_facts in facts.topics.items()
     }
-    granted[ResourceType.GROUP, facts.topology.app] = facts.group and facts.group.operations
+    granted[AclResourceType.GROUP, facts.topology.app] = facts.group and facts.group.operations
     optional = {feature.operation for feature in BrokerFeature}  # `check_features` reports these.
     lacking: list[str] = []
     for acl in facts.resources.rights:
@@ -708,7 +718,7 @@ def _format_missing_acls(facts: AppKafkaState, user: AclNeededBy) -> str:
 
 
 def _check_consumer_group(facts: AppKafkaState) -> Finding:
-    report = FindingFactory("group")
+    report = CheckFindingFactory("group")
     if facts.group is None:
         return report.skipped("the brokers do not support DescribeGroups")
     members, state = facts.group.members, facts.group.state.replace("_", " ")

@@ -3,23 +3,26 @@
 from __future__ import annotations
 
 from onceflow.engine.intake.schema_prefetch import iter_schema_uses
-from onceflow.engine.runtime.runtime import Runtime
+from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.engine.serde.schema_codec import SchemaSerde
 from onceflow.errors import ConfigError, OnceflowError
-from onceflow.operate.check.rules import Finding, FindingFactory
-from onceflow.schemas.registered_schema import RegisteredSchema, SchemaUsage
+from onceflow.operate.check.rules import CheckFindingFactory, Finding
+from onceflow.schemas.registered_schema import RegisteredSchema, SchemaAccessMode
 from onceflow.schemas.schema_cache import SchemaCache, SchemaWriterSpec
 
 
-def check_schema_compatibility(runtime: Runtime) -> list[Finding]:
-    """Check the declared classes of all topics against the schema registry. Blocks."""
+def check_schema_compatibility(runtime: EngineRuntime) -> list[Finding]:
+    """Check the declared classes of all topics against the schema registry.
+
+    This call does blocking I/O.
+    """
     if not runtime.topic_registry.schema_topics:
         return []
     try:
         registry = runtime.context.schemas.registry
         registry.check_connection()
         return [
-            FindingFactory("schemas", registry.address).ok("the schema registry is reachable"),
+            CheckFindingFactory("schemas", registry.address).ok("the schema registry is reachable"),
             *(
                 _check_subject_schema(runtime.context.schemas, *serde)
                 for serde in iter_schema_uses(
@@ -28,7 +31,7 @@ def check_schema_compatibility(runtime: Runtime) -> list[Finding]:
             ),
         ]
     except OnceflowError as error:
-        return [FindingFactory("schemas").from_error(error)]
+        return [CheckFindingFactory("schemas").from_error(error)]
     finally:
         runtime.context.schemas.close()
 
@@ -46,7 +49,7 @@ def _get_schema_text(
 
 
 def _check_subject_schema(
-    schemas: SchemaCache, serde: SchemaSerde, uses: frozenset[SchemaUsage]
+    schemas: SchemaCache, serde: SchemaSerde, uses: frozenset[SchemaAccessMode]
 ) -> Finding:
     request = serde.build_writer_spec()
     try:
@@ -55,8 +58,8 @@ def _check_subject_schema(
         latest = schemas.registry.fetch_latest(subject)
         text = _get_schema_text(schemas, request, latest)
     except ConfigError as error:
-        return FindingFactory("schemas", request.topic).from_error(error)
-    report = FindingFactory("schemas", subject)
+        return CheckFindingFactory("schemas", request.topic).from_error(error)
+    report = CheckFindingFactory("schemas", subject)
     if latest is None:
         return report.warning(
             "the registry has no schema for this subject: the topic can be read, but a worker "

@@ -8,12 +8,12 @@ The transaction that replays a dead letter also writes a receipt to the topic
 ``<app>-dead-letter-replayed``. The receipt's key is the id of the dead-letter topic plus the
 partition and offset of the dead letter, so old receipts do not match new records if the topic is
 recreated. The receipt topic is compacted, so receipts are kept forever. Committed offsets could not
-replace them: they cannot mark individual records, and Kafka deletes the offsets of an empty group
-after a week.
+serve as receipts. Offsets cannot mark individual records, and Kafka deletes the offsets of an empty
+group after a week.
 
 A dead letter is late if the windows that its record belongs to have closed. The watermarks are read
-from the committed offsets. They keep advancing on idle partitions, so more records may be late by
-the time they arrive.
+from the committed offsets. Watermarks keep advancing on idle partitions, so more records may be
+late by the time the replay delivers them.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ from typing import Any, NamedTuple
 import orjson
 
 from onceflow.decisions.event_time.grace_period import compute_closed_window_bounds
-from onceflow.decisions.topic_identity import KnownTopic
+from onceflow.decisions.topic_identity import RecordedTopicIdentity
 from onceflow.engine.clients.context import dead_letter_topic_name
 from onceflow.engine.clients.offset_backup import find_known_topics
 from onceflow.engine.clients.upgrade_lineage import ObsoleteDeadLetters, get_shadow_replay_id
 from onceflow.engine.clients.upgrade_metadata import find_manifest, find_standby_plan
 from onceflow.engine.execution.timestamp_extraction import TimestampExtractor, assign_event_times
 from onceflow.engine.failures import dead_letters as named
-from onceflow.engine.runtime.runtime import Runtime, get_runtime
+from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.runtime.topology_description import (
     EdgeKind,
     TopologyEdge,
@@ -75,7 +75,7 @@ class DeadLetterId(NamedTuple):
         return f"{self.number}:{self.offset}"
 
 
-class RecordOrigin(NamedTuple):
+class FailedRecordOrigin(NamedTuple):
     """The position of the failed record in its input topic, and its timestamp if known."""
 
     topic: str
@@ -101,7 +101,7 @@ class DeadLetter:
 
     place: DeadLetterId
     timestamp_ms: int
-    origin: RecordOrigin | None
+    origin: FailedRecordOrigin | None
     agent: str
     sink: str
     error: str
@@ -122,7 +122,7 @@ def parse_dead_letters(run: RecordRun) -> Iterator[DeadLetter]:
         yield DeadLetter(
             DeadLetterId(run.number, run.offsets[index]),
             run.kafka_timestamps[index],
-            _parse_origin(own_headers),
+            _parse_origin_headers(own_headers),
             own_headers.get(named.AGENT, ""),
             own_headers.get(named.SINK, ""),
             own_headers.get(named.ERROR, ""),
@@ -154,12 +154,12 @@ def split_dead_letter_headers(headers: Headers) -> tuple[dict[str, str], Headers
     return own_headers, original
 
 
-def _parse_origin(own_headers: dict[str, str]) -> RecordOrigin | None:
+def _parse_origin_headers(own_headers: dict[str, str]) -> FailedRecordOrigin | None:
     number, offset = own_headers.get(named.PARTITION, ""), own_headers.get(named.OFFSET, "")
     timestamp = own_headers.get(named.TIMESTAMP, "")
     if not own_headers.get(named.TOPIC) or not (_is_number(number) and _is_number(offset)):
         return None
-    return RecordOrigin(
+    return FailedRecordOrigin(
         own_headers[named.TOPIC],
         int(number),
         int(offset),
@@ -180,8 +180,8 @@ def get_source_partition(dead_letter: DeadLetter) -> Partition | None:
 class RedriveReceipt(NamedTuple):
     """Records when and by whom a dead letter was replayed.
 
-    ``offset`` is that of the replayed copy; it is stored only if the application has several
-    versions.
+    ``offset`` is the offset of the replayed copy of the record. It is stored only if the
+    application has several versions.
     """
 
     unix_ms: int
@@ -190,35 +190,36 @@ class RedriveReceipt(NamedTuple):
 
 
 @dataclass(frozen=True)
-class RedriveRouting:
+class RedriveVersionRouter:
     """Decides which application version receives a replayed dead letter.
 
-    ``owner`` is the version in whose dead-letter queue the record is. A record that failed in an
-    active version goes to the version that is active now. A record that failed in shadow mode goes
-    only to the standby in which it failed. `engine.clients.upgrade_lineage` has the rules.
+    ``owner`` is the version whose dead-letter queue holds the record. If the record failed while
+    that version was active, the record goes to the currently active version. If the record failed
+    in shadow mode, it goes only to the standby version in which it failed.
+    `engine.clients.upgrade_lineage` defines the rules.
     """
 
     family: AppVersionFamily
     owner: str
 
     @cached_property
-    def obsolete(self) -> ObsoleteDeadLetters:
+    def obsolete_dead_letters(self) -> ObsoleteDeadLetters:
         return ObsoleteDeadLetters(self.family.inherited_metadata)
 
     @cached_property
     def is_shared(self) -> bool:
-        """Whether other versions may read the replayed records."""
+        """Whether the application has other versions that may read the replayed records."""
         family = self.family
         return len({self.owner, *family.former, *family.list_standbys()}) > 1
 
     def failed_in_shadow_mode(self, dead_letter: DeadLetter) -> bool:
         """Return whether a record failed in shadow mode."""
         # Release c43723ae does not record the mode.
-        return _is_marked_as_shadow(dead_letter) or not self.family.was_active(self.owner)
+        return _is_marked_as_shadow_failure(dead_letter) or not self.family.was_active(self.owner)
 
     def is_stale_shadow_failure(self, dead_letter: DeadLetter) -> bool:
         """Return whether a record failed in shadow mode, in a version that is now active."""
-        return _is_marked_as_shadow(dead_letter) and self.owner == self.family.active
+        return _is_marked_as_shadow_failure(dead_letter) and self.owner == self.family.active
 
     def get_recipient_version(self, dead_letter: DeadLetter) -> str:
         """Return the id of the version that has to process the replayed record."""
@@ -229,17 +230,20 @@ class RedriveRouting:
         )
 
     def get_recipient_header_id(self, dead_letter: DeadLetter) -> str:
-        """Return the id by which a replayed record's header names the version to process it."""
-        if _is_marked_as_shadow(dead_letter):
+        """Return the recipient id to write into the header of a replayed record.
+
+        The id names the application version that must process the record.
+        """
+        if _is_marked_as_shadow_failure(dead_letter):
             return get_shadow_replay_id(self.owner, self.family.notes[self.owner])
         return self.get_recipient_version(dead_letter)
 
-    def is_read_by_recipient(self, dead_letter: DeadLetter, topic: str) -> bool:
+    def is_topic_read_by_recipient(self, dead_letter: DeadLetter, topic: str) -> bool:
         """Return whether the version that would receive the record has ever read ``topic``."""
         return topic in self._topics_by_version[self.get_recipient_version(dead_letter)]
 
     @cached_property
-    def _topics_by_version(self) -> dict[str, dict[str, KnownTopic]]:
+    def _topics_by_version(self) -> dict[str, dict[str, RecordedTopicIdentity]]:
         return {name: find_known_topics(metadata) for name, metadata in self.family.notes.items()}
 
     def redirect_to_recipient(self, dead_letter: DeadLetter) -> DeadLetter:
@@ -268,11 +272,11 @@ class RedriveRouting:
 
     @cached_property
     def _repartition_topic_map(self) -> dict[str, str]:
-        """Maps the repartition topics of the DLQ's version to those of the active version.
+        """Maps each repartition topic of ``owner`` to the active version's equivalent topic.
 
-        The map is empty if the active version has computed a table from the input. That version has
-        then repartitioned and processed the original record itself, because a dead letter does not
-        name the upstream record.
+        The map is empty if the active version has rebuilt a table from the input. In that case, the
+        active version has already repartitioned and processed the original record. It could not
+        skip that record, because a dead letter does not identify the upstream input record.
         """
         active, metadata = self.family.active, self.family.notes
         plan = find_standby_plan(metadata[active])
@@ -285,7 +289,10 @@ class RedriveRouting:
         return {old[each]: new[each] for each in old.keys() & new.keys()}
 
     def _index_repartition_topics(self, version: str) -> dict[tuple[str, int], str]:
-        """Return a version's repartition topics, keyed by unprefixed name and partition count."""
+        """Return the repartition topics of an application version.
+
+        Each key is a pair: the topic's name without the version prefix, and its partition count.
+        """
         manifest, known = (
             find_manifest(self.family.notes[version]),
             self._topics_by_version[version],
@@ -297,7 +304,7 @@ class RedriveRouting:
         }
 
 
-def _is_marked_as_shadow(dead_letter: DeadLetter) -> bool:
+def _is_marked_as_shadow_failure(dead_letter: DeadLetter) -> bool:
     return dead_letter.origin is not None and named.is_shadow_dead_letter(
         dead_letter.origin.topic, dead_letter.readers
     )
@@ -317,11 +324,14 @@ class DeadLetterQueue:
     partition_count: int
     replayed_topic: str
     has_notes: bool
-    routing: RedriveRouting | None = None
+    routing: RedriveVersionRouter | None = None
 
     @property
-    def shared_routing(self) -> RedriveRouting | None:
-        """The redrive routing if the application has several versions; otherwise None."""
+    def shared_routing(self) -> RedriveVersionRouter | None:
+        """The router that selects the version to receive each replayed record.
+
+        It is None if the application has only one version.
+        """
         return self.routing if self.routing is not None and self.routing.is_shared else None
 
     def is_reprocessed_by_reset(self, dead_letter: DeadLetter) -> bool:
@@ -329,15 +339,18 @@ class DeadLetterQueue:
         routing = self.routing
         if routing is None or not dead_letter.agent:
             return False
-        return routing.obsolete.is_obsolete(routing.owner, self.topic_id or "", dead_letter.place)
+        return routing.obsolete_dead_letters.is_obsolete(
+            routing.owner, self.topic_id or "", dead_letter.place
+        )
 
     def read_dead_letters(
         self, start: DeadLetterId | None, on_progress: Callable[[int, int], None]
     ) -> Iterator[DeadLetter]:
-        """Yield the dead letters, ordered by partition and offset. Blocks.
+        """Yield the dead letters, ordered by partition and offset.
 
-        With ``start``, read only that partition from that offset, and nothing if it is beyond the
-        end. ``on_progress`` is called with the number of records read and of offsets left.
+        If ``start`` is given, read only its partition, beginning at its offset. Yield nothing if
+        that offset is beyond the partition's end. ``on_progress`` receives the number of records
+        read and the number of offsets left. This call does blocking I/O.
         """
         read = 0
         for number in range(self.partition_count):
@@ -355,7 +368,10 @@ class DeadLetterQueue:
                     raise
 
     def read_receipts(self) -> dict[DeadLetterId, RedriveReceipt]:
-        """Return the receipts of the dead letters that were replayed. Blocks."""
+        """Return the receipts of the dead letters that were replayed.
+
+        This call does blocking I/O.
+        """
         receipts: dict[DeadLetterId, RedriveReceipt] = {}
         if not self.has_notes:
             return receipts
@@ -383,7 +399,7 @@ async def open_dead_letter_queue(app: Any, version: str | None = None) -> DeadLe
 
 
 async def open_dlq_of_version(
-    runtime: Runtime, family: AppVersionFamily, version: str
+    runtime: EngineRuntime, family: AppVersionFamily, version: str
 ) -> DeadLetterQueue:
     """Look up the dead-letter queue of one version of an application."""
     topic = dead_letter_topic_name(version)
@@ -398,7 +414,7 @@ async def open_dlq_of_version(
         0 if description is None else description.partition_count,
         replayed_topic,
         replayed_topic in found,
-        RedriveRouting(family, version),
+        RedriveVersionRouter(family, version),
     )
 
 
@@ -413,7 +429,7 @@ class LateRecordOutcome(StrEnum):
     """The record sets timers for a time that has passed, so they fire immediately."""
 
 
-class TableLateness(NamedTuple):
+class LateDeadLetterSummary(NamedTuple):
     """The number of dead letters that would be late for one table, and what happens to them."""
 
     table: str
@@ -430,7 +446,7 @@ class LateRedriveReport(NamedTuple):
     """
 
     letters: Mapping[DeadLetterId, tuple[str, ...]]
-    tables: Sequence[TableLateness]
+    tables: Sequence[LateDeadLetterSummary]
 
 
 async def find_late_dead_letters(
@@ -460,7 +476,9 @@ async def find_late_dead_letters(
     }
     edges = [e for e in topology.edges if e.kind is not EdgeKind.SENDS or e.start in forwarding]
     partitions = Counter(each.topic for each in known)
-    checker = _LateRedriveChecker(edges, sources, partitions, _read_watermarks(committed))
+    checker = _LateRedriveChecker(
+        edges, sources, partitions, _parse_committed_watermarks(committed)
+    )
     late = {
         each.place: checker.find_late_tables(
             each,
@@ -473,7 +491,10 @@ async def find_late_dead_letters(
     counts = Counter(name for names in late.values() for name in names)
     return LateRedriveReport(
         {dead_letter_id: names for dead_letter_id, names in late.items() if names},
-        [_describe_table_lateness(sources[name], count) for name, count in sorted(counts.items())],
+        [
+            _summarize_late_dead_letters(sources[name], count)
+            for name, count in sorted(counts.items())
+        ],
     )
 
 
@@ -492,17 +513,22 @@ def _get_event_time_ms(
     return None if run.untimed else run.event_times[0]
 
 
-def _describe_table_lateness(source: Any, count: int) -> TableLateness:
+def _summarize_late_dead_letters(source: Any, count: int) -> LateDeadLetterSummary:
     if isinstance(source, Timers):
-        return TableLateness(source.name, count, LateRecordOutcome.FIRES_AT_ONCE, None)
+        return LateDeadLetterSummary(source.name, count, LateRecordOutcome.FIRES_AT_ONCE, None)
     outcome = (
         LateRecordOutcome.ONLY_COUNTED if source.late is None else LateRecordOutcome.LATE_TOPIC
     )
-    return TableLateness(source.name, count, outcome, source.late)
+    return LateDeadLetterSummary(source.name, count, outcome, source.late)
 
 
-def _read_watermarks(committed: Mapping[Partition, OffsetAndMetadata]) -> dict[Partition, int]:
-    """Return the watermark of each partition whose commit marker has one."""
+def _parse_committed_watermarks(
+    committed: Mapping[Partition, OffsetAndMetadata],
+) -> dict[Partition, int]:
+    """Return each partition's watermark, parsed from its committed offset's metadata.
+
+    Partitions whose metadata has no watermark are omitted.
+    """
     watermarks: dict[Partition, int] = {}
     for partition, at in committed.items():
         marker, _ = try_parse_commit_marker(at.metadata)

@@ -7,10 +7,11 @@ receipt if and only if it was replayed. So a replay can be killed at any time an
 run concurrently, the later one fences the earlier one, and nothing is sent twice.
 
 A replayed record keeps its key, value, headers, partition and, unless overridden, its timestamp. It
-is appended after any records that arrived in the meantime. It gets two more headers: one identifies
-the dead letter, and the other names the application and the agents that failed, so that other
-consumers of the topic do not process it again. A third header carries the event time, if that was
-overridden or is so old that retention would delete the record before it is read.
+is appended after any records that arrived in the meantime. The record gets two more headers. The
+first header identifies the dead letter. The second header names the application and the agents that
+failed, so that other consumers of the topic do not process the record again. A third header is
+added for the event time in two cases: the event time was overridden, or it is so old that retention
+would delete the record unread.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ import orjson
 from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.adapter.faust_settings import resolve_replication_factor
 from onceflow.engine.clients.kafka_clients import transactional_id
-from onceflow.engine.clients.topic_creation import max_safe_age_ms
+from onceflow.engine.clients.topic_creation import max_safe_record_age_ms
 from onceflow.engine.clients.upgrade_role import find_role
 from onceflow.engine.execution.timestamp_propagation import (
     EventTimeHeader,
@@ -40,7 +41,7 @@ from onceflow.errors import ConfigError, DataAtRisk, TopologyError
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import read_to_end
-from onceflow.kafka.command_writer import CommandTxnWriter, OutgoingRecord
+from onceflow.kafka.command_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.limits import REPLAY_BYTES_MAX, REPLAY_DEAD_LETTERS_MAX
 from onceflow.operate.dlq.dead_letters import (
@@ -102,7 +103,7 @@ def plan_redrive(
     does not read. ``dlq`` provides the effects of resets and of other versions.
     """
 
-    def determine_status(dead_letter: DeadLetter) -> RedriveStatus:
+    def determine_redrive_status(dead_letter: DeadLetter) -> RedriveStatus:
         source = get_source_partition(dead_letter)
         if dead_letter.place in receipts:
             return RedriveStatus.REPLAYED
@@ -118,7 +119,7 @@ def plan_redrive(
             return RedriveStatus.RECORD_GONE
         return RedriveStatus.READY
 
-    return [PlannedRedrive(letter, determine_status(letter)) for letter in dead_letters]
+    return [PlannedRedrive(letter, determine_redrive_status(letter)) for letter in dead_letters]
 
 
 def _find_redrive_obstacle(
@@ -137,7 +138,7 @@ def _find_redrive_obstacle(
         # ``unread`` is known only for the version whose code is imported.
         is_imported = routing.get_recipient_version(dead_letter) == dlq.app_id
         if not is_imported or routing.owner != dlq.app_id:
-            is_read = routing.is_read_by_recipient(dead_letter, topic) and (
+            is_read = routing.is_topic_read_by_recipient(dead_letter, topic) and (
                 is_read or not is_imported
             )
     return None if is_read else RedriveStatus.NO_READER
@@ -163,7 +164,7 @@ async def fetch_max_record_ages_ms(
 ) -> dict[str, int | None]:
     """Return how old a replayed record's timestamp may be, for each source topic.
 
-    Retention could delete an older record before it is read; see `max_safe_age_ms`.
+    Retention could delete an older record before it is read; see `max_safe_record_age_ms`.
     """
     topics = _collect_source_topics(dead_letters)
     with closing(KafkaAdmin(config)) as admin:
@@ -171,13 +172,14 @@ async def fetch_max_record_ages_ms(
             found = await admin.fetch_topic_configs(topics)
         except ConfigError:  # Without the DescribeConfigs ACL, only the present time is safe.
             return dict.fromkeys(topics, 0)
-    return {name: max_safe_age_ms(settings) for name, settings in found.items()}
+    return {name: max_safe_record_age_ms(settings) for name, settings in found.items()}
 
 
 def recover_original_record(config: ClientConfig, dead_letter: DeadLetter) -> OutgoingRecord | None:
-    """Return the original record of a dead letter; None if it is deleted or its origin is unknown.
+    """Return the original record of a dead letter.
 
-    A record that was too large to copy is read from its original topic, which blocks.
+    Return None if the record's origin is unknown, or if the record no longer exists. A record that
+    was too large to copy to the DLQ is read from its original topic, with blocking I/O.
     """
     origin = dead_letter.origin
     if origin is None:
@@ -228,7 +230,9 @@ def redrive_dead_letters(
     time_ms: int | None = None,
     max_ages_ms: Mapping[str, int | None] | None = None,
 ) -> int:
-    """Replay dead letters that are ready, and return their number. Blocks.
+    """Replay dead letters that are ready, and return their number.
+
+    This call does blocking I/O.
 
     Records that another replay has sent since planning are skipped. ``time_ms`` replaces the event
     times of the records, and ``max_ages_ms`` is the result of `fetch_max_record_ages_ms`.
@@ -240,9 +244,9 @@ def redrive_dead_letters(
     """
     remaining, sent = dead_letters, 0
     owner = dlq.app_id if dlq.routing is None else dlq.routing.owner
-    with CommandTxnWriter(dlq.config, redrive_transactional_id(owner)) as writer:
+    with CliTransactionWriter(dlq.config, redrive_transactional_id(owner)) as writer:
         while remaining:
-            if not writer.holds_id:
+            if not writer.holds_transactional_id:
                 writer.take_over()
                 # The previous replay with this id may have committed more receipts.
                 receipts = dlq.read_receipts()
@@ -258,7 +262,9 @@ def redrive_dead_letters(
                     ]
                 )
             else:
-                _commit_unless_cutting_over(writer, dlq, dlq.shared_routing.family, copies, receipt)
+                _commit_redrive_unless_cutting_over(
+                    writer, dlq, dlq.shared_routing.family, copies, receipt
+                )
             sent += len(copies)
             remaining = remaining[len(batch) :]
             on_progress(sent, len(remaining))
@@ -270,8 +276,8 @@ def redrive_transactional_id(owner: str) -> str:
     return transactional_id(owner, "dead-letter-replay")
 
 
-def _commit_unless_cutting_over(
-    writer: CommandTxnWriter,
+def _commit_redrive_unless_cutting_over(
+    writer: CliTransactionWriter,
     dlq: DeadLetterQueue,
     family: AppVersionFamily,
     copies: Mapping[DeadLetterId, OutgoingRecord],
@@ -279,8 +285,9 @@ def _commit_unless_cutting_over(
 ) -> None:
     """Commit replayed records and their receipts, unless an upgrade's cutover has begun.
 
-    The role of the active version is checked after the records have reached their topics. A later
-    cutover therefore sees the records, and does not leave them behind in a repartition topic.
+    The function first delivers the records to their topics, and only then checks for a cutover. So
+    a cutover that begins after the check sees the records, and does not leave them unprocessed in a
+    repartition topic.
     """
 
     def deliver_and_yield_receipts() -> Iterator[OutgoingRecord]:
@@ -315,7 +322,10 @@ def _build_receipt_record(
 
 
 def take_next_transaction_batch(dead_letters: Sequence[DeadLetter]) -> Sequence[DeadLetter]:
-    """Return the leading dead letters that fit into one transaction, at least one."""
+    """Return as many dead letters from the start of the list as fit into one transaction.
+
+    The first dead letter is always included, whatever its size.
+    """
     sizes_bytes = list(
         accumulate(_estimate_record_bytes(each) for each in dead_letters[:REPLAY_DEAD_LETTERS_MAX])
     )

@@ -1,8 +1,9 @@
 """Converts records to and from the JSON of ``onceflow topic read -o json`` and ``kcat -J``.
 
-``key`` and ``value`` are JSON. If the original bytes cannot be derived from that JSON, as with
-plain text, they are also in ``key_text`` or ``value_text``, or in ``key_hex`` or ``value_hex`` if
-they are not UTF-8. So a printed line round-trips to the same record.
+``key`` and ``value`` are JSON. Sometimes the original bytes cannot be derived from that JSON, for
+example for plain text. The line then also has the exact bytes. UTF-8 bytes go into ``key_text`` or
+``value_text``. Other bytes go into ``key_hex`` or ``value_hex``. So a printed line round-trips to
+the same record.
 """
 
 from __future__ import annotations
@@ -79,8 +80,8 @@ def _format_key_or_value(
 ) -> tuple[Any, dict[str, str]]:
     """Convert a record's key or value to JSON.
 
-    The second result is an extra field with the exact bytes. It is empty if the bytes can be
-    derived from the JSON.
+    Return a pair: the JSON, and a dict with an extra field that holds the exact bytes. The dict is
+    empty if the bytes can be derived from the JSON.
     """
     if raw is None:
         return None, {}
@@ -130,7 +131,10 @@ class _OnceflowJsonLine(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class _KcatJsonLine(msgspec.Struct, forbid_unknown_fields=True):
-    """A line of ``kcat -J``. With ``-s avro``, a key or value with a schema id is JSON."""
+    """One line of the output of ``kcat -J``.
+
+    If kcat ran with ``-s avro``, keys and values that have a schema id are already decoded to JSON.
+    """
 
     topic: str
     partition: int

@@ -29,7 +29,7 @@ _NEXT_HEADER: Final = re.compile(r",(?=[\w.-]+:)")
 _DECODE_JSON_PREFIX: Final = json.JSONDecoder(parse_int=str).raw_decode
 
 
-class ColumnOptions(NamedTuple):
+class InputColumnOptions(NamedTuple):
     """Command-line options that describe the columns of input lines.
 
     Fields:
@@ -53,9 +53,12 @@ class LineColumns(NamedTuple):
 
 
 class ConsoleLineSplitter:
-    """Splits input lines into columns for one topic. ``is_json`` says that its values are JSON."""
+    """Splits the input lines for one topic into the fields of a record.
 
-    def __init__(self, options: ColumnOptions, *, is_json: bool) -> None:
+    ``is_json`` says whether the topic's values are JSON.
+    """
+
+    def __init__(self, options: InputColumnOptions, *, is_json: bool) -> None:
         self._options = options
         self._is_json = is_json
         self._has_headers = options.has_headers
@@ -157,7 +160,7 @@ class ConsoleLineSplitter:
             )
 
     def _looks_like_whole_value(self, text: str) -> bool:
-        """Return whether ``text`` is probably a complete value rather than the tail of one."""
+        """Return whether ``text`` is probably a complete record value, not just its end."""
         is_likely = self._is_json or text.startswith(("{", "["))
         return text in self._nulls or (is_likely and is_json_text(text))
 

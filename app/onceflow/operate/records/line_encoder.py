@@ -18,7 +18,11 @@ from onceflow.engine.serde.topic_codecs import TopicCodecs, build_value_decoder
 from onceflow.errors import OnceflowError
 from onceflow.kafka.records import Headers
 from onceflow.operate.records.json_records import ParsedJsonRecord, parse_json_record_line
-from onceflow.operate.records.line_columns import ColumnOptions, ConsoleLineSplitter, is_json_text
+from onceflow.operate.records.line_columns import (
+    ConsoleLineSplitter,
+    InputColumnOptions,
+    is_json_text,
+)
 from onceflow.operate.records.line_parser import (
     InputLine,
     KeyTimeExtractor,
@@ -32,8 +36,8 @@ _KEY_BEFORE_JSON: Final = re.compile(r"""[^{\["]*?([\t:;|,]) *[{\[]""")
 class LineFormat(NamedTuple):
     """Describes how to turn a line of input into a record.
 
-    ``fields`` extracts the key and timestamp from a JSON line. `ColumnOptions` describes the other
-    attributes.
+    ``fields`` extracts the key and timestamp from a JSON line. `InputColumnOptions` describes the
+    other attributes.
     """
 
     fields: KeyTimeExtractor
@@ -42,7 +46,7 @@ class LineFormat(NamedTuple):
     has_headers: bool | None = None
 
 
-class LineRecord(NamedTuple):
+class EncodedLineRecord(NamedTuple):
     """A record encoded from an input line. A ``time_s`` of None means the current time."""
 
     key: bytes | None
@@ -66,13 +70,15 @@ class LineToRecordEncoder:
             is_text = schema.value_type in (str, bytes) and not schema.value_serializer
             serializer = schema.value_serializer or app.serializers.value_serializer
             self._is_json = not is_text and is_json_serializer(serializer)
-        options = ColumnOptions(line_format.separator, line_format.null, line_format.has_headers)
+        options = InputColumnOptions(
+            line_format.separator, line_format.null, line_format.has_headers
+        )
         schemas = None if self._codecs is None else self._codecs.schemas
         self._key_schema = None if schemas is None else schemas.keys
         has_schema = schemas is not None and schemas.values is not None
         self._columns = ConsoleLineSplitter(options, is_json=self._is_json or has_schema)
 
-    async def encode_line(self, line: InputLine) -> LineRecord:
+    async def encode_line(self, line: InputLine) -> EncodedLineRecord:
         """Encode one input line as a record."""
         printed = parse_json_record_line(line.text)
         if printed is not None:
@@ -90,11 +96,11 @@ class LineToRecordEncoder:
             key = await self._encode_key(line, field)
             time_s = time_s if field_time_s is None else field_time_s
         value = None if text is None else await self._encode_value(line, text)
-        return LineRecord(key, value, time_s, headers)
+        return EncodedLineRecord(key, value, time_s, headers)
 
     async def _encode_printed_record(
         self, line: InputLine, printed: ParsedJsonRecord
-    ) -> LineRecord:
+    ) -> EncodedLineRecord:
         """Encode a record that ``topic read -o json`` or ``kcat -J`` has printed."""
         if printed.error is not None:
             why = f"lacks a key or value that kcat could not decode ({printed.error})"
@@ -107,7 +113,7 @@ class LineToRecordEncoder:
         )
         if value is not None and not printed.is_written:
             value = await self._encode_value(line, value.decode())
-        return LineRecord(key, value, printed.time_s, printed.headers)
+        return EncodedLineRecord(key, value, printed.time_s, printed.headers)
 
     async def _encode_printed_key(
         self, line: InputLine, key: bytes | None, json: bytes | None
@@ -122,7 +128,10 @@ class LineToRecordEncoder:
         return await self._encode_with_schema(line, self._key_schema, partial(read_json, json))
 
     def _check_no_text_before_json(self, line: InputLine) -> None:
-        """Reject a line with a key before its JSON, as the key would become part of the value."""
+        """Reject an input line that has text, such as a key, before its JSON value.
+
+        The text would otherwise become part of the record's value.
+        """
         before = _KEY_BEFORE_JSON.match(line.text) if self._is_json else None
         if before is not None:
             raise build_line_error(
@@ -135,7 +144,7 @@ class LineToRecordEncoder:
     async def _encode_key(self, line: InputLine, key: Any) -> bytes | None:
         codecs = self._codecs
         if codecs is None:
-            return encode_line_key(_identity, key)
+            return encode_line_key(_return_key_unchanged, key)
         if key is None or self._key_schema is None:
             return encode_line_key(codecs.encode_key, key)
         return await self._encode_with_schema(line, self._key_schema, lambda: key)
@@ -163,5 +172,5 @@ class LineToRecordEncoder:
             raise build_line_error(line, why, "Use the fields and types of the schema") from error
 
 
-def _identity(key: Any) -> Any:
+def _return_key_unchanged(key: Any) -> Any:
     return key

@@ -52,10 +52,10 @@ class InputLine(NamedTuple):
 
 
 def read_line_batches(source: RawIOBase, name: str) -> Iterator[list[InputLine]]:
-    """Yield the lines of a source; lines that arrive together are in one list. Blocks.
+    """Read lines from ``source``, and yield the lines that arrived together as one list.
 
-    The source is unbuffered, so that a read returns the bytes that have arrived. ``name``
-    identifies it in error messages.
+    ``source`` must be unbuffered, so that a read returns as soon as bytes have arrived. ``name``
+    identifies the source in error messages. This call does blocking I/O.
     """
     chunk, encoding = _detect_encoding(source)
     decoder = codecs.getincrementaldecoder(encoding)(_ERROR_HANDLER_NAME)
@@ -125,21 +125,21 @@ async def stream_line_batches(
     loop = asyncio.get_running_loop()
     arrived: asyncio.Queue[list[InputLine] | ConfigError | OSError | None] = asyncio.Queue(1)
 
-    def post(each: list[InputLine] | ConfigError | OSError | None) -> None:
+    def put_in_event_loop_queue(each: list[InputLine] | ConfigError | OSError | None) -> None:
         asyncio.run_coroutine_threadsafe(arrived.put(each), loop).result()
 
-    def read() -> None:
+    def read_lines_in_thread() -> None:
         try:
             with source:
                 for lines in read_line_batches(source, name):
-                    post(lines)
+                    put_in_event_loop_queue(lines)
         except (ConfigError, OSError) as error:
-            post(error)
+            put_in_event_loop_queue(error)
         else:
-            post(None)
+            put_in_event_loop_queue(None)
 
     # A non-daemon thread would keep the process alive while it waits for input.
-    threading.Thread(target=read, name="onceflow-lines", daemon=True).start()
+    threading.Thread(target=read_lines_in_thread, name="onceflow-lines", daemon=True).start()
     while (lines := await arrived.get()) is not None:
         if isinstance(lines, Exception):
             raise lines

@@ -21,7 +21,7 @@ from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import LOG_END, ChangelogReader, poll_until_end
 from onceflow.kafka.errors import ProducerFull
-from onceflow.kafka.idempotent_producer import PlainProducer
+from onceflow.kafka.idempotent_producer import NonTransactionalProducer
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import FLUSH_S_MAX
 from onceflow.operate.records.line_encoder import LineFormat, LineToRecordEncoder
@@ -37,8 +37,9 @@ async def resolve_start_offsets(
 ) -> dict[Partition, int]:
     """Return the offset at which reading begins in each partition of a topic.
 
-    ``number`` is the only partition to read, None for all. ``offset`` may be ``LOG_START`` or
-    ``LOG_END``; with ``time_ms``, reading begins at the first record at or after that time instead.
+    ``number`` selects one partition; None selects all partitions. ``offset`` is the start offset,
+    and may be ``LOG_START`` or ``LOG_END``. If ``time_ms`` is given, ``offset`` is ignored, and
+    reading begins at the first record at or after that time.
     """
     with closing(KafkaAdmin(target.config)) as admin:
         partitions = sorted(each for each in await admin.list_partitions() if each.topic == topic)
@@ -83,7 +84,9 @@ def _get_declared_topics(target: CommandTarget) -> Mapping[str, Any]:
 def read_committed_topic_records(
     target: CommandTarget, start: Mapping[Partition, int], *, is_followed: bool
 ) -> Iterator[list[RecordRun]]:
-    """Yield committed records up to the current end, or indefinitely if ``is_followed``. Blocks.
+    """Yield committed records up to the current end, or indefinitely if ``is_followed``.
+
+    This call does blocking I/O.
 
     Raises:
         LogSilent: no record came for ``LOG_IDLE_TIMEOUT_S`` although some are left.
@@ -100,17 +103,20 @@ async def send_lines_as_records(
     count_sent: Callable[[int], None],
     warn: Callable[[str], None],
 ) -> None:
-    """Send lines as records, and call ``count_sent`` with the running total after each batch.
+    """Send each input line to a topic as a record.
 
-    If the target has an application, a missing topic that it declares is created, and its
-    serializers encode the keys and any values that have a schema. Otherwise, keys are sent as text.
+    After each batch, ``count_sent`` receives the number of records sent so far.
+
+    If the command names an application, the application's serializers encode the keys, and the
+    values that have a schema. A missing topic is created if the application declares it. Without an
+    application, keys are sent as text.
     """
     await _ensure_topic(target, topic)
     encoder = LineToRecordEncoder(target.app, topic, line_format)
     if target.app is not None:
         await find_declared_topic(target.app, topic).resolve_key_quoting()
     check_age = _create_old_timestamp_warner(topic, await _fetch_retention_ms(target, topic), warn)
-    producer = PlainProducer(target.config)
+    producer = NonTransactionalProducer(target.config)
     count = 0
     try:
         async for lines in line_batches:
@@ -162,7 +168,9 @@ def _create_old_timestamp_warner(
     return warn_if_old
 
 
-async def _send_with_backpressure(producer: PlainProducer, *record: Any) -> asyncio.Future[Any]:
+async def _send_with_backpressure(
+    producer: NonTransactionalProducer, *record: Any
+) -> asyncio.Future[Any]:
     """Send a record, flushing first if the producer's queue is full."""
     try:
         return producer.send(*record)

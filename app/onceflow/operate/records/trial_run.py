@@ -25,7 +25,7 @@ from onceflow.operate.state.table_reader import (
     ChangelogBatch,
     StateRow,
     TableChangelogSource,
-    materialize_rows,
+    materialize_entries_from_changelog,
 )
 from onceflow.testing import TopologyDriver
 from onceflow.testing.memory_clients import PendingRecord, Record
@@ -40,7 +40,7 @@ The results of these lines therefore appear in the order of the input.
 """
 
 
-class SentRecord(NamedTuple):
+class DecodedOutputRecord(NamedTuple):
     """A record that the application has sent, decoded as JSON or text if possible."""
 
     topic: str
@@ -49,7 +49,7 @@ class SentRecord(NamedTuple):
     timestamp_ms: int
 
 
-class FailedRecord(NamedTuple):
+class DecodedDeadLetter(NamedTuple):
     """A record that the application dead-lettered.
 
     Fields:
@@ -63,18 +63,22 @@ class FailedRecord(NamedTuple):
 
 def decode_produced_record(
     topic: str, record: PendingRecord | Record, dead_letters: str
-) -> SentRecord | FailedRecord:
-    """Decode a record that the application produced into a `SentRecord` or a `FailedRecord`."""
+) -> DecodedOutputRecord | DecodedDeadLetter:
+    """Decode a record that the application produced into a `DecodedOutputRecord` or a
+    `DecodedDeadLetter`.
+    """
     value = decode_for_display(record.value, is_json=True)
     if topic == dead_letters:
         headers, _ = split_dead_letter_headers(record.headers or [])
-        return FailedRecord(
+        return DecodedDeadLetter(
             headers[TOPIC], value, strip_library_frames(headers.get(STACK, headers[ERROR]))
         )
     at_ms = (
         record.timestamp_ms or 0 if isinstance(record, PendingRecord) else record.timestamp * 1000
     )
-    return SentRecord(topic, decode_for_display(record.key, is_json=True), value, round(at_ms))
+    return DecodedOutputRecord(
+        topic, decode_for_display(record.key, is_json=True), value, round(at_ms)
+    )
 
 
 class InMemoryAppRun:
@@ -138,7 +142,7 @@ class InMemoryAppRun:
         """Advance time at the end of the input, to close open windows and fire pending timers."""
         await self._driver.finish()
 
-    def take_new_results(self) -> Iterator[SentRecord | FailedRecord]:
+    def take_new_results(self) -> Iterator[DecodedOutputRecord | DecodedDeadLetter]:
         """Yield the records that were sent or dead-lettered since the last call, in order."""
         dead_letters = get_runtime(self._app).context.dead_letter_topic
         arrived = self._driver.arrived(self._seen)
@@ -148,7 +152,10 @@ class InMemoryAppRun:
                 yield decode_produced_record(topic, record, dead_letters)
 
     def read_tables(self, limit: int) -> Iterator[tuple[str, list[StateRow]]]:
-        """Yield each table's name and up to ``limit`` entries per partition, except for joins."""
+        """Yield each table's name and its entries, at most ``limit`` per partition.
+
+        The internal tables of joins are skipped.
+        """
         runtime = get_runtime(self._app)
         join_tables = {part for join in runtime.context.joins for part in join.parts}
         for source in runtime.state_registry.list_state_sources():
@@ -162,6 +169,6 @@ class InMemoryAppRun:
             )
             rows: list[StateRow] = []
             for number, each in sorted(changes.items()):
-                rows += materialize_rows(state_source, number, each, limit)
+                rows += materialize_entries_from_changelog(state_source, number, each, limit)
             if rows:
                 yield source.name, rows

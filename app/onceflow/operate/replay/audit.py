@@ -1,4 +1,7 @@
-"""Audits tables: an earlier state plus the input since then must reproduce the current state."""
+"""Audits tables by recomputing them from an earlier state and the input since then.
+
+The recomputed state must equal the stored state.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from onceflow.operate.replay.state_comparison import (
     EntryDifference,
     compare_replayed_tables,
     decode_changed_entries,
-    find_misplaced_duplicates,
+    find_duplicates_in_wrong_partition,
 )
 from onceflow.operate.replay.state_history import StateHistory
 
@@ -96,7 +99,7 @@ async def run_state_audit(
         )
         differences = (
             *compared.differences,
-            *await asyncio.to_thread(list, find_misplaced_duplicates(app, replay)),
+            *await asyncio.to_thread(list, find_duplicates_in_wrong_partition(app, replay)),
         )
         uncertain = _find_tables_with_compacted_input(app, replay) | compared.unfinished
         unsteady = tuple(sorted({each.table for each in differences} & uncertain))
@@ -111,5 +114,5 @@ def _find_tables_with_compacted_input(app: Any, replay: ReplayRunner) -> set[str
     return {
         each.name
         for each in runtime.state_registry.list_state_sources()
-        if runtime.graph.get_feeding_topics(each) & lossy
+        if runtime.graph.get_topics_that_update_table(each) & lossy
     }

@@ -14,15 +14,15 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, cast
 
-from onceflow.decisions.commit.marker import CommitMarker, ReleaseState
+from onceflow.decisions.commit.marker import CommitMarker, PartitionReleaseState
 from onceflow.engine.clients.context import offset_backup_topic_name
 from onceflow.errors import ConfigError
-from onceflow.ids import CommitEpoch, Partition, new_incarnation
+from onceflow.ids import CommitEpoch, Partition, new_worker_instance_id
 from onceflow.kafka.changelog_reader import (
     LOG_START,
     ChangelogReader,
     LogReadStalled,
-    truncate_runs,
+    drop_records_from_offset,
 )
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.offsets import OffsetAndMetadata
@@ -32,8 +32,8 @@ from onceflow.operate.state.table_reader import fold_changelog_to_rows
 from onceflow.testing.memory_clients import MemoryLog, MemoryReader, PendingRecord
 
 if TYPE_CHECKING:
-    from onceflow.decisions.replay_checkpoints import ReplayStart
-    from onceflow.state.restore import KeyLayout
+    from onceflow.decisions.replay_checkpoints import ReplayStartPosition
+    from onceflow.state.restore import StoreKeyLayout
 
 _IDLE_S = 0.01
 
@@ -54,7 +54,10 @@ class RecordedInputReader:
             )
 
     def read_up_to_offset(self, partition: Partition, until: int) -> list[RecordRun]:
-        """Return the committed records between the previous call and offset ``until``. Blocks."""
+        """Return a partition's committed records up to, but excluding, offset ``until``.
+
+        Each call continues where the previous call stopped. This call does blocking I/O.
+        """
         waiting, last_record_s = self._waiting[partition], time.monotonic()
         end = min(until, self._reader.high_watermarks[partition])
         while self._reader.position(partition) < end and not (
@@ -69,7 +72,7 @@ class RecordedInputReader:
                     f"{LOG_IDLE_TIMEOUT_S:.0f} s, although offset {end} has not been reached. "
                     "Nothing was changed. Check that the brokers are available."
                 )
-        taken = truncate_runs(waiting, until)
+        taken = drop_records_from_offset(waiting, until)
         self._waiting[partition] = [
             rest for run in waiting if (rest := _slice_from_offset(run, until)) is not None
         ]
@@ -83,11 +86,11 @@ class RecordedInputReader:
 def _slice_from_offset(run: RecordRun, offset: int) -> RecordRun | None:
     """Return the polled records at or after an offset, or None if there are none."""
     first = bisect_left(run.offsets, offset)
-    return slice_recorded_run(run, first, len(run)) if first < len(run) else None
+    return slice_polled_records(run, first, len(run)) if first < len(run) else None
 
 
-def slice_recorded_run(run: RecordRun, first: int, end: int) -> RecordRun:
-    """Return a copy of the polled records from index ``first`` up to, excluding, ``end``."""
+def slice_polled_records(run: RecordRun, first: int, end: int) -> RecordRun:
+    """Return a copy of the polled records in the index range ``[first:end]``."""
     return RecordRun(
         run.partition,
         run.offsets[first:end],
@@ -117,13 +120,16 @@ class BoundedChangelogReader:
         }
 
     def poll(self, max_records: int, timeout_s: float) -> list[RecordRun]:
-        """Return the next records, or sleep briefly and return none if the end is reached."""
+        """Return the next changelog records.
+
+        At the end of the changelogs, sleep briefly and return an empty list.
+        """
         if not self.count_remaining():
             time.sleep(min(timeout_s, _IDLE_S))
             return []
         runs: list[RecordRun] = []
         for run in self._reader.poll(max_records, timeout_s):
-            runs += truncate_runs([run], self.high_watermarks[run.partition])
+            runs += drop_records_from_offset([run], self.high_watermarks[run.partition])
         self._positions = {
             each: max(at, self._reader.position(each)) for each, at in self._positions.items()
         }
@@ -150,7 +156,7 @@ class ReplayLog(MemoryLog):
         changed: the changed table entries, by changelog partition and store key.
     """
 
-    def __init__(self, config: ClientConfig, tables: Mapping[str, KeyLayout]) -> None:
+    def __init__(self, config: ClientConfig, tables: Mapping[str, StoreKeyLayout]) -> None:
         """Create a log without topics. ``tables`` maps each changelog topic to its key layout."""
         super().__init__()
         self.sent: list[PendingRecord] = []
@@ -167,7 +173,7 @@ class ReplayLog(MemoryLog):
 
     def set_replay_start(
         self,
-        start: ReplayStart,
+        start: ReplayStartPosition,
         changelog_ends: Mapping[Partition, int],
         recomputed_topics: frozenset[str],
     ) -> None:
@@ -187,7 +193,7 @@ class ReplayLog(MemoryLog):
         )
         self._ends = {p: at for p, at in start.offsets.items() if p.topic not in recomputed_topics}
         marker = CommitMarker(
-            new_incarnation(), CommitEpoch(1), released=ReleaseState.RELEASED
+            new_worker_instance_id(), CommitEpoch(1), released=PartitionReleaseState.RELEASED
         ).encode()
         self._offsets.update({p: OffsetAndMetadata(at, marker) for p, at in start.offsets.items()})
 
@@ -208,7 +214,10 @@ class ReplayLog(MemoryLog):
         self.on_change()
 
     def partitions(self, topic: str) -> list[Partition]:
-        """Return the partitions of a topic; for an input topic, only those that are replayed."""
+        """Return the partitions of a topic.
+
+        For an input topic, return only the partitions that are being replayed.
+        """
         found = super().partitions(topic)
         return [each for each in found if topic not in self._input_topics or each in self._owned]
 
@@ -223,13 +232,16 @@ class ReplayLog(MemoryLog):
     def read(
         self, partition: Partition, offset: int, records_max: int, fetch: int
     ) -> RecordRun | None:
-        """Return the records from an offset on as a run, or None if there are none."""
+        """Return consecutive records of a partition, starting at ``offset``.
+
+        Return None if there are no such records.
+        """
         if partition not in self._ends:
             return super().read(partition, offset, records_max, fetch)
         for run in self._recorded.get(partition, ()):
             first = bisect_left(run.offsets, offset)
             if first < len(run):
-                found = slice_recorded_run(run, first, min(len(run), first + records_max))
+                found = slice_polled_records(run, first, min(len(run), first + records_max))
                 found.fetch = fetch
                 return found
         return None

@@ -1,12 +1,13 @@
-"""Re-runs an application on past input, against the tables of that time.
+"""Re-runs an application on past input, with the table contents of that time.
 
-The real engine runs in this process, on a log with the recorded records (`log_view`), so a debugger
-works and nothing outside the process changes. Epochs end at the original offsets and with the
-original watermarks, so the same records are late and the same windows close.
+The real engine runs in this process, on an in-memory log of the recorded records (`log_view`). So a
+debugger works, and nothing outside the process changes. Each commit epoch ends at the original
+offsets and with the original watermarks. The same records are therefore late, and the same windows
+close.
 
-Topics between agents also supply their recorded records, so that each task is replayed exactly.
-Only a *whole* replay recomputes them, because changed code may send different records. Records
-that were originally dead-lettered are skipped.
+By default, the topics between agents are also read from the recorded records, so that each task is
+replayed exactly. A *whole* replay recomputes these topics instead, because changed code may send
+different records. Records that were originally dead-lettered are skipped.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from types import TracebackType
 from typing import Any, Final, NamedTuple, Self
 
 from onceflow.decisions.replay_checkpoints import (
-    ReplayStart,
+    ReplayStartPosition,
     ReplayStep,
     find_checkpoint_gap_range,
     find_replay_start,
@@ -41,8 +42,12 @@ from onceflow.kafka.partitioner import partition_for
 from onceflow.kafka.records import RecordRun
 from onceflow.observe.health import TaskState
 from onceflow.operate.dlq.dead_letters import parse_dead_letters
-from onceflow.operate.records.trial_run import FailedRecord, SentRecord, decode_produced_record
-from onceflow.operate.replay.log_view import RecordedInputReader, ReplayLog, slice_recorded_run
+from onceflow.operate.records.trial_run import (
+    DecodedDeadLetter,
+    DecodedOutputRecord,
+    decode_produced_record,
+)
+from onceflow.operate.replay.log_view import RecordedInputReader, ReplayLog, slice_polled_records
 from onceflow.operate.replay.state_history import StateHistory
 from onceflow.safe_text import format_timestamp
 from onceflow.settings import SilentCalls
@@ -58,7 +63,7 @@ _CLOCK_SKEW_MAX_MS: Final = 60_000
 """The assumed maximum clock skew between machines."""
 
 
-class ProcessedRecord(NamedTuple):
+class ReplayedInputRecord(NamedTuple):
     """An input record that the replay has processed, decoded for display."""
 
     topic: str
@@ -69,7 +74,7 @@ class ProcessedRecord(NamedTuple):
     timestamp_ms: int
 
 
-ReplayResult = ProcessedRecord | SentRecord | FailedRecord
+ReplayResult = ReplayedInputRecord | DecodedOutputRecord | DecodedDeadLetter
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +105,7 @@ class _ReplayTopologyDriver(TopologyDriver):
         self._log = self._replay_log = log
         self._error: ConfigError | None = None
 
-    def fail_with(self, error: ConfigError) -> None:
+    def abort_replay_with_error(self, error: ConfigError) -> None:
         """Make the current call and all later ones raise ``error``. Nothing more is committed."""
         self._error = self._error or error
         self._on_worker_exit(error, error.exit_code)
@@ -111,18 +116,19 @@ class _ReplayTopologyDriver(TopologyDriver):
         super()._raise_if_failed()
 
     async def watch_for_stall(self, timeout_s: float) -> None:
-        """Fail the replay if agents stall for ``timeout_s`` while background tasks are disabled.
+        """Fail the replay if the agents make no progress for ``timeout_s``.
 
-        The timeout is measured by counting checks, so time spent paused in a debugger does not
-        count.
+        This applies only if the application has background tasks. A replay does not run these
+        tasks, so an agent could wait for them forever. The timeout is measured by counting checks,
+        so time spent paused in a debugger does not count.
         """
         runtime, checks, before = self._runtime, 0, None
         while checks * _STALL_CHECK_INTERVAL_S < timeout_s or not runtime.background.skipped:
             await asyncio.sleep(_STALL_CHECK_INTERVAL_S)
-            progress = self._snapshot_positions(), runtime.inbox.machine.commit_epoch
+            progress = self._get_agent_read_positions(), runtime.inbox.machine.commit_epoch
             checks = checks + 1 if progress == before and self._is_waiting_for_agents() else 0
             before = progress
-        self.fail_with(
+        self.abort_replay_with_error(
             ConfigError(
                 f"The replay made no progress for {timeout_s:g} s. An agent may be waiting for one "
                 "of these tasks, which do not run in a replay or an audit: "
@@ -148,13 +154,13 @@ class _ReplayTopologyDriver(TopologyDriver):
         )
 
     async def process(self, runs: Sequence[RecordRun]) -> None:
-        """Process records as a part of the open epoch."""
+        """Feed input records to the application, without ending the current commit epoch."""
         self._replay_log.add_recorded_input(runs)
         await self._wait_for_processing()
 
     async def commit(self) -> None:
         """End the epoch, and process the records that it has produced."""
-        await self._end_epoch()
+        await self._commit_current_epoch()
         if not self._is_all_input_committed():
             await self.settle()
 
@@ -194,7 +200,7 @@ class ReplayRunner:
         self._feeds = frozenset(chain.from_iterable(watermarks))
         self._recorded: RecordedInputReader
 
-    def _select_partitions_of_key(self, start: ReplayStart) -> ReplayStart:
+    def _select_partitions_of_key(self, start: ReplayStartPosition) -> ReplayStartPosition:
         """Return ``start`` without the partitions that cannot contain the requested key."""
         if not self._key_encodings:
             return start
@@ -204,11 +210,11 @@ class ReplayRunner:
             for name, (_, n) in checkpoint.topics.items()
         }
 
-        def has_key(partition: Partition) -> bool:
+        def can_hold_requested_key(partition: Partition) -> bool:
             numbers = {partition_for(each, counts[partition.topic]) for each in self._key_encodings}
             return partition.number in numbers
 
-        offsets = {p: at for p, at in start.offsets.items() if has_key(p)}
+        offsets = {p: at for p, at in start.offsets.items() if can_hold_requested_key(p)}
         tasks = {(counts[p.topic], p.number) for p in offsets}
         tables = {
             p: at
@@ -230,7 +236,10 @@ class ReplayRunner:
         runtime.context.settings = runtime.context.settings.model_copy(
             update={"retries_max": 0, "record_bound_s": _DEBUGGER_TIMEOUT_S, "silent_calls": calls}
         )
-        runtime.call_guard.is_replay, runtime.call_guard.stop = True, self._driver.fail_with
+        runtime.call_guard.is_replay, runtime.call_guard.stop = (
+            True,
+            self._driver.abort_replay_with_error,
+        )
         runtime.context.upgrade.left_out = await asyncio.to_thread(self._find_dead_lettered_records)
         runtime.tasks.watermarks.recorded = self._get_recorded_watermark_ms
         self.log.ahead_ms = self._request.from_ms
@@ -364,13 +373,16 @@ class ReplayRunner:
             )
 
     async def run_epochs(self) -> AsyncIterator[tuple[int, list[ReplayResult]]]:
-        """Process the records, and yield the original commit time and the results of each epoch."""
+        """Replay the input, one commit epoch (Kafka transaction) at a time.
+
+        For each epoch, yield its original commit time and its results.
+        """
         await self._driver.commit()  # adopts the event time of the start
         for step in plan_replay_steps(self._history.notes, self.start, self._request.until_ms):
             self.log.drop_buffered_input()
             self.log.ahead_ms = max(self.log.ahead_ms, step.at_ms)
             results: list[ReplayResult] = []
-            for runs, key_record in self._split_step_by_key(step):
+            for runs, key_record in self._iter_commit_input_split_by_key(step):
                 if key_record is not None:  # process it alone, to attribute its output
                     await self._driver.commit()
                     results += self._take_new_results()
@@ -383,9 +395,9 @@ class ReplayRunner:
             results += self._take_new_results()
             yield step.at_ms, results if step.at_ms >= self._request.from_ms else []
 
-    def _split_step_by_key(
+    def _iter_commit_input_split_by_key(
         self, step: ReplayStep
-    ) -> Iterator[tuple[list[RecordRun], ProcessedRecord | None]]:
+    ) -> Iterator[tuple[list[RecordRun], ReplayedInputRecord | None]]:
         """Yield the input records of one replayed commit, topic by topic.
 
         Each record with the requested key is yielded alone, so that its output can be attributed to
@@ -405,16 +417,18 @@ class ReplayRunner:
                 first = 0
                 for index in [i for i, key in enumerate(run.keys) if key in self._key_encodings]:
                     if first < index:
-                        yield [slice_recorded_run(run, first, index)], None
+                        yield [slice_polled_records(run, first, index)], None
                     yield (
-                        [slice_recorded_run(run, index, index + 1)],
+                        [slice_polled_records(run, index, index + 1)],
                         _describe_processed_record(run, index),
                     )
                     first = index + 1
                 if first < len(run):
-                    yield [slice_recorded_run(run, first, len(run))], None
+                    yield [slice_polled_records(run, first, len(run))], None
 
-    def _take_new_results(self, *, is_of_key: bool = False) -> list[SentRecord | FailedRecord]:
+    def _take_new_results(
+        self, *, is_of_key: bool = False
+    ) -> list[DecodedOutputRecord | DecodedDeadLetter]:
         """Return the output records that were sent since the last call.
 
         If the replay is restricted to a key, only the records for that key are returned.
@@ -434,18 +448,22 @@ class ReplayRunner:
         ]
 
 
-def _describe_processed_record(run: RecordRun, index: int) -> ProcessedRecord:
+def _describe_processed_record(run: RecordRun, index: int) -> ReplayedInputRecord:
     key, value = (
         decode_for_display(run.keys[index], is_json=True),
         decode_for_display(run.values[index], is_json=True),
     )
-    return ProcessedRecord(
+    return ReplayedInputRecord(
         run.topic, run.number, run.offsets[index], key, value, run.event_times[index]
     )
 
 
 def _matches_requested_key(key: bytes | None, encodings: frozenset[bytes] | set[bytes]) -> bool:
-    """Return whether ``key`` is one of ``encodings``, alone or combined with a window."""
+    """Return whether a serialized key is the key that the user selected for the replay.
+
+    ``encodings`` has the possible serializations of the selected key. A windowed key also matches
+    if it contains one of these serializations.
+    """
     return key is not None and (
         key in encodings or any(key.startswith(b"[" + f + b",") for f in encodings)
     )

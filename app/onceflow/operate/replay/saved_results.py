@@ -17,8 +17,8 @@ import orjson
 
 from onceflow.columns.json_parsing import encode_plain_json
 from onceflow.errors import ConfigError
-from onceflow.operate.records.trial_run import FailedRecord, SentRecord
-from onceflow.operate.replay.runner import ProcessedRecord
+from onceflow.operate.records.trial_run import DecodedDeadLetter, DecodedOutputRecord
+from onceflow.operate.replay.runner import ReplayedInputRecord
 from onceflow.operate.replay.state_comparison import ChangedEntry
 
 
@@ -39,7 +39,9 @@ class SavedReplayHeader(NamedTuple):
     unsteady: tuple[str, ...] = ()
 
 
-def encode_result_line(result: SentRecord | FailedRecord | ProcessedRecord | ChangedEntry) -> bytes:
+def encode_result_line(
+    result: DecodedOutputRecord | DecodedDeadLetter | ReplayedInputRecord | ChangedEntry,
+) -> bytes:
     """Encode a replay result as a JSON line, without its timestamp."""
     document = result._asdict()
     document.pop("timestamp_ms", None)
@@ -78,7 +80,7 @@ def read_saved_header(path: Path) -> SavedReplayHeader:
         ) from error
 
 
-class ResultChange(NamedTuple):
+class ReplayResultDifference(NamedTuple):
     """A result that appears in only one of two compared replays."""
 
     name: str
@@ -88,7 +90,7 @@ class ResultChange(NamedTuple):
 
 def diff_saved_results(
     before: Path, after: Path, excluded: Collection[str] = ()
-) -> Iterator[ResultChange]:
+) -> Iterator[ReplayResultDifference]:
     """Yield the results that appear in only one file, skipping ``excluded`` topics and tables."""
     counts = Counter[bytes]()
     for path, sign in ((before, -1), (after, 1)):
@@ -105,7 +107,7 @@ def diff_saved_results(
                 result = orjson.loads(line)
                 name = result.get("table") or result["topic"]
                 if name not in excluded:
-                    yield ResultChange(name, sign > 0, result)
+                    yield ReplayResultDifference(name, sign > 0, result)
 
 
 def _read_result_lines(path: Path) -> Iterator[bytes]:

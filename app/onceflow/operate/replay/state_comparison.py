@@ -6,11 +6,11 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Any, NamedTuple
 
-from onceflow.decisions.rescale import KeyPlacementCheck
+from onceflow.decisions.rescale import KeyPartitioningChecker
 from onceflow.engine.event_time.close_delay import get_window_timing
-from onceflow.engine.runtime.runtime import Runtime, get_runtime
+from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.serde.typed_json import count_state_hints
-from onceflow.engine.stores.expiry import TimeSource
+from onceflow.engine.stores.expiry import ExpiryTimeSource
 from onceflow.engine.stores.stored_table import StoredTable
 from onceflow.engine.tables.row_layouts import RowDecoder, WindowBounds, create_row_decoder
 from onceflow.engine.tables.timers import Timers
@@ -21,12 +21,12 @@ from onceflow.kafka.partitioner import partitions_for
 from onceflow.operate.replay.runner import ReplayRunner
 from onceflow.operate.state.table_entries import (
     decode_entry_value,
-    extract_entries,
-    is_entry_due,
+    extract_comparable_entries,
+    is_entry_window_expired,
     is_internal_row,
 )
 from onceflow.operate.state.table_reader import fold_changelog_to_rows
-from onceflow.state.restore import KeyLayout
+from onceflow.state.restore import StoreKeyLayout
 
 RowsByKey = Mapping[bytes, bytes | None]
 """Serialized rows by store key; None stands for a deleted row."""
@@ -87,12 +87,12 @@ def _decode_row(
     ]
 
 
-class TableComparison(NamedTuple):
+class TableComparisonResult(NamedTuple):
     """The result of comparing the tables at the end of a replay.
 
     Attributes:
-        unfinished: the tables that may be written by a due callback that the workers had not yet
-            run.
+        unfinished: the tables that an overdue window or timer callback may write. The workers had
+            not yet run the callback.
     """
 
     differences: list[EntryDifference]
@@ -101,11 +101,12 @@ class TableComparison(NamedTuple):
 
 def compare_replayed_tables(
     app: Any, replay: ReplayRunner, ends: Mapping[Partition, int], until_ms: int
-) -> TableComparison:
-    """Return the entries that differ at the end of a replay. Blocks.
+) -> TableComparisonResult:
+    """Return the table entries whose replayed value differs from the stored value.
 
-    A replay closes everything that is due, while a worker may leave some of it to later commits.
-    Entries that are due are therefore left out.
+    A replay closes all due windows and fires all due timers, but a worker may postpone some of this
+    work to later commits. The entries of due windows and timers are therefore not compared. This
+    call does blocking I/O.
 
     Args:
         app: the application, still running in ``replay``.
@@ -113,7 +114,7 @@ def compare_replayed_tables(
         ends: the changelog offsets that correspond to the end of the replay.
         until_ms: the time at which the replay ends.
     """
-    runtime, result = get_runtime(app), TableComparison([], set())
+    runtime, result = get_runtime(app), TableComparisonResult([], set())
     tables = {
         str(each.changelog_topic_name): each for each in runtime.state_registry.list_state_sources()
     }
@@ -121,17 +122,17 @@ def compare_replayed_tables(
         table, number = tables[partition.topic], partition.number
         decoder, closed_ms = (
             create_row_decoder(table),
-            _compute_due_until_ms(runtime, table, number, until_ms),
+            _compute_entry_expiry_cutoff_ms(runtime, table, number, until_ms),
         )
         replayed = replay.log.changed.get(partition, {})
         span = start, ends[partition]
         rows = _find_unequal_rows(runtime.clients.config, partition, table.layout, span, replayed)
-        stored, recomputed = (extract_entries(decoder, each.items()) for each in rows)
+        stored, recomputed = (extract_comparable_entries(decoder, each.items()) for each in rows)
         keys = [*stored, *(key for key in recomputed if key not in stored)]
-        due = {key for key in keys if is_entry_due(decoder, key, closed_ms)}
+        due = {key for key in keys if is_entry_window_expired(decoder, key, closed_ms)}
         if due - (stored.keys() & recomputed.keys()) and isinstance(table, StoredTable):
             result.unfinished.update(
-                each.name for each in runtime.graph.find_callback_tables(table)
+                each.name for each in runtime.graph.find_tables_used_by_callback(table)
             )
         # The callback of a timer may set the next timer of its key.
         fired = {key.inner for key in due} if isinstance(table, Timers) else set[bytes]()
@@ -151,7 +152,7 @@ def compare_replayed_tables(
 def _find_unequal_rows(
     config: ClientConfig,
     partition: Partition,
-    layout: KeyLayout,
+    layout: StoreKeyLayout,
     span: tuple[int, int],
     replayed: RowsByKey,
 ) -> tuple[RowsByKey, RowsByKey]:
@@ -165,20 +166,22 @@ def _find_unequal_rows(
         before = _read_changelog_range(config, partition, layout, (LOG_START, span[0]), one_sided)
         stored, replayed = {**before, **stored}, {**before, **replayed}
     found = sorted(k for k in unequal if stored.get(k) != replayed.get(k))
-    return _select_rows(stored, found), _select_rows(replayed, found)
+    return _select_rows_by_keys(stored, found), _select_rows_by_keys(replayed, found)
 
 
-def _compute_due_until_ms(runtime: Runtime, table: Any, number: int, until_ms: int) -> int | None:
+def _compute_entry_expiry_cutoff_ms(
+    runtime: EngineRuntime, table: Any, number: int, until_ms: int
+) -> int | None:
     """Return the time up to which a partition's windows have closed and timers have fired.
 
-    The result is the time argument of `is_entry_due`.
+    The result is the time argument of `is_entry_window_expired`.
     """
     task = runtime.tasks.open.get(TaskId(table.partition_count, number))
     time_source = table.kind.time_source if isinstance(table, StoredTable) else None
     current_ms: int | None = None
-    if time_source is TimeSource.WALL:
+    if time_source is ExpiryTimeSource.WALL:
         current_ms = until_ms
-    elif time_source is TimeSource.PARTITION and number in table.parts:
+    elif time_source is ExpiryTimeSource.PARTITION and number in table.parts:
         current_ms = table.parts[number].newest_ms
     elif table.follows_clock and task is not None:
         current_ms = task.watermarks.table_watermark_ms(
@@ -200,12 +203,14 @@ def _is_same_value(decoder: RowDecoder, stored: Any, replayed: Any) -> bool:
     )
 
 
-def find_misplaced_duplicates(app: Any, replay: ReplayRunner) -> Iterator[EntryDifference]:
-    """Yield the table entries that have a second copy in the wrong partition. Blocks.
+def find_duplicates_in_wrong_partition(app: Any, replay: ReplayRunner) -> Iterator[EntryDifference]:
+    """Yield the table entries that have a second copy in the wrong partition.
 
-    Each partition keeps updating its own copy, so a replay reproduces both and sees no difference.
-    The wrong copy is the one outside the partition that its key hashes to. This can be determined
-    only for a table whose changed entries are all in the partitions of their keys.
+    The wrong partition is any partition that the entry's key does not hash to. A replay alone
+    cannot detect such a copy: each partition updates its own copy, and the replay reproduces both.
+
+    A table is checked only if all of its changed entries are in the partitions that their keys hash
+    to. This call does blocking I/O.
     """
     runtime = get_runtime(app)
     for table in runtime.state_registry.list_state_sources():
@@ -214,7 +219,7 @@ def find_misplaced_duplicates(app: Any, replay: ReplayRunner) -> Iterator[EntryD
             table.partition_count,
             table.changelog_topic_name,
         )
-        placement, written = KeyPlacementCheck([table.name], count), dict[int, list[bytes]]()
+        placement, written = KeyPartitioningChecker([table.name], count), dict[int, list[bytes]]()
         for number in range(count):
             changed = replay.log.changed.get(Partition(str(topic), number), {})
             rows = written[number] = [
@@ -224,7 +229,7 @@ def find_misplaced_duplicates(app: Any, replay: ReplayRunner) -> Iterator[EntryD
             ]
             keys = [decoder.record_key(decoder.split_key(key).inner) for key in rows]
             placement.check_key_partitions(table.name, number, keys, partitions_for(keys, count))
-        if not (placement.forms and placement.is_certain):
+        if not (placement.forms and placement.has_checked_enough_keys):
             continue
         stores = {
             number: task.store
@@ -240,14 +245,14 @@ def find_misplaced_duplicates(app: Any, replay: ReplayRunner) -> Iterator[EntryD
                 yield EntryDifference(*at, None)
 
 
-def _select_rows(rows: RowsByKey, keys: Collection[bytes]) -> dict[bytes, bytes | None]:
+def _select_rows_by_keys(rows: RowsByKey, keys: Collection[bytes]) -> dict[bytes, bytes | None]:
     return {key: rows.get(key) for key in keys}
 
 
 def _read_changelog_range(
     config: ClientConfig,
     partition: Partition,
-    layout: KeyLayout,
+    layout: StoreKeyLayout,
     span: tuple[int, int],
     wanted: Collection[bytes] | None = None,
 ) -> dict[bytes, bytes | None]:
@@ -259,5 +264,7 @@ def _read_changelog_range(
     read = read_to_end(config, partition, start, until=end)
     for run in chain.from_iterable(runs for runs, _ in read):
         changed = fold_changelog_to_rows(layout, run.keys, run.values)
-        rows |= changed if wanted is None else _select_rows(changed, changed.keys() & {*wanted})
+        rows |= (
+            changed if wanted is None else _select_rows_by_keys(changed, changed.keys() & {*wanted})
+        )
     return rows

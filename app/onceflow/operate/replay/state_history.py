@@ -16,7 +16,11 @@ from itertools import chain
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from onceflow.decisions.compaction import ChangelogEntry, CompactionHorizon, find_compaction_horizon
+from onceflow.decisions.compaction import (
+    ChangelogEntry,
+    IntactHistoryStart,
+    find_intact_history_start,
+)
 from onceflow.decisions.replay_checkpoints import (
     ReplayCheckpoint,
     decode_checkpoint,
@@ -47,9 +51,10 @@ _ENABLE_HISTORY_ADVICE: Final = (
 )
 
 _REPEAT_MARGIN_MS: Final = 60_000
-"""How long a replay from the start of the state history must remain repeatable.
+"""A safety margin that is added to the earliest possible start time of a replay.
 
-The start of the history moves forward with time, so a replay starts this much later.
+The oldest state history expires continuously. With this margin, the same replay can still be
+repeated for a minute.
 """
 
 _CONCURRENT_SCANS: Final = 4
@@ -61,7 +66,8 @@ class HistoryStartLimit(NamedTuple):
 
     Attributes:
         reason: completes the sentence "Before that, ...".
-        margin_ms: added for a replay that starts at the limit, if the limit advances with time.
+        margin_ms: a safety margin for a limit that advances with time. A replay from the earliest
+            possible time starts this much later.
     """
 
     from_ms: int
@@ -76,7 +82,8 @@ class StateHistory(NamedTuple):
         notes: the checkpoints since the code or the topics last changed, oldest first.
         noted: the offset up to which the checkpoint topic was read. Another run that reads up to
             the same offset replays the same records.
-        limits: the times before which the history is unusable; it begins at the latest one.
+        limits: the times before which the history is unusable. The latest of these times is the
+            start of the usable history.
         configs: the configuration of the changelog topics.
     """
 
@@ -86,7 +93,7 @@ class StateHistory(NamedTuple):
     configs: Mapping[str, Mapping[str, str]]
 
     @property
-    def beginning(self) -> HistoryStartLimit:
+    def earliest_replay_start(self) -> HistoryStartLimit:
         """The earliest time from which a replay can start and still be repeated a minute later."""
         return max(
             HistoryStartLimit(each.from_ms + each.margin_ms, each.reason) for each in self.limits
@@ -105,7 +112,10 @@ class StateHistory(NamedTuple):
 
 
 def read_state_history(app: Any, until_offset: int | None = None) -> StateHistory:
-    """Return the replayable history, from all checkpoints or those before ``until_offset``. Blocks.
+    """Read the part of an application's state history that can still be replayed.
+
+    If ``until_offset`` is given, use only the checkpoints before that offset. This call does
+    blocking I/O.
 
     Raises:
         ConfigError: there is no history.
@@ -116,11 +126,11 @@ def read_state_history(app: Any, until_offset: int | None = None) -> StateHistor
         p for checkpoint in history.notes for p in checkpoint.tables if p.topic in history.configs
     }
     limits = [*history.limits]
-    for partition, horizon in _scan_compaction_horizons(app, history, tables).items():
+    for partition, horizon in _find_compacted_up_to_offsets(app, history, tables).items():
         from_ms = find_time_of_offset(
             history.notes, attrgetter("tables"), partition, horizon.offset
         )
-        limits.append(_build_compaction_limit(partition, from_ms))
+        limits.append(_build_compaction_history_limit(partition, from_ms))
     inputs = {partition for checkpoint in history.notes for partition in checkpoint.offsets}
     for partition, start in asyncio.run(_fetch_log_starts(app, inputs)).items():
         if start:
@@ -130,10 +140,12 @@ def read_state_history(app: Any, until_offset: int | None = None) -> StateHistor
     return history._replace(limits=limits)
 
 
-def find_changelog_ends_at(
+def find_changelog_end_offsets_at_time(
     app: Any, source: TableChangelogSource, selection: RowFilter, timestamp_ms: int
 ) -> dict[Partition, int]:
-    """Return the end offsets that a table's changelog had at a past time. Blocks.
+    """Return the end offsets that a table's changelog had at a past time.
+
+    This call does blocking I/O.
 
     Partitions that have not grown since are omitted. Brokers timestamp changelog records on append,
     which is at most one epoch before their commit.
@@ -145,14 +157,14 @@ def find_changelog_ends_at(
     history.check_reaches_back_to(timestamp_ms)
     partitions = [Partition(source.topic, number) for number in source.numbers]
     limits = [*history.limits]
-    for partition, horizon in _scan_compaction_horizons(
+    for partition, horizon in _find_compacted_up_to_offsets(
         app, history, partitions, _build_key_filter(source, selection)
     ).items():
         checkpoint_ms = find_time_of_offset(
             history.notes, attrgetter("tables"), partition, horizon.offset
         )
         from_ms = min(filter(None, (horizon.timestamp_ms, checkpoint_ms)), default=None)
-        limits.append(_build_compaction_limit(partition, from_ms))
+        limits.append(_build_compaction_history_limit(partition, from_ms))
     history._replace(limits=limits).check_reaches_back_to(timestamp_ms)
     with closing(KafkaAdmin(get_runtime(app).clients.config)) as admin:
         found = asyncio.run(admin.offsets_for_times(dict.fromkeys(partitions, timestamp_ms + 1)))
@@ -208,7 +220,10 @@ def _load_history(app: Any, until_offset: int | None) -> StateHistory:
 def _read_checkpoints(
     config: ClientConfig, topic: str, until_offset: int | None
 ) -> tuple[Sequence[ReplayCheckpoint], int]:
-    """Return the current code version's checkpoints, and the offset that was read up to."""
+    """Read the replay checkpoints that belong to the current version of the code.
+
+    Return the checkpoints, and the offset at which reading stopped.
+    """
     checkpoints, end = list[ReplayCheckpoint](), 0
     for runs, reading in read_to_end(config, Partition(topic, 0), until=until_offset):
         values = chain.from_iterable(run.values for run in runs)
@@ -217,7 +232,7 @@ def _read_checkpoints(
     return latest_compatible_checkpoints(checkpoints), end
 
 
-def _build_compaction_limit(partition: Partition, from_ms: int | None) -> HistoryStartLimit:
+def _build_compaction_history_limit(partition: Partition, from_ms: int | None) -> HistoryStartLimit:
     return HistoryStartLimit(
         from_ms or wall_ms() + 1,
         f"earlier values may be missing from {partition.topic}[{partition.number}]: Kafka has "
@@ -232,22 +247,22 @@ def _build_key_filter(
     """Return a predicate for whether a changelog key belongs to a selected entry."""
     decoder = source.shape
 
-    def is_wanted(key: bytes) -> bool:
+    def is_selected_key(key: bytes) -> bool:
         if decoder.layout in SET_LAYOUTS:
             return True
         [store_key] = fold_changelog_to_rows(decoder.layout, [key], [None])
         is_entry = store_key not in decoder.metadata_keys and store_key >= decoder.rows_from
         return is_entry and selection.matches_key(decoder.split_key(store_key), decoder.open_ms)
 
-    return is_wanted
+    return is_selected_key
 
 
-def _scan_compaction_horizons(
+def _find_compacted_up_to_offsets(
     app: Any,
     history: StateHistory,
     partitions: Iterable[Partition],
     is_wanted: Callable[[bytes], bool] = lambda _: True,
-) -> dict[Partition, CompactionHorizon]:
+) -> dict[Partition, IntactHistoryStart]:
     """Find out up to which offset compaction has removed records from each changelog.
 
     Raises:
@@ -266,11 +281,11 @@ def _scan_compaction_horizons(
                 "app/docs/replay.md."
             )
 
-    def scan_partition(partition: Partition) -> CompactionHorizon:
+    def scan_partition(partition: Partition) -> IntactHistoryStart:
         readings = read_to_end(runtime.clients.config, partition, isolation="read_uncommitted")
         with closing(readings):
             _, reading = next(readings)
-            return find_compaction_horizon(
+            return find_intact_history_start(
                 _iter_log_entries(run for runs, _ in readings for run in runs),
                 reading.end,
                 is_wanted,

@@ -1,12 +1,13 @@
 """Collects the facts from which a rescale is planned, and executes the plan.
 
-Collecting changes nothing. Moving rows works like a reset that keeps the tables: the committed
-offsets get a guard that no worker accepts, and the last step removes it. Each step in between is a
-transaction that also records the progress. So the command can be killed at any time, and resumes
-when it is run again.
+Collecting the facts changes nothing. Moving rows works like a reset that keeps the tables. The
+first step locks out workers, by committing offset metadata that no worker accepts. The last step
+removes that metadata. Each step in between is a transaction that also records the progress. So the
+command can be killed at any time, and resumes when it is run again.
 
-If the rows move in the first run, unread records in internal topics (`group_by()`, joins) are
-resent to their new partitions. Nobody else writes to those topics, so the order is preserved.
+If the rows move in the first run of the command, unread records in internal topics (`group_by()`,
+joins) are resent to their new partitions. Nobody else writes to those topics, so the order is
+preserved.
 
 To undo a move, rows are first copied back from the new partitions, and then deleted there. Resent
 records are sent once more, to the end of their old partitions. Workers then resume as before the
@@ -28,12 +29,12 @@ from uuid import uuid4
 
 from onceflow.decisions.commit.marker import OffsetBackupRecord, parse_marker
 from onceflow.decisions.rescale import (
-    CopyProgress,
+    PartitionCopyProgress,
     RescaledTopic,
     RescaleStage,
     RescaleState,
     iter_unfinished_partitions,
-    split_target_partitions,
+    list_new_partitions_for_split,
     used_partition_counts,
 )
 from onceflow.engine.clients.context import offset_backup_topic_name, wall_ms
@@ -51,16 +52,24 @@ from onceflow.errors import DataAtRisk
 from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import ChangelogReader, fetch_next_timestamps
-from onceflow.kafka.command_writer import CommandTxnWriter, OutgoingPartitionBatch, OutgoingRecord
+from onceflow.kafka.command_writer import (
+    CliTransactionWriter,
+    OutgoingPartitionBatch,
+    OutgoingRecord,
+)
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import CommittedOffsetReader, OffsetStability, commit_as_non_member
+from onceflow.kafka.offsets import (
+    CommittedOffsetReader,
+    OffsetReadConsistency,
+    commit_as_non_member,
+)
 from onceflow.kafka.partitioner import partition_for
 from onceflow.limits import ADMIN_S_MAX, OFFSETS_S_MAX, RESCALE_SAMPLE_RECORDS
 from onceflow.operate.lag import open_admin_clients
 from onceflow.operate.progress import PrintLine, create_progress_reporter
 from onceflow.operate.rescale.planning import (
     SAME_AS_RECORD_KEY,
-    ProducerState,
+    InputProducerRunState,
     RescaleDirection,
     RescaleFacts,
     RescalePlan,
@@ -73,8 +82,8 @@ from onceflow.operate.rescale.preconditions import (
     explain_immovable_table,
     explain_why_producers_must_stop,
     find_misplaced_record,
-    find_misrouted_record,
-    is_outer_join_timers,
+    find_unread_record_with_moving_key,
+    is_outer_join_timer_table,
 )
 from onceflow.operate.rescale.row_migration import (
     MovedKeyCache,
@@ -85,19 +94,19 @@ from onceflow.operate.rescale.row_migration import (
 from onceflow.operate.reset import execute
 from onceflow.operate.reset.execute import (
     RESET_WRITER_NAME,
-    OffsetGuard,
+    WorkerLockoutGuard,
     build_offset_backup_records,
     remove_stores,
-    take_over_writer_id,
+    take_over_reset_transactional_id,
 )
 from onceflow.operate.reset.planning import (
     RESCALE_GUARD,
+    CommittedOffsetChange,
     DuplicatedOutputs,
-    OffsetChange,
     PreservedOffsetMetadata,
     ResetPlan,
     ResetRequest,
-    StartAt,
+    ResetStartPosition,
     StoppedAppState,
     TableResetMode,
     strip_offset_guard,
@@ -113,15 +122,16 @@ ImportFunction = Callable[[str], Any]
 
 
 async def is_rescale_unfinished(app: Any) -> bool:
-    """Return whether a rescale is moving rows, or was killed while doing so.
+    """Return whether a rescale is moving rows, or was killed while moving rows.
 
-    If so, no transaction was in doubt when it began, and no worker has started since.
+    A result of True implies two facts. No transaction was in doubt when the rescale began, and no
+    worker has started since then.
     """
     config = get_runtime(app).clients.config
     async with open_admin_clients(config) as (admin, offsets):
         all_partitions = await admin.list_partitions()
         found = await offsets.fetch_committed(
-            app.conf.id, all_partitions, OffsetStability.LATEST, ADMIN_S_MAX
+            app.conf.id, all_partitions, OffsetReadConsistency.LATEST, ADMIN_S_MAX
         )
     return is_rescale_in_progress(found)
 
@@ -145,7 +155,7 @@ async def collect_rescale_facts(
     """Collect the current state of an application. This reads all changelogs that will grow."""
     runtime = get_runtime(app)
     config = runtime.clients.config
-    reset_request = ResetRequest(StartAt.KEPT, tables=TableResetMode.KEPT)
+    reset_request = ResetRequest(ResetStartPosition.KEPT, tables=TableResetMode.KEPT)
     state = await execute.collect_app_state(app, reset_request, [*in_doubt])
     read = {each.topic for each in state.bounds if not each.topic.endswith(LEADER_SUFFIX)}
     internal_topics = {
@@ -157,7 +167,7 @@ async def collect_rescale_facts(
     with closing(KafkaAdmin(config)) as admin:
         last = await _read_last_rescale(config, admin, app.conf.id)
         if last is not None:
-            last = replace(last, stage=_determine_current_stage(last, state, request.way))
+            last = replace(last, stage=_determine_rescale_stage(last, state, request.way))
         rescale = None if last is None or last.stage is RescaleStage.DONE else last
         found = await admin.describe_topics(read | changelogs | sinks.keys())
         cluster_id = await admin.fetch_cluster_id()
@@ -221,7 +231,10 @@ def _find_misplaced_record(
     topics: Mapping[str, RescaledTopic],
     present: Mapping[str, int],
 ) -> str:
-    """Describe a recent record that is not in its key's partition; "" if there is none. Blocks."""
+    """Look for a recent record that is not in the partition that its key hashes to.
+
+    Return a description of the record, or "" if none is found. This call does blocking I/O.
+    """
     latest = {
         at: max(state.bounds[at].low, state.bounds[at].high - RESCALE_SAMPLE_RECORDS)
         for at in _get_old_partition_offsets(state, topics)
@@ -237,23 +250,23 @@ def _find_unread_misrouted_record(
     rescale: RescaleState | None,
     request: RescaleRequest,
 ) -> str:
-    """Describe an unread record whose key's state would move to another partition. Blocks.
+    """Look for an unread record that the rescale would separate from its key's state.
 
-    Return "" if there is no such record.
+    Return a description of the record, or "" if none is found. This call does blocking I/O.
     """
     if rescale is not None and rescale.stage is not RescaleStage.SETTLING:
         return ""
     unread = _get_old_partition_offsets(state, topics)
     sent = {at: offset for at, offset in unread.items() if at.topic in inputs}
-    misrouted = find_misrouted_record(
-        config, sent, request.count, _compute_settling_end_ms(rescale, request)
+    misrouted = find_unread_record_with_moving_key(
+        config, sent, request.count, _compute_producer_refresh_deadline_ms(rescale, request)
     )
     if misrouted or rescale is None:
         return misrouted
     # Workers have run since the topics grew, so unread records of internal topics must be processed
     # before those that wait in the new partitions. Until workers have run, they can be resent.
     own = {at: offset for at, offset in unread.items() if at.topic not in inputs}
-    return find_misrouted_record(config, own, request.count)
+    return find_unread_record_with_moving_key(config, own, request.count)
 
 
 def _get_old_partition_offsets(
@@ -269,20 +282,26 @@ def _get_old_partition_offsets(
     }
 
 
-def _compute_settling_end_ms(rescale: RescaleState | None, request: RescaleRequest) -> float:
-    """Return the time by which all producers knew the new partition count.
+def _compute_producer_refresh_deadline_ms(
+    rescale: RescaleState | None, request: RescaleRequest
+) -> float:
+    """Return the time by which all producers should know the new partition count.
 
-    Workers forward later records that arrive in the wrong partition, as they do after the rescale.
+    After that time, workers forward a record that arrives in the wrong partition, as they also do
+    after the rescale.
     """
-    if rescale is None or request.producers is ProducerState.STOPPED:
+    if rescale is None or request.producers is InputProducerRunState.STOPPED:
         return inf
     return rescale.since_ms + request.settle_s * 1000
 
 
-def _determine_current_stage(
+def _determine_rescale_stage(
     last: RescaleState, state: StoppedAppState, direction: RescaleDirection
 ) -> RescaleStage:
-    """Return a rescale's real stage, which may differ from the stored one after a crash."""
+    """Return the stage that a rescale has actually reached.
+
+    After a crash, the actual stage may differ from the stage that is stored in Kafka.
+    """
     if last.stage is RescaleStage.DONE and (
         is_rescale_in_progress(state.committed) or direction is RescaleDirection.BACK
     ):
@@ -316,25 +335,28 @@ def _collect_table_facts(
     report: PrintLine,
     is_moving: bool,  # noqa: FBT001 - a fact
 ) -> RescaleTableFacts:
-    """Inspect the rows of a table, unless they are already being moved. Blocks."""
+    """Inspect the rows of a table, unless they are already being moved.
+
+    This call does blocking I/O.
+    """
     runtime, name, topic = get_runtime(app), str(source.name), str(source.changelog_topic_name)
     stop_reason = explain_why_producers_must_stop(runtime, source, request.settle_s)
     if is_moving:
         return RescaleTableFacts(name, topic, None, stop_reason)
     rows, before = (
-        _open_table_rows(
+        _create_changelog_row_accessor(
             app, source, request.record_keys.get(name, SAME_AS_RECORD_KEY), import_function, report
         ),
         topics[topic].before,
     )
     immovable_reason = explain_immovable_table(runtime, source, rows, before)
     placement = None
-    if not immovable_reason and not is_outer_join_timers(runtime, source):
+    if not immovable_reason and not is_outer_join_timer_table(runtime, source):
         placement = inspect_row_placement(runtime.clients.config, rows, before)
     return RescaleTableFacts(name, topic, placement, stop_reason, immovable_reason)
 
 
-def _open_table_rows(
+def _create_changelog_row_accessor(
     app: Any, source: Any, form: str, import_function: ImportFunction, report: PrintLine
 ) -> ChangelogRowAccessor:
     decoder = create_row_decoder(source)
@@ -351,7 +373,10 @@ def _open_table_rows(
 
 
 def _has_pending_outbox_rows(config: Any, sink: Any, scope: Scope, topic: str, count: int) -> bool:
-    """Return whether an outbox has rows that were not yet delivered to its sink. Blocks."""
+    """Return whether an outbox has rows that were not yet delivered to its sink.
+
+    This call does blocking I/O.
+    """
     sink.open(scope)
     try:
         progress = sink.progress()
@@ -372,7 +397,9 @@ def execute_rescale(
     import_function: ImportFunction,
     report: PrintLine,
 ) -> int:
-    """Execute a rescale plan, and return the number of moved rows. Blocks.
+    """Execute a rescale plan, and return the number of moved rows.
+
+    This call does blocking I/O.
 
     Raises:
         OutcomeUnknown, Unreachable: Kafka did not respond. Run the command again.
@@ -422,21 +449,22 @@ class _RescaleExecutor:
             await admin.add_partitions(counts)
 
     def add_input_partitions(self) -> None:
-        """Add partitions to all topics that the application reads. Workers ignore them for now.
+        """Add partitions to all topics that the application reads.
 
-        This includes internal topics, because the group assigns a worker the same partition numbers
-        of all topics only if they have equal partition counts.
+        Workers ignore the new partitions for now. Internal topics grow too, because all topics need
+        equal partition counts. Otherwise the consumer group would not assign partition N of every
+        topic to the same worker.
         """
         asyncio.run(self._add_partitions({self.backup_topic: RESCALE_PARTITION + 1}))
-        with self._create_writer() as writer:
+        with self._create_transactional_writer() as writer:
             writer.take_over()
             writer.write([self._update_progress_record(self.rescale)])
         read = self.facts.inputs | self.facts.between
         self.report(f"adding partitions to {', '.join(sorted(read))}")
         self._increase_partition_counts(read)
 
-    def _create_writer(self) -> CommandTxnWriter:
-        return CommandTxnWriter(
+    def _create_transactional_writer(self) -> CliTransactionWriter:
+        return CliTransactionWriter(
             self.config, transactional_id(self.plan.app_id, RESET_WRITER_NAME), _BATCH_BYTES
         )
 
@@ -444,17 +472,19 @@ class _RescaleExecutor:
         """Move the table rows and commit the new offsets, while workers are locked out. Return the
         number of moved rows.
         """
-        guard = OffsetGuard(self.config, self._build_reset_plan(), f"{RESCALE_GUARD} ({uuid4()})")
+        guard = WorkerLockoutGuard(
+            self.config, self._build_reset_plan(), f"{RESCALE_GUARD} ({uuid4()})"
+        )
         self._check_offsets_unchanged()
         guard.install()
-        with self._create_writer() as writer:
+        with self._create_transactional_writer() as writer:
             if self.plan.way is RescaleDirection.BACK:
                 ended = self._move_rows_to_old_partitions(writer, guard)
             else:
                 ended = self._move_rows_to_new_partitions(writer, guard)
             guard = replace(guard, plan=self._build_reset_plan())
-            if not writer.holds_id:
-                take_over_writer_id(writer, guard)
+            if not writer.holds_transactional_id:
+                take_over_reset_transactional_id(writer, guard)
             done, preserved = self._update_progress_record(ended), guard.plan.stays
             writer.write(
                 [
@@ -473,11 +503,11 @@ class _RescaleExecutor:
         return self.moved_rows
 
     def _move_rows_to_new_partitions(
-        self, writer: CommandTxnWriter, guard: OffsetGuard
+        self, writer: CliTransactionWriter, guard: WorkerLockoutGuard
     ) -> RescaleState:
         """Move all rows into the new partitions, and return the final rescale state to store."""
         self._increase_partition_counts(self.facts.topics)
-        take_over_writer_id(writer, guard)
+        take_over_reset_transactional_id(writer, guard)
         if self.rescale.stage is RescaleStage.SETTLING:
             topics, forms = self.facts.topics, self.plan.forms
             moving = replace(self.rescale, stage=RescaleStage.MOVING, topics=topics, forms=forms)
@@ -489,10 +519,10 @@ class _RescaleExecutor:
         return replace(self.rescale, stage=RescaleStage.DONE, owners=owners)
 
     def _move_rows_to_old_partitions(
-        self, writer: CommandTxnWriter, guard: OffsetGuard
+        self, writer: CliTransactionWriter, guard: WorkerLockoutGuard
     ) -> RescaleState:
         """Move all rows back to the old partitions, and return the final rescale state to store."""
-        take_over_writer_id(writer, guard)
+        take_over_reset_transactional_id(writer, guard)
         was_interrupted = self.rescale.stage is RescaleStage.RETURNING
         writer.write(
             [self._update_progress_record(replace(self.rescale, stage=RescaleStage.RETURNING))]
@@ -506,7 +536,7 @@ class _RescaleExecutor:
                 continue
             self.report(f"moving the entries of {partition.topic}[{partition.number}] back")
             at = self.rescale.topics[partition.topic]
-            others = split_target_partitions(partition.number, at.before, at.count)
+            others = list_new_partitions_for_split(partition.number, at.before, at.count)
             mover = self._create_row_mover(sources[partition.topic])
             if self.rescale.is_fully_copied(partition):
                 for back in mover.iter_undo_writes(
@@ -541,7 +571,7 @@ class _RescaleExecutor:
         known = self.facts.state.committed
         with closing(CommittedOffsetReader(self.config)) as offsets:
             found = offsets.read_blocking(
-                self.plan.app_id, frozenset(known), OffsetStability.LATEST, ADMIN_S_MAX
+                self.plan.app_id, frozenset(known), OffsetReadConsistency.LATEST, ADMIN_S_MAX
             )
         if found != known:
             raise DataAtRisk(
@@ -551,16 +581,16 @@ class _RescaleExecutor:
 
     def _build_reset_plan(self) -> ResetPlan:
         """Return the offsets to resume from, as a reset plan that keeps the tables."""
-        moves: list[OffsetChange] = []
+        moves: list[CommittedOffsetChange] = []
         preserved: dict[Partition, PreservedOffsetMetadata] = {}
         state = self.facts.state
         for name in sorted(self.facts.inputs | self.facts.between):
             grown = self.facts.topics[name]
             for number in range(grown.before):
                 partition = Partition(name, number)
-                last = _get_last_position(state, partition)
+                last = _get_offset_without_guard(state, partition)
                 moves.append(
-                    OffsetChange(
+                    CommittedOffsetChange(
                         partition, last.offset, self._get_resume_offset(partition, last.offset)
                     )
                 )
@@ -575,7 +605,7 @@ class _RescaleExecutor:
             at = state.committed.get(each)
             known = None if at is None else at.offset  # of an interrupted run, or of a reset
             after = self._get_resume_offset(each, starts[each] if known is None else known)
-            moves.append(OffsetChange(each, known, after))
+            moves.append(CommittedOffsetChange(each, known, after))
         return ResetPlan(
             self.plan.app_id,
             moves,
@@ -601,15 +631,17 @@ class _RescaleExecutor:
 
     def _create_row_mover(self, source: Any) -> RowPartitionMover:
         form = self.rescale.forms.get(str(source.name), "json")
-        rows = _open_table_rows(self.app, source, form, self.import_function, self.report)
+        rows = _create_changelog_row_accessor(
+            self.app, source, form, self.import_function, self.report
+        )
         return RowPartitionMover(self.config, rows, form, self.plan.before, self.plan.count)
 
-    def _move_tables(self, writer: CommandTxnWriter, guard: OffsetGuard) -> None:
+    def _move_tables(self, writer: CliTransactionWriter, guard: WorkerLockoutGuard) -> None:
         sources = {
             str(each.name): each for each in self.runtime.state_registry.list_state_sources()
         }
         for table in self.plan.tables:
-            if is_outer_join_timers(self.runtime, sources[table]):
+            if is_outer_join_timer_table(self.runtime, sources[table]):
                 continue  # it is empty
             mover = self._create_row_mover(sources[table])
             self.report(f"moving the rows of {table}")
@@ -631,28 +663,32 @@ class _RescaleExecutor:
 
     def _write_with_progress(
         self,
-        writer: CommandTxnWriter,
-        guard: OffsetGuard,
+        writer: CliTransactionWriter,
+        guard: WorkerLockoutGuard,
         records: Collection[OutgoingRecord | OutgoingPartitionBatch],
         rescale: RescaleState,
     ) -> None:
         """Write records and the resulting progress in one transaction."""
-        if not writer.holds_id:
-            take_over_writer_id(writer, guard)
+        if not writer.holds_transactional_id:
+            take_over_reset_transactional_id(writer, guard)
         writer.write([*records, self._update_progress_record(rescale)])
 
-    def _resend_internal_records(self, writer: CommandTxnWriter, guard: OffsetGuard) -> None:
+    def _resend_internal_records(
+        self, writer: CliTransactionWriter, guard: WorkerLockoutGuard
+    ) -> None:
         """Resend the unread records of internal topics to their new partitions."""
         for name in sorted(self.facts.between):
             for number in range(self.plan.before):
                 partition = Partition(name, number)
-                start = {partition: _get_last_position(self.facts.state, partition).offset}
-                if partition in self.rescale.copied or find_misrouted_record(
+                start = {partition: _get_offset_without_guard(self.facts.state, partition).offset}
+                if partition in self.rescale.copied or find_unread_record_with_moving_key(
                     self.config, start, self.plan.count
                 ):
                     self._resend_partition(writer, guard, partition, self.plan.count)
 
-    def _resend_to_old_partitions(self, writer: CommandTxnWriter, guard: OffsetGuard) -> None:
+    def _resend_to_old_partitions(
+        self, writer: CliTransactionWriter, guard: WorkerLockoutGuard
+    ) -> None:
         """Resend unread records from the new partitions to the end of their old partitions."""
         before, count = self.plan.before, self.plan.count
         if not any(each.topic in self.facts.between for each in self.rescale.copied):
@@ -661,24 +697,30 @@ class _RescaleExecutor:
             writer, guard
         )  # finish resending first, to preserve per-key order
         for topic, number in sorted(self.rescale.copied):
-            others = split_target_partitions(number, before, count) if number < before else ()
+            others = list_new_partitions_for_split(number, before, count) if number < before else ()
             for other in others:
                 self._resend_partition(writer, guard, Partition(topic, other), before)
 
     def _resend_partition(
-        self, writer: CommandTxnWriter, guard: OffsetGuard, partition: Partition, count: int
+        self,
+        writer: CliTransactionWriter,
+        guard: WorkerLockoutGuard,
+        partition: Partition,
+        count: int,
     ) -> None:
         """Resend a partition's unread records, repartitioned by key over ``count`` partitions."""
         at = self.rescale.copied.get(partition)
         if at is not None and at.position >= at.end:
             return
         start = (
-            _get_last_position(self.facts.state, partition).offset if at is None else at.position
+            _get_offset_without_guard(self.facts.state, partition).offset
+            if at is None
+            else at.position
         )
         for chunk in read_log_chunks(self.config, partition, start, None if at is None else at.end):
             records = [*self._repartition_records(chunk.runs, chunk.end, count)]
             rescale = self.rescale.with_copy_progress(
-                partition, CopyProgress(chunk.position, chunk.end)
+                partition, PartitionCopyProgress(chunk.position, chunk.end)
             )
             self._write_with_progress(writer, guard, records, rescale)
 
@@ -698,8 +740,12 @@ class _RescaleExecutor:
                     yield OutgoingRecord(run.topic, chosen, key, value, at_ms, headers)
 
 
-def _get_last_position(state: StoppedAppState, partition: Partition) -> OffsetBackupRecord:
-    """Return a partition's committed offset, without the lock text of an interrupted run."""
+def _get_offset_without_guard(state: StoppedAppState, partition: Partition) -> OffsetBackupRecord:
+    """Return a partition's committed offset and its original metadata.
+
+    An interrupted run may have added a prefix to the metadata to lock out workers. This prefix is
+    removed.
+    """
     at, backup = state.committed[partition], state.kept.get(partition)
     tables = None if backup is None else backup.tables
     return OffsetBackupRecord(

@@ -11,10 +11,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from onceflow.decisions.commit.marker import ReleaseState, parse_marker
+from onceflow.decisions.commit.marker import PartitionReleaseState, parse_marker
 from onceflow.decisions.rescale import (
     REPARTITION_ADVICE,
-    KeyPlacementCheck,
+    KeyPartitioningChecker,
     RescaledTopic,
     RescaleStage,
     RescaleState,
@@ -35,7 +35,7 @@ SAME_AS_RECORD_KEY = "same"
 """The ``--record-key`` value that declares a table's keys equal to the record keys."""
 
 
-class ProducerState(StrEnum):
+class InputProducerRunState(StrEnum):
     """Whether the producers of the input keep running during the rescale."""
 
     RUNNING = "go on"
@@ -66,7 +66,7 @@ class RescaleRequest:
     topic: str
     count: int
     settle_s: float = 900.0
-    producers: ProducerState = ProducerState.RUNNING
+    producers: InputProducerRunState = InputProducerRunState.RUNNING
     record_keys: Mapping[str, str] = field(default_factory=dict[str, str])
     way: RescaleDirection = RescaleDirection.FORWARD
 
@@ -83,7 +83,7 @@ class RescaleTableFacts:
 
     table: str
     topic: str
-    placing: KeyPlacementCheck | None
+    placing: KeyPartitioningChecker | None
     needs_stop: str = ""
     cannot: str = ""
 
@@ -205,7 +205,7 @@ def select_topics_to_grow(
 def plan_rescale(app_id: str, request: RescaleRequest, facts: RescaleFacts) -> RescalePlan:
     """Return the next step of a rescale, with the reasons that block it."""
     if request.way is RescaleDirection.BACK and facts.growth is not None:
-        return _plan_undo(app_id, request, facts, facts.growth)
+        return _plan_rescale_undo(app_id, request, facts, facts.growth)
     before, count = next((each.before, each.count) for each in facts.topics.values())
     rescale = facts.growth
     is_moving = rescale is not None and rescale.stage is not RescaleStage.SETTLING
@@ -214,9 +214,9 @@ def plan_rescale(app_id: str, request: RescaleRequest, facts: RescaleFacts) -> R
     if not is_moving:
         move_blockers += [
             *_find_unclean_stop_blockers(facts),
-            *_find_settling_blockers(request, facts),
+            *_find_row_move_blockers(request, facts),
         ]
-    is_flowing = rescale is None and request.producers is ProducerState.RUNNING
+    is_flowing = rescale is None and request.producers is InputProducerRunState.RUNNING
     is_waiting = is_flowing or (facts.has_more and bool(move_blockers))
     forms = {
         each.table: each.placing.forms[0]
@@ -288,7 +288,7 @@ def _find_unclean_stop_blockers(facts: RescaleFacts) -> Iterator[str]:
         except DataAtRisk as error:
             yield str(error)
             return
-        if marker is None or marker.released is not ReleaseState.RELEASED:
+        if marker is None or marker.released is not PartitionReleaseState.RELEASED:
             held.append(f"{partition.topic}[{partition.number}]")
     if held:
         yield (
@@ -300,7 +300,7 @@ def _find_unclean_stop_blockers(facts: RescaleFacts) -> Iterator[str]:
 def _iter_committed_offsets(
     facts: RescaleFacts,
 ) -> Iterator[tuple[Partition, OffsetAndMetadata | None]]:
-    """Yield each partition the application read before the rescale, with its committed offset."""
+    """Yield a (partition, committed offset) pair for each pre-rescale input partition."""
     for name in sorted(facts.inputs | facts.between):
         for number in range(facts.topics[name].before):
             partition = Partition(name, number)
@@ -323,7 +323,11 @@ def _find_table_blockers(
                 "function that returns the record key for a table key, or rename the table so that "
                 "it starts empty"
             )
-        elif placement is not None and not placement.is_certain and name not in request.record_keys:
+        elif (
+            placement is not None
+            and not placement.has_checked_enough_keys
+            and name not in request.record_keys
+        ):
             yield (
                 f"{name} has too few entries to verify that its keys are the record keys and that "
                 "producers partition with murmur2 (librdkafka: partitioner=murmur2_random). If "
@@ -343,12 +347,12 @@ def _find_producer_blockers(facts: RescaleFacts) -> Iterator[str]:
         )
 
 
-def _find_settling_blockers(request: RescaleRequest, facts: RescaleFacts) -> Iterator[str]:
+def _find_row_move_blockers(request: RescaleRequest, facts: RescaleFacts) -> Iterator[str]:
     """Yield the reasons why rows cannot be moved yet."""
     rescale = facts.growth
     if rescale is not None:
         left_s = rescale.since_ms / 1000 + request.settle_s - facts.now_ms / 1000
-        if left_s > 0 and request.producers is ProducerState.RUNNING:
+        if left_s > 0 and request.producers is InputProducerRunState.RUNNING:
             yield (
                 f"producers may use the old partition count for another {left_s:.0f} s: let the "
                 "workers run until then. If all producers were restarted after the partitions were "
@@ -369,7 +373,7 @@ def _find_settling_blockers(request: RescaleRequest, facts: RescaleFacts) -> Ite
         )
 
 
-def _plan_undo(
+def _plan_rescale_undo(
     app_id: str, request: RescaleRequest, facts: RescaleFacts, rescale: RescaleState
 ) -> RescalePlan:
     """Plan moving the rows back to their original partitions, with the reasons that block it."""
@@ -386,7 +390,7 @@ def _plan_undo(
             "a worker has started since the state was moved, and its work cannot be undone. "
             f"Continue with {count} partitions"
         )
-    if request.producers is ProducerState.RUNNING:
+    if request.producers is InputProducerRunState.RUNNING:
         blockers += _find_producer_blockers(facts)
     known = {each.topic for each in facts.tables} | facts.between
     unknown_topics = sorted({each.topic for each in rescale.copied} - known)

@@ -1,9 +1,13 @@
 """Detects, before any topic grows, the cases in which a rescale would give wrong results.
 
-During the settling time, workers process only the old partitions, so some tables would act without
-the records that wait in the new ones. Unmatched records of an outer join cannot be moved, because
-their timers are named after offsets of their partition. And if a producer partitions keys
-differently from `kafka.partitioner`, a rescale would separate those keys from their state.
+There are three cases:
+
+- Until all producers know the new partition count, workers process only the old partitions. Some
+  tables would then act without the records that wait in the new partitions.
+- The unmatched records of an outer join cannot be moved, because the names of their timers contain
+  offsets of the old partition.
+- A producer may partition keys differently from `kafka.partitioner`. A rescale would then separate
+  those keys from their state.
 """
 
 from __future__ import annotations
@@ -13,11 +17,11 @@ from math import inf
 from typing import Any
 
 from onceflow.decisions.rescale import REPARTITION_ADVICE, RescaledTopic
-from onceflow.engine.runtime.runtime import Runtime
-from onceflow.engine.stores.expiry import TimeSource
+from onceflow.engine.runtime.runtime import EngineRuntime
+from onceflow.engine.stores.expiry import ExpiryTimeSource
 from onceflow.engine.stores.key_warnings import iter_misplaced_records
 from onceflow.engine.stores.stored_table import StoredTable
-from onceflow.engine.tables.join_table import JoinTable
+from onceflow.engine.tables.join_table import StreamJoinBufferTable
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.partitioner import partition_for
@@ -25,15 +29,19 @@ from onceflow.kafka.records import RecordRun
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor, read_log_chunks
 
 
-def is_outer_join_timers(runtime: Runtime, source: Any) -> bool:
+def is_outer_join_timer_table(runtime: EngineRuntime, source: Any) -> bool:
     """Return whether a table holds the timers of an outer join's unmatched records."""
-    joins = [each for each in runtime.state_registry.list_tables() if isinstance(each, JoinTable)]
+    joins = [
+        each
+        for each in runtime.state_registry.list_tables()
+        if isinstance(each, StreamJoinBufferTable)
+    ]
     return any(each.unmatched_timers is source for each in joins)
 
 
-def explain_why_producers_must_stop(runtime: Runtime, source: Any, settle_s: float) -> str:
+def explain_why_producers_must_stop(runtime: EngineRuntime, source: Any, settle_s: float) -> str:
     """Return why a table requires stopped producers during a rescale, or "" if it does not."""
-    if is_outer_join_timers(runtime, source):
+    if is_outer_join_timer_table(runtime, source):
         return "would still hold unmatched records of an outer join when the state is moved"
     if not isinstance(source, StoredTable):
         expires_ms = source.spec.expires_ms
@@ -43,7 +51,7 @@ def explain_why_producers_must_stop(runtime: Runtime, source: Any, settle_s: flo
             "is materialized from a topic, and would lack the updates that wait in the new "
             "partitions"
         )
-    elif source.kind.time_source is TimeSource.WALL:
+    elif source.kind.time_source is ExpiryTimeSource.WALL:
         return (
             "has wall-clock timers, which could fire while the records that cancel them wait in "
             "the new partitions"
@@ -58,9 +66,12 @@ def explain_why_producers_must_stop(runtime: Runtime, source: Any, settle_s: flo
 
 
 def explain_immovable_table(
-    runtime: Runtime, source: Any, rows: ChangelogRowAccessor, old_count: int
+    runtime: EngineRuntime, source: Any, rows: ChangelogRowAccessor, old_count: int
 ) -> str:
-    """Return the reason why a table's rows cannot be moved, or "" if they can. Blocks."""
+    """Return the reason why a table's rows cannot be moved, or "" if they can.
+
+    This call does blocking I/O.
+    """
     joined = {
         table.name
         for join in runtime.state_registry.table_joins
@@ -71,7 +82,7 @@ def explain_immovable_table(
             "is part of a table-table or foreign-key join, whose state cannot be moved. Instead, "
             f"{REPARTITION_ADVICE}"
         )
-    if is_outer_join_timers(runtime, source) and _has_live_rows(
+    if is_outer_join_timer_table(runtime, source) and _has_live_rows(
         runtime.clients.config, rows, old_count
     ):
         return (
@@ -97,7 +108,9 @@ def find_misplaced_record(
     starts: Mapping[Partition, int],
     present: Mapping[str, int],
 ) -> str:
-    """Describe a record that is in the wrong partition for its key. Blocks.
+    """Describe a record that is in the wrong partition for its key.
+
+    This call does blocking I/O.
 
     A partition is wrong if the key does not hash to it with the current or any earlier partition
     count. Return "" if there is no such record.
@@ -107,7 +120,7 @@ def find_misplaced_record(
     """
     for partition, start in starts.items():
         at = topics[partition.topic]
-        for run in _read_runs(config, partition, start):
+        for run in _read_partition_records(config, partition, start):
             for index, chosen in iter_misplaced_records(run, at.before):
                 if chosen % at.first != run.number % at.first and (
                     partition_for(run.keys[index], present[run.topic]) != run.number
@@ -116,10 +129,12 @@ def find_misplaced_record(
     return ""
 
 
-def find_misrouted_record(
+def find_unread_record_with_moving_key(
     config: ClientConfig, starts: Mapping[Partition, int], count: int, before_ms: float = inf
 ) -> str:
-    """Describe an unread record whose key would move to another partition. Blocks.
+    """Describe an unread record whose key would move to another partition.
+
+    This call does blocking I/O.
 
     ``count`` is the new partition count. Return "" if there is no such record.
 
@@ -127,14 +142,16 @@ def find_misrouted_record(
     ``before_ms`` or later are ignored.
     """
     for partition, start in starts.items():
-        for run in _read_runs(config, partition, start):
+        for run in _read_partition_records(config, partition, start):
             for index, _ in iter_misplaced_records(run, count):
                 if run.kafka_timestamps[index] < before_ms:
                     return _describe_record(run, index)
     return ""
 
 
-def _read_runs(config: ClientConfig, partition: Partition, start: int) -> Iterator[RecordRun]:
+def _read_partition_records(
+    config: ClientConfig, partition: Partition, start: int
+) -> Iterator[RecordRun]:
     return (run for chunk in read_log_chunks(config, partition, start) for run in chunk.runs)
 
 

@@ -2,16 +2,16 @@
 
 A row is in the partition of the record that wrote it. The changelog has the table key, which is
 usually the record key, either as JSON or as the record's raw bytes. The current placement of the
-rows shows which of the two applies, and whether the table uses record keys at all
-(`KeyPlacementCheck`).
+rows shows which of these two encodings applies, and whether the table uses record keys at all
+(`KeyPartitioningChecker`).
 
 Rows are first copied, chunk by chunk in changelog order, and only then deleted from their old
 partition. A deletion in between could let Kafka compact away rows that are not yet copied. Memory
 is limited by the chunk size and by the cache of keys to delete.
 
 If the copy of a partition was interrupted, the new partitions are emptied and the copy restarts.
-Kafka drops tombstones after ``delete.retention.ms``, so the rest of the changelog may lack the
-tombstone of a row that was already copied.
+Resuming would be unsafe: Kafka drops tombstones after ``delete.retention.ms``, so the rest of the
+changelog may lack the tombstone of a row that was already copied.
 """
 
 from __future__ import annotations
@@ -21,7 +21,11 @@ from dataclasses import dataclass
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
-from onceflow.decisions.rescale import CopyProgress, KeyPlacementCheck, split_target_partitions
+from onceflow.decisions.rescale import (
+    KeyPartitioningChecker,
+    PartitionCopyProgress,
+    list_new_partitions_for_split,
+)
 from onceflow.engine.tables.row_layouts import (
     AggregateRowDecoder,
     JoinBufferDecoder,
@@ -37,7 +41,7 @@ from onceflow.limits import RESCALE_MEMORY_BYTES
 from onceflow.operate.rescale.planning import SAME_AS_RECORD_KEY
 from onceflow.operate.state.changelog_rows import ChangedRows, ChangelogRowAccessor, KeyForm, Keys
 from onceflow.state.keys import to_record_key
-from onceflow.state.restore import KeyLayout
+from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.set_rows import BYTES_REPR_PREFIXES, unquote_raw_bytes
 
 _QUOTE = ord('"')
@@ -54,7 +58,11 @@ def _unquote_text_keys(inner: Keys) -> Keys:
 
 
 def _unquote_text_or_bytes_keys(inner: Keys) -> Keys:
-    """Like `_unquote_text_keys`, but also decode bytes keys stored as their ``repr``."""
+    """Convert table keys to record keys, for a table with string or bytes keys.
+
+    A JSON string is unquoted. A bytes key that is stored as its ``repr`` is decoded to the original
+    bytes.
+    """
     joined = b"".join(inner)
     if not any(begin in joined for begin in BYTES_REPR_PREFIXES):
         return _unquote_text_keys(inner)
@@ -70,9 +78,9 @@ PLAIN_KEY_FORMS: Final[Mapping[str, KeyForm]] = {
     "text": _unquote_text_keys,
     "json": _keep_json_keys,
 }
-"""The ways to derive a record key from the key of a table without windows.
+"""The functions that convert the keys of a non-windowed table to record keys, by name.
 
-Such a table stores bytes keys unchanged.
+A non-windowed table stores bytes keys unchanged, so these keys need no decoding.
 """
 
 _WINDOWED_KEY_FORMS: Final[Mapping[str, KeyForm]] = {
@@ -80,10 +88,10 @@ _WINDOWED_KEY_FORMS: Final[Mapping[str, KeyForm]] = {
     "json": _keep_json_keys,
 }
 _TEXT_ONLY_KEY_FORMS: Final[Mapping[str, KeyForm]] = {"only text": _unquote_text_keys}
-"""A way to derive a record key from a set table's key, treating every key as text.
+"""A conversion from a set table's keys to record keys that treats every key as text.
 
-A set table stores the string ``b'3'`` and the bytes ``3`` as the same row. This conversion never
-turns such a key back into bytes.
+A set table cannot distinguish the string ``"b'3'"`` from the bytes ``b'3'``. This conversion
+assumes that such a key is the string.
 """
 
 
@@ -101,7 +109,7 @@ def select_record_key_converters(
     """
     if isinstance(decoder, AggregateRowDecoder | JoinBufferDecoder):
         known = {"json": _keep_json_keys}  # these store the raw record keys
-    elif decoder.layout is KeyLayout.PLAIN:
+    elif decoder.layout is StoreKeyLayout.PLAIN:
         known = PLAIN_KEY_FORMS
     elif not decoder.has_members:
         known = _WINDOWED_KEY_FORMS
@@ -132,9 +140,12 @@ def select_record_key_converters(
 
 def inspect_row_placement(
     config: ClientConfig, rows: ChangelogRowAccessor, before: int
-) -> KeyPlacementCheck:
-    """Compare each row's partition with the one that its key hashes to. Blocks."""
-    placement = KeyPlacementCheck([*rows.forms], before)
+) -> KeyPartitioningChecker:
+    """Compare each row's partition with the one that its key hashes to.
+
+    This call does blocking I/O.
+    """
+    placement = KeyPartitioningChecker([*rows.forms], before)
     for number in range(before):
         for chunk in rows.read_partition_chunks(config, number):
             keys = [*rows.collect_latest_values(chunk.runs)[1]]
@@ -159,7 +170,7 @@ class RowCopyBatch(NamedTuple):
 
     written: list[OutgoingPartitionBatch]
     left: Keys
-    copied: CopyProgress
+    copied: PartitionCopyProgress
 
 
 class MovedKeyCache:
@@ -168,7 +179,7 @@ class MovedKeyCache:
     Keys beyond the memory limit are not cached, and must be read from the changelog again.
     """
 
-    def __init__(self, at: CopyProgress | None) -> None:
+    def __init__(self, at: PartitionCopyProgress | None) -> None:
         self.rows: list[Keys] = []
         self.position = LOG_START
         self._left_bytes = 0 if at is not None else RESCALE_MEMORY_BYTES
@@ -195,14 +206,16 @@ class RowPartitionMover:
     before: int
     count: int
 
-    def iter_copy_batches(self, number: int, at: CopyProgress | None) -> Iterator[RowCopyBatch]:
+    def iter_copy_batches(
+        self, number: int, at: PartitionCopyProgress | None
+    ) -> Iterator[RowCopyBatch]:
         """Yield the batches that copy a partition's rows to the new partitions.
 
         ``at`` is the progress of an interrupted run, or None if there was none.
         """
         if at is not None:
             begun = at._replace(position=LOG_START)
-            for other in split_target_partitions(number, self.before, self.count):
+            for other in list_new_partitions_for_split(number, self.before, self.count):
                 for tombstones in self.rows.iter_clearing_tombstones(self.config, other):
                     yield RowCopyBatch([tombstones], [], begun)
         for chunk in self.rows.read_partition_chunks(self.config, number):
@@ -214,7 +227,9 @@ class RowPartitionMover:
                 for other, (rows, values) in parts.items()
                 if metadata or rows
             ]
-            yield RowCopyBatch(written, moved_keys, CopyProgress(chunk.position, chunk.end))
+            yield RowCopyBatch(
+                written, moved_keys, PartitionCopyProgress(chunk.position, chunk.end)
+            )
 
     def iter_tombstones(
         self, number: int, end: int, known: MovedKeyCache
@@ -245,10 +260,13 @@ class RowPartitionMover:
     def iter_undo_writes(
         self, number: int, *, was_interrupted: bool
     ) -> Iterator[OutgoingPartitionBatch]:
-        """Yield the records that write the moved rows back to their original partition. Blocks."""
+        """Yield the records that write the moved rows back to their original partition.
+
+        This call does blocking I/O.
+        """
         if was_interrupted:
             yield from self._scan_for_tombstones(number)
-        for other in split_target_partitions(number, self.before, self.count):
+        for other in list_new_partitions_for_split(number, self.before, self.count):
             for chunk in self.rows.read_partition_chunks(self.config, other):
                 _, changed = self.rows.collect_latest_values(
                     chunk.runs
@@ -262,7 +280,7 @@ class RowPartitionMover:
         """Return the rows that leave a partition, grouped by their new partition."""
         keys = [*changed]
         records = self.rows.forms[self.form](self.rows.extract_table_keys(keys))
-        others = split_target_partitions(number, self.before, self.count)
+        others = list_new_partitions_for_split(number, self.before, self.count)
         parts: dict[int, KeysAndValues] = {each: ([], []) for each in (number, *others)}
         chosen = partitions_for(records, self.count)
         for row, value, target in zip(keys, changed.values(), chosen, strict=True):

@@ -2,7 +2,7 @@
 
 Collecting changes nothing. The steps are ordered so that the command can be killed at any time:
 
-1. Fence the incarnations that did not release their partitions, so that a process that was only
+1. Fence the worker instances that did not release their partitions, so that a process that was only
    suspended cannot write when it wakes up.
 2. Set the guard: give the committed offsets metadata that no worker accepts. Kafka allows this only
    while the group has no members. From now on, starting workers exit with code 4. The offset backup
@@ -13,8 +13,8 @@ Collecting changes nothing. The steps are ordered so that the command can be kil
 5. Replace the guard with the new offsets, in one request.
 
 All steps are idempotent, so an interrupted reset is simply run again. The guard identifies the run
-that set it. A run that was suspended finds the guard of another run, or none if the application is
-running again, and then makes no further changes.
+that set it. A run that was suspended may wake up and find that its guard was replaced or removed.
+That run then makes no further changes.
 """
 
 from __future__ import annotations
@@ -43,9 +43,13 @@ from onceflow.engine.tables.row_layouts import create_row_decoder
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin, describe_group
-from onceflow.kafka.command_writer import CommandTxnWriter, OutgoingRecord
+from onceflow.kafka.command_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import CommittedOffsetReader, OffsetStability, commit_as_non_member
+from onceflow.kafka.offsets import (
+    CommittedOffsetReader,
+    OffsetReadConsistency,
+    commit_as_non_member,
+)
 from onceflow.kafka.producer import fence_transactional_id
 from onceflow.limits import ADMIN_S_MAX, FENCE_S_MAX, OFFSETS_S_MAX, TOMBSTONES_MAX
 from onceflow.operate.lag import fetch_committed_offsets, load_offset_backup, open_admin_clients
@@ -57,7 +61,7 @@ from onceflow.operate.reset.planning import (
     OffsetBounds,
     ResetPlan,
     ResetRequest,
-    StartAt,
+    ResetStartPosition,
     StoppedAppState,
     TableResetMode,
 )
@@ -71,7 +75,7 @@ async def collect_app_state(
     runtime = get_runtime(app)
     config = runtime.clients.config
     async with open_admin_clients(config) as (admin, offsets):
-        await app.tables.add_former_outer_join_timers(admin)
+        await app.tables.add_leftover_outer_join_timers(admin)
         all_partitions = await admin.list_partitions()
         backup = await load_offset_backup(config, admin, app.conf.id, all_partitions)
         found, is_pending = await fetch_committed_offsets(
@@ -150,7 +154,7 @@ async def _fetch_offset_bounds(
 ) -> Mapping[Partition, OffsetBounds]:
     watermarks = await admin.fetch_watermarks(partitions)
     at_time: dict[Partition, int | None] = {}
-    if request.start_at is StartAt.TIME and request.time_ms is not None:
+    if request.start_at is ResetStartPosition.TIME and request.time_ms is not None:
         at_time = await admin.offsets_for_times(dict.fromkeys(partitions, request.time_ms))
     return {p: OffsetBounds(m.low, m.high, at_time.get(p)) for p, m in watermarks.items()}
 
@@ -170,14 +174,17 @@ def find_store_directories(app: Any) -> list[Path]:
 
 
 RESET_WRITER_NAME = "reset"
-"""The part of the transactional id that an application's resets and rescales share.
+"""The name from which the transactional id of resets and rescales is built.
 
-Because they share the id, a later run fences an earlier one.
+All resets and rescales of an application share this id, so a later run fences an earlier run.
 """
 
 
 def fence_earlier_reset(app: Any) -> None:
-    """Abort the open transaction of a killed reset, so that it does not block readers. Blocks."""
+    """Abort the open transaction of a killed reset, so that it does not block readers.
+
+    This call does blocking I/O.
+    """
     fence_transactional_id(
         get_runtime(app).clients.config,
         transactional_id(app.conf.id, RESET_WRITER_NAME),
@@ -186,7 +193,9 @@ def fence_earlier_reset(app: Any) -> None:
 
 
 def execute_reset(app: Any, plan: ResetPlan, report: PrintLine) -> dict[str, int]:
-    """Execute a reset plan, and return the number of deleted rows per table. Blocks.
+    """Execute a reset plan, and return the number of deleted rows per table.
+
+    This call does blocking I/O.
 
     Raises:
         OutcomeUnknown, Unreachable: Kafka did not respond. Run the command again.
@@ -198,7 +207,7 @@ def execute_reset(app: Any, plan: ResetPlan, report: PrintLine) -> dict[str, int
         for each in transactional_ids(plan.app_id, incarnation):
             fence_transactional_id(config, each, FENCE_S_MAX)
     report("locking the committed offsets, so that no worker can start during the reset")
-    guard = OffsetGuard(config, plan, f"{RESET_GUARD} ({uuid4()})")
+    guard = WorkerLockoutGuard(config, plan, f"{RESET_GUARD} ({uuid4()})")
     guard.install()
     emptied = _empty_changelogs(app, plan, guard, report)
     guard.check_still_held()
@@ -215,7 +224,7 @@ def execute_reset(app: Any, plan: ResetPlan, report: PrintLine) -> dict[str, int
 
 
 @dataclass(frozen=True, slots=True)
-class OffsetGuard:
+class WorkerLockoutGuard:
     """Keeps workers from starting during one run of a reset or rescale.
 
     The guard is offset metadata that no worker accepts. In every partition, that metadata begins
@@ -227,7 +236,7 @@ class OffsetGuard:
     text: str
 
     def build_guard_metadata(self, partition: Partition) -> str:
-        """Return the offset metadata that marks a partition as guarded."""
+        """Return the offset metadata that keeps workers from processing a partition."""
         is_emptying = self.plan.tables is TableResetMode.EMPTIED
         return (
             f"{self.text} {EMPTYING_SUFFIX if is_emptying else self.plan.stays[partition].marker}"
@@ -244,7 +253,7 @@ class OffsetGuard:
         partitions = frozenset(move.partition for move in self.plan.moves)
         with closing(CommittedOffsetReader(self.config)) as offsets:
             found = offsets.read_blocking(
-                self.plan.app_id, partitions, OffsetStability.LATEST, ADMIN_S_MAX
+                self.plan.app_id, partitions, OffsetReadConsistency.LATEST, ADMIN_S_MAX
             )
         if not all(each.metadata.startswith(self.text) for each in found.values()):
             raise DataAtRisk(
@@ -256,29 +265,29 @@ class OffsetGuard:
 
 
 def _empty_changelogs(
-    app: Any, plan: ResetPlan, guard: OffsetGuard, report: PrintLine
+    app: Any, plan: ResetPlan, guard: WorkerLockoutGuard, report: PrintLine
 ) -> dict[str, int]:
     runtime = get_runtime(app)
     decoders = {
         each.name: create_row_decoder(each) for each in runtime.state_registry.list_state_sources()
     }
     emptied: dict[str, int] = {}
-    with CommandTxnWriter(
+    with CliTransactionWriter(
         runtime.clients.config, transactional_id(plan.app_id, RESET_WRITER_NAME)
     ) as writer:
         # Needed even without rows: it fences another reset that was suspended in the middle.
-        take_over_writer_id(writer, guard)
+        take_over_reset_transactional_id(writer, guard)
         writer.write(build_offset_backup_records(plan, guard.build_guard_metadata))
         for table, topic, partitions, _ in plan.changelogs:
             report(f"emptying {table} ({topic})")
             on_progress = create_progress_reporter(f"reading {topic}", report)
             rows = ChangelogRowAccessor(table, topic, decoders[table], seen=on_progress)
             emptied[table] = sum(
-                _empty_partition(guard, writer, rows, partition.number, report)
+                _tombstone_changelog_partition(guard, writer, rows, partition.number, report)
                 for partition in partitions
             )
-        if not writer.holds_id:
-            take_over_writer_id(writer, guard)
+        if not writer.holds_transactional_id:
+            take_over_reset_transactional_id(writer, guard)
         backup_records = build_offset_backup_records(
             plan, lambda partition: plan.stays[partition].marker
         )
@@ -299,10 +308,11 @@ def _empty_changelogs(
 def build_offset_backup_records(
     plan: ResetPlan, metadata_of: Callable[[Partition], str]
 ) -> Iterator[OutgoingRecord]:
-    """Yield the records that store the new offsets in the offset backup, if there is one.
+    """Yield the records that a reset writes to the offset backup and checkpoint topics.
 
-    The metadata records about topics are deleted, so the next worker accepts the topics as they
-    are. A reset record ends the state history.
+    The records store the new offsets, if the application has an offset backup topic. They also
+    delete the stored metadata about topics, so that the next worker accepts the topics as they are.
+    If the application has a state history, one more record marks the end of that history.
     """
     if plan.has_past:
         yield OutgoingRecord(
@@ -321,7 +331,9 @@ def build_offset_backup_records(
             )
 
 
-def take_over_writer_id(writer: CommandTxnWriter, guard: OffsetGuard) -> None:
+def take_over_reset_transactional_id(
+    writer: CliTransactionWriter, guard: WorkerLockoutGuard
+) -> None:
     """Take over the transactional id that resets and rescales share.
 
     Raise `DataAtRisk` if another reset has locked the offsets since this run did.
@@ -333,9 +345,9 @@ def take_over_writer_id(writer: CommandTxnWriter, guard: OffsetGuard) -> None:
     guard.check_still_held()
 
 
-def _empty_partition(
-    guard: OffsetGuard,
-    writer: CommandTxnWriter,
+def _tombstone_changelog_partition(
+    guard: WorkerLockoutGuard,
+    writer: CliTransactionWriter,
     rows: ChangelogRowAccessor,
     number: int,
     report: PrintLine,
@@ -349,8 +361,8 @@ def _empty_partition(
     deleted, on_progress = 0, create_progress_reporter(f"emptying {rows.topic}[{number}]", report)
     left = iter(live)
     while batch := [*islice(left, TOMBSTONES_MAX)]:
-        if not writer.holds_id:
-            take_over_writer_id(writer, guard)
+        if not writer.holds_transactional_id:
+            take_over_reset_transactional_id(writer, guard)
         writer.write([rows.build_records(number, batch, [None] * len(batch))])
         deleted += len(batch)
         on_progress(deleted, len(live) - deleted)

@@ -1,11 +1,11 @@
 """Plans a reset: the offsets, tables and stores that it changes, and the reasons that block it.
 
 A reset lets an application start over. It empties the tables and sets the committed offsets. Three
-things must change together, but are in different places: offsets, changelogs and local stores. So
-that no worker ever sees a half-done reset, the offsets first get a *guard*: metadata that no worker
-accepts as a marker. While it is there, every worker that gets a partition exits with code 4 and
-shows the guard in its error. The last step replaces the guard by the new offsets, in one request.
-If the reset is interrupted, the guard stays. Running the reset again then does everything.
+things must change together, but are in different places: offsets, changelogs and local stores. No
+worker may see a half-done reset. So the offsets first get a *guard*, which is offset metadata that
+no worker accepts. While the guard is there, every worker that gets a partition exits with code 4
+and shows the guard in its error. The last step replaces the guard by the new offsets, in one
+request. If the reset is interrupted, the guard stays. Running the reset again then does everything.
 
 The reset writes tombstones instead of deleting records from changelogs. A store on another machine
 is at an older offset of the changelog. It reads the tombstones and becomes empty too. If the log
@@ -27,7 +27,7 @@ from onceflow.decisions.commit.marker import (
     NO_COMMIT_EPOCH,
     CommitMarker,
     OffsetBackupRecord,
-    ReleaseState,
+    PartitionReleaseState,
     parse_marker,
 )
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
@@ -45,8 +45,8 @@ class DuplicatedOutputs(NamedTuple):
     Fields:
         topics: topics to which agents and tables send results again.
         sinks: sinks that get rows again; rows with a key replace the existing ones.
-        read_twice: the subset of ``topics`` that the application also reads from before its earlier
-            results, so that it would process both the earlier and the new ones.
+        read_twice: the subset of ``topics`` that the application also reads, starting before its
+            earlier results. It would process both the earlier and the new results.
         sink_labels: the display names of ``sinks``, in the same order.
     """
 
@@ -59,17 +59,18 @@ class DuplicatedOutputs(NamedTuple):
 RESET_GUARD = "unfinished onceflow reset: run it again with --execute"
 """The prefix of the offset metadata that keeps workers from starting during a reset.
 
-Workers reject metadata that is not a commit marker, and show it in their error message.
+Workers reject offset metadata that they did not write, and show it in their error message.
 
-The run's id follows the prefix, in parentheses. After the id comes `EMPTYING_SUFFIX`, or else the
-commit marker to preserve, which a repeated run needs.
+The prefix is followed by the id of the reset run, in parentheses. If the reset empties the tables,
+`EMPTYING_SUFFIX` comes last. Otherwise the original metadata (the commit marker) comes last, so
+that a repeated run can restore it.
 """
 
 RESCALE_GUARD = "unfinished onceflow rescale: run it again with --execute"
 """Prefix of the offset metadata while a rescale moves rows; see `RESET_GUARD`."""
 
 EMPTYING_SUFFIX = "emptying tables"
-"""The end of the offset metadata while a reset that empties the tables is unfinished."""
+"""The suffix of the offset metadata during a reset that empties the tables."""
 
 _OPEN_TRANSACTION_ADVICE = (
     "wait for the transaction to time out (30 s by default). If it stays open, it is a hanging "
@@ -77,7 +78,7 @@ _OPEN_TRANSACTION_ADVICE = (
 )
 
 
-class StartAt(StrEnum):
+class ResetStartPosition(StrEnum):
     """The position from which the application reads its input after a reset."""
 
     EARLIEST = "earliest"
@@ -103,7 +104,7 @@ class ResetRequest:
         at_end: topics to read from their end, because the application writes them itself.
     """
 
-    start_at: StartAt = StartAt.EARLIEST
+    start_at: ResetStartPosition = ResetStartPosition.EARLIEST
     time_ms: int | None = None
     offsets: Mapping[Partition, int] = field(default_factory=dict["Partition", int])
     at_end: frozenset[str] = frozenset()
@@ -118,7 +119,7 @@ class OffsetBounds(NamedTuple):
     at_time: int | None = None
 
 
-class OffsetChange(NamedTuple):
+class CommittedOffsetChange(NamedTuple):
     """A partition's committed offset before and after a reset."""
 
     partition: Partition
@@ -202,16 +203,16 @@ class ResetPlan:
         to_fence: incarnations that did not release their partitions.
         refusals: the reasons that block the reset, each with advice.
         is_unfinished: whether an earlier reset was interrupted. This reset then repeats all steps.
-        topic_ids: as in ``StoppedAppState``.
+        topic_ids: the current topic ids; empty if the application has no offset backup topic.
         again: topics and sinks that get results twice.
-        known_topics, has_past: as in ``StoppedAppState``.
+        known_topics, has_past: copied from the `StoppedAppState` that the plan is based on.
         notes: further records for the offset backup topic, as key and value.
         obsolete_letters: how many dead letters can no longer be replayed, because their original
             records are processed again.
     """
 
     app_id: str
-    moves: Sequence[OffsetChange]
+    moves: Sequence[CommittedOffsetChange]
     changelogs: Sequence[ChangelogInfo]
     directories: Sequence[Path]
     to_fence: Sequence[Incarnation]
@@ -241,7 +242,7 @@ def plan_reset(app_id: str, request: ResetRequest, state: StoppedAppState) -> Re
     starts = {p: _choose_start_offset(p, request, state, known.get(p)) for p in state.bounds}
     _check_start_offsets({**request.offsets, **starts}, state.bounds)
     moves = [
-        OffsetChange(p, state.committed[p].offset, at)
+        CommittedOffsetChange(p, state.committed[p].offset, at)
         for p, at in sorted(starts.items())
         if at is not None
     ]
@@ -254,7 +255,7 @@ def plan_reset(app_id: str, request: ResetRequest, state: StoppedAppState) -> Re
             if each.offsets and request.tables is TableResetMode.EMPTIED
         ],
         state.directories if request.tables is TableResetMode.EMPTIED else (),
-        find_owners_to_fence(state),
+        find_worker_instances_to_fence(state),
         [
             *find_state_change_blockers(app_id, state),
             *_find_unfinished_run_blockers(request, state),
@@ -274,17 +275,19 @@ def plan_reset(app_id: str, request: ResetRequest, state: StoppedAppState) -> Re
     )
 
 
-def find_owners_to_fence(state: StoppedAppState) -> list[Incarnation]:
-    """Return the incarnations that did not release their partitions, and may still write."""
+def find_worker_instances_to_fence(state: StoppedAppState) -> list[Incarnation]:
+    """Return the worker instances that still own partitions, and so may still write."""
     markers = [
         _parse_marker_or_none(each.metadata)
         for each in (*state.kept.values(), *state.committed.values())
     ]
-    return sorted({m.incarnation for m in markers if m and m.released is ReleaseState.HELD})
+    return sorted(
+        {m.incarnation for m in markers if m and m.released is PartitionReleaseState.HELD}
+    )
 
 
 def _find_duplicated_outputs(
-    moves: Sequence[OffsetChange], known: Mapping[Partition, int], state: StoppedAppState
+    moves: Sequence[CommittedOffsetChange], known: Mapping[Partition, int], state: StoppedAppState
 ) -> DuplicatedOutputs:
     """Return the topics and sinks that would receive results twice after the reset."""
     topology = state.topology
@@ -308,14 +311,15 @@ def _find_duplicated_outputs(
 def _choose_start_offset(
     partition: Partition, request: ResetRequest, state: StoppedAppState, known: int | None
 ) -> int | None:
-    """Return the offset at which a partition will be read.
+    """Return the offset at which the application will read a partition after the reset.
 
-    ``known`` is the last known position. Return None if that is requested but missing.
+    ``known`` is the partition's last known offset. Return None if the reset should keep that
+    offset, but ``known`` is None.
     """
     bounds, topic = state.bounds[partition], partition.topic
     is_internal = topic in state.between or topic.endswith(REPARTITION_SUFFIX)
     is_emptied = request.tables is TableResetMode.EMPTIED
-    is_kept = request.start_at is StartAt.KEPT and topic not in state.of_followers
+    is_kept = request.start_at is ResetStartPosition.KEPT and topic not in state.of_followers
     if partition in request.offsets:
         start = request.offsets[partition]
     elif topic in request.at_end or (is_internal and is_emptied and not is_kept):
@@ -326,12 +330,12 @@ def _choose_start_offset(
     elif is_emptied and topic in state.followed:
         # A materialized table is rebuilt from the whole topic, and so are its joins.
         start = bounds.low
-    elif request.start_at is StartAt.KEPT:
+    elif request.start_at is ResetStartPosition.KEPT:
         start = known
-    elif request.start_at is StartAt.EARLIEST:
+    elif request.start_at is ResetStartPosition.EARLIEST:
         start = bounds.low
     else:
-        at_time = bounds.at_time if request.start_at is StartAt.TIME else None
+        at_time = bounds.at_time if request.start_at is ResetStartPosition.TIME else None
         # Records that came since the bounds were read may be the first ones at that time.
         start = bounds.high if at_time is None else min(at_time, bounds.high)
     return start
@@ -377,13 +381,14 @@ def _parse_marker_or_none(metadata: str) -> CommitMarker | None:
 def _get_preserved_metadata(
     partition: Partition, state: StoppedAppState
 ) -> PreservedOffsetMetadata:
-    """Return the commit marker and table names that a partition keeps through a reset.
+    """Return the offset metadata and the table names that a partition keeps in a reset.
 
-    The marker holds the watermark, without which closed windows would reopen. The marker also names
-    the partition's owner, which lets table-table joins detect that the application ran without
-    them.
+    The metadata (the commit marker) holds the watermark. Without the watermark, closed windows
+    would reopen. The metadata also names the partition's owner. A table-table join uses the owner
+    to detect that the application ran without the join.
 
-    The two-phase sinks are removed from the marker, because the new offset may be an earlier one.
+    The list of two-phase sinks is removed from the metadata, because the reset may rewind the
+    offset.
     """
     committed, backup = state.committed[partition], state.kept.get(partition)
     last = committed if committed.offset is not None or backup is None else backup
@@ -391,7 +396,7 @@ def _get_preserved_metadata(
     if marker is not None:
         marker = replace(
             marker,
-            released=ReleaseState.RELEASED,
+            released=PartitionReleaseState.RELEASED,
             attempts=0,
             with_participants=NO_COMMIT_EPOCH,
             participants=(),
@@ -439,7 +444,7 @@ def _find_unfinished_run_blockers(request: ResetRequest, state: StoppedAppState)
         )
 
 
-def block_if_redrives_duplicate(
+def block_reset_if_redrives_duplicate(
     plan: ResetPlan, redriven: Iterable[tuple[Partition, int]]
 ) -> ResetPlan:
     """Block the plan if it would reprocess both failed records and their redriven copies.

@@ -1,8 +1,9 @@
 """Imports the application afresh for each simulated process, and replaces its sinks.
 
-All simulated processes share one interpreter. So that a variable exists once per process and is
-lost in a crash, each process has its own copies of the application's modules. They are in
-`sys.modules` while a thread of that process runs, which also serves imports inside functions.
+All simulated processes share one interpreter. Each process has its own copies of the application's
+modules. So a variable exists once per process, and is lost in a crash. A process's copies are in
+`sys.modules` while one of its threads runs. Imports inside functions therefore find the right copy
+too.
 """
 
 from __future__ import annotations
@@ -18,14 +19,14 @@ from onceflow.engine.adapter.worker import import_app
 from onceflow.errors import SerializationError
 from onceflow.operate.simulation.call_sites import UserCodeDetector
 from onceflow.operate.target import prepare_runtime
-from onceflow.patching import Patch, find_patching_spec
+from onceflow.patching import Patch, find_import_spec_with_patch
 from onceflow.simulation.scheduler import Scheduler, SimulatedProcess
 from onceflow.simulation.sinks import SimulatedDatabase
 from onceflow.sinks.outbox import OutboxSink
 from onceflow.sinks.participant import EncodedRows, Participant
 
 
-class _ProcessNamespace(NamedTuple):
+class _SimulatedProcessModules(NamedTuple):
     """One simulated process's copies of the application's modules and Faust models."""
 
     modules: dict[str, ModuleType]
@@ -46,7 +47,7 @@ class AppModuleIsolator:
         self._names: dict[str, None] = {}
         self._models: dict[str, type] = import_module("faust.models.base").registry
         self._owner: SimulatedProcess | None = None
-        self._namespaces: dict[SimulatedProcess, _ProcessNamespace] = {}
+        self._namespaces: dict[SimulatedProcess, _SimulatedProcessModules] = {}
         for name in patches.keys() & sys.modules.keys():
             patches[name](sys.modules[name])
         sys.meta_path.insert(0, self)
@@ -55,7 +56,9 @@ class AppModuleIsolator:
         self, name: str, path: Sequence[str] | None = None, _: ModuleType | None = None, /
     ) -> ModuleSpec | None:
         """Record the name of an imported module, or arrange for a library to be patched."""
-        if name in self._patches and (spec := find_patching_spec(name, path, self._patches[name])):
+        if name in self._patches and (
+            spec := find_import_spec_with_patch(name, path, self._patches[name])
+        ):
             return spec
         self._names[name] = None
         return None
@@ -73,7 +76,7 @@ class AppModuleIsolator:
             return
         modules = self.get_app_modules()
         if self._owner is not None:
-            self._namespaces[self._owner] = _ProcessNamespace(modules, dict(self._models))
+            self._namespaces[self._owner] = _SimulatedProcessModules(modules, dict(self._models))
         for name in modules:
             del sys.modules[name]
         self._owner, namespace = process, self._namespaces[process]
@@ -83,7 +86,7 @@ class AppModuleIsolator:
 
     def start_empty_namespace(self, process: SimulatedProcess) -> None:
         """Switch to ``process`` with no application modules loaded, as after a fresh start."""
-        self._namespaces[process] = _ProcessNamespace({}, {})
+        self._namespaces[process] = _SimulatedProcessModules({}, {})
         self.switch_to_process(process)
 
     def _is_app_module(self, module: ModuleType) -> bool:
@@ -93,7 +96,7 @@ class AppModuleIsolator:
         return any(self._code.has_file(f"{each}/") for each in attributes.get("__path__", ()))
 
 
-class _AnyValueDatabase(SimulatedDatabase):
+class _SimulatedCustomSinkDatabase(SimulatedDatabase):
     """A simulated database that replaces a custom sink, and accepts values that are not rows."""
 
     def encode(self, value: object) -> EncodedRows:
@@ -136,7 +139,7 @@ class SimulatedAppFactory:
     def _create_model_sink(self, sink: Participant | OutboxSink) -> Participant | OutboxSink:
         if sink.name not in self.databases:
             is_custom = not type(sink).__module__.startswith("onceflow.")
-            kind = _AnyValueDatabase if is_custom else SimulatedDatabase
+            kind = _SimulatedCustomSinkDatabase if is_custom else SimulatedDatabase
             self.databases[sink.name] = kind(self._scheduler, sink.label or sink.name)
         database = self.databases[sink.name]
         if isinstance(sink, Participant):
@@ -147,7 +150,7 @@ class SimulatedAppFactory:
 def allow_duplicate_metrics(module: Any) -> None:
     """Disable Prometheus registration, so that module copies can define the same metrics."""
 
-    def register(_: object) -> None:
-        """Do nothing."""
+    def skip_registration(_: object) -> None:
+        """Ignore a request to register a Prometheus collector."""
 
-    module.REGISTRY.register = register
+    module.REGISTRY.register = skip_registration

@@ -21,7 +21,11 @@ from onceflow.operate.simulation.report import RecordPosition
 _OWN_DIRECTORY: Final = str(Path(__file__).parent)
 
 _FRAMEWORKS: Final = frozenset({"onceflow", "faust", "mode"})
-"""Packages whose operations are not attributed to the application, even if it called them."""
+"""The framework packages: onceflow, Faust and mode.
+
+An operation inside these packages is not attributed to the application, even if the application
+called the package.
+"""
 
 
 class UserCodeDetector:

@@ -19,7 +19,7 @@ from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.operate.records.line_parser import read_line_batches
 from onceflow.operate.simulation.diagnosis import (
-    ExplainedFinding,
+    FindingWithAffectedOutputs,
     NondeterminismCauseFinder,
     ResultDifference,
     compare_run_outcomes,
@@ -245,7 +245,7 @@ class _SeedOutcomeCollector:
         for finding in sorted(self._findings, key=lambda each: each.seed or 0):
             unique.setdefault((finding.kind, finding.code), finding)
         explanations = [*self._diagnosis.find_explanations()]
-        findings = [*map(self._attach_first_seed, explanations), *unique.values()]
+        findings = [*map(self._attach_first_seed_to_finding, explanations), *unique.values()]
         notes = _list_report_caveats(self._reference)
         explained = frozenset[str]().union(*(each.destinations for each in explanations))
         unexplained = sorted(self._differences.keys() - explained)
@@ -262,7 +262,7 @@ class _SeedOutcomeCollector:
             )
         return findings, notes
 
-    def _attach_first_seed(self, explanation: ExplainedFinding) -> Finding:
+    def _attach_first_seed_to_finding(self, explanation: FindingWithAffectedOutputs) -> Finding:
         seeds = [s for each in explanation.destinations for s in self._differences.get(each, ())]
         return replace(explanation.finding, seed=min(seeds, default=None))
 

@@ -19,9 +19,10 @@ from onceflow.operate.simulation.protocol import (
 from onceflow.operate.simulation.report import Finding, FindingKind
 
 SUSPECTS_MAX: Final = 12
-"""How many variables or call sites are tested one at a time for causing a difference.
+"""The maximum number of possible causes of a difference that are tested individually.
 
-The limit applies separately to variables, clock reads and random draws.
+A possible cause is a variable, a clock read or a random draw. The limit applies separately to each
+of these three kinds.
 """
 
 _STAGGERED_SEEDS: Final = (1, 2, 3)
@@ -98,7 +99,7 @@ def compare_run_outcomes(
     return differences
 
 
-class ExplainedFinding(NamedTuple):
+class FindingWithAffectedOutputs(NamedTuple):
     """A finding, and the topics, sinks and tables whose differences it explains."""
 
     finding: Finding
@@ -125,7 +126,7 @@ class NondeterminismCauseFinder:
         self._reference = reference
 
     @cached_property
-    def _unrepeatable(self) -> dict[str, ResultDifference]:
+    def _unrepeatable_results(self) -> dict[str, ResultDifference]:
         """The results that differ when the fault-free run is repeated without any change.
 
         The simulation does not control the causes of these differences.
@@ -133,25 +134,24 @@ class NondeterminismCauseFinder:
         return self._compare_with_reference(self._perform(Run(self._workload)))
 
     @cached_property
-    def _timing_dependent(self) -> frozenset[str]:
+    def _timing_dependent_outputs(self) -> frozenset[str]:
         """The topics, sinks and tables whose results depend on when the input arrives."""
         runs = [Run(self._workload, RunSchedule.STAGGERED, seed) for seed in _STAGGERED_SEEDS]
         return frozenset(
             name for run in runs for name in self._compare_with_reference(self._perform(run))
         )
 
-    def find_explanations(self) -> Iterator[ExplainedFinding]:
+    def find_explanations(self) -> Iterator[FindingWithAffectedOutputs]:
         """Yield a finding for each variable, clock read or random draw that affects a result.
 
-        The candidates (suspects) come from the fault-free reference run. All suspects of one kind
-        are first changed together, as a restart would change them. This matters because a cache and
-        its flag, for example, must be reset together. Only if that has an effect are the suspects
-        changed one by one.
+        The candidates come from the fault-free reference run. First, all candidates of one kind are
+        changed together, as in a restart. For example, a cache and its "loaded" flag must be reset
+        together. If the joint change affects a result, each candidate is then changed individually.
         """
         for cause, suspects in self._reference.suspects.items():
             names = [*suspects]
             outcome, joint = self._run_experiment(cause, names) if names else (self._reference, {})
-            culprits: list[ExplainedFinding] = []
+            culprits: list[FindingWithAffectedOutputs] = []
             for name in names[:SUSPECTS_MAX] if joint and len(names) > 1 else ():
                 alone, differences = self._run_experiment(cause, [name])
                 if differences := {
@@ -172,10 +172,10 @@ class NondeterminismCauseFinder:
         """
         outcome = self._perform(Run(self._workload, cause=cause, suspects=names))
         differences = self._compare_with_reference(outcome)
-        excluded = set(self._unrepeatable if differences else ())
+        excluded = set(self._unrepeatable_results if differences else ())
         if differences and outcome.commit_times != self._reference.commit_times:
             # The change has altered the schedule, as a random delay or an emptied cache does.
-            excluded |= self._timing_dependent
+            excluded |= self._timing_dependent_outputs
         return outcome, {name: each for name, each in differences.items() if name not in excluded}
 
     def _build_explanation(
@@ -184,7 +184,7 @@ class NondeterminismCauseFinder:
         names: list[str],
         outcome: SandboxTaskOutcome,
         differences: Mapping[str, ResultDifference],
-    ) -> ExplainedFinding:
+    ) -> FindingWithAffectedOutputs:
         destination, difference = next(iter(differences.items()))
         if cause is NondeterminismCause.VARIABLE:
             origin = outcome.suspects[cause].get(names[0], [OperationOrigin(None)])[0]
@@ -205,7 +205,7 @@ class NondeterminismCauseFinder:
             origin.record,
             evidence=difference.describe(destination, wording.experiment),
         )
-        return ExplainedFinding(finding, frozenset(differences))
+        return FindingWithAffectedOutputs(finding, frozenset(differences))
 
 
 def _find_likely_origin(

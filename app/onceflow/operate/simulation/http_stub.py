@@ -59,23 +59,23 @@ class HttpStub:
         async def create_connection(_: object, request: Any, *_args: object) -> object:
             loop = asyncio.get_running_loop()
             protocol = import_module("aiohttp.client_proto").ResponseHandler(loop)
-            exchange = _HttpExchange(str(request.url.origin()), self._connect())
+            exchange = _StubServerConnection(str(request.url.origin()), self._connect())
             protocol.connection_made(_StubTransport(exchange, protocol))
             return protocol
 
         module.TCPConnector._create_connection = create_connection  # noqa: SLF001 - the hook for subclasses
 
     def _patch_http_connections(self, module: Any) -> None:
-        def connect(connection: Any, scheme: str) -> None:
+        def connect_to_stub(connection: Any, scheme: str) -> None:
             port = "" if connection.port == connection.default_port else f":{connection.port}"
-            exchange = _HttpExchange(f"{scheme}://{connection.host}{port}", self._connect())
+            exchange = _StubServerConnection(f"{scheme}://{connection.host}{port}", self._connect())
             connection.sock, connection.is_verified = _StubSocket(exchange), True
 
-        module.HTTPConnection.connect = partialmethod(connect, "http")
-        module.HTTPSConnection.connect = partialmethod(connect, "https")
+        module.HTTPConnection.connect = partialmethod(connect_to_stub, "http")
+        module.HTTPSConnection.connect = partialmethod(connect_to_stub, "https")
 
     def _patch_httpx(self, module: Any) -> None:
-        def respond(_: object, request: Any) -> object:
+        def handle_request_with_stub(_: object, request: Any) -> object:
             body = request.read()
             sent = HttpRequest(request.method, str(request.url), dict(request.headers), body)
             response = self._connect()(sent)
@@ -83,16 +83,16 @@ class HttpStub:
             stream = module.ByteStream(content)
             return module.Response(response.status, headers=headers, stream=stream)
 
-        async def respond_async(transport: object, request: Any) -> object:
+        async def handle_async_request_with_stub(transport: object, request: Any) -> object:
             await asyncio.sleep(0)
             await request.aread()
-            return respond(transport, request)
+            return handle_request_with_stub(transport, request)
 
-        module.HTTPTransport.handle_request = respond
-        module.AsyncHTTPTransport.handle_async_request = respond_async
+        module.HTTPTransport.handle_request = handle_request_with_stub
+        module.AsyncHTTPTransport.handle_async_request = handle_async_request_with_stub
 
 
-class _HttpExchange:
+class _StubServerConnection:
     """The server's side of a connection that carries one HTTP/1.1 request."""
 
     def __init__(self, origin: str, respond: Responder) -> None:
@@ -125,9 +125,12 @@ class _HttpExchange:
 
 
 class _StubSocket:
-    """The part of a socket that `http.client` and urllib3 use."""
+    """A fake socket that passes an HTTP request to the stub instead of the network.
 
-    def __init__(self, exchange: _HttpExchange) -> None:
+    It implements only the methods that `http.client` and urllib3 use.
+    """
+
+    def __init__(self, exchange: _StubServerConnection) -> None:
         self._exchange = exchange
         self._response = b""
 
@@ -147,7 +150,7 @@ class _StubSocket:
 class _StubTransport(asyncio.Transport):
     """The transport of an aiohttp connection."""
 
-    def __init__(self, exchange: _HttpExchange, protocol: asyncio.Protocol) -> None:
+    def __init__(self, exchange: _StubServerConnection, protocol: asyncio.Protocol) -> None:
         super().__init__()
         self._exchange = exchange
         self._protocol = protocol

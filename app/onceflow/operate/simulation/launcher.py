@@ -90,7 +90,7 @@ class SandboxLauncher:
         with closing(responses):
             for sent, response in responses:
                 file = sent["traceback_file"]
-                yield running.pop(file), _parse_outcome(response, Path(file))
+                yield running.pop(file), _parse_sandbox_task_outcome(response, Path(file))
 
 
 def build_blocked_operation_finding(operation: str, origin: OperationOrigin) -> Finding:
@@ -117,7 +117,7 @@ def build_input_error(error: ConfigError, file: str) -> ConfigError:
     return ConfigError(text if file in text else f"{file}: {text}")
 
 
-def _parse_outcome(response: Any, traceback_file: Path) -> SandboxTaskOutcome:
+def _parse_sandbox_task_outcome(response: Any, traceback_file: Path) -> SandboxTaskOutcome:
     operation = "open a connection or run a program from a C library"
     if isinstance(response, CrashedRunResult):
         if not response.message.endswith(f"code {-signal.SIGSYS}."):

@@ -1,7 +1,8 @@
 """Records the clock reads and random draws of the application, and varies them in experiments.
 
-The probes replace functions of the standard library for the rest of the process, which ends with
-its run. Calls that do not come from the application go to the replaced function.
+This module patches functions of the standard library. The patches are never undone, because each
+process performs only one run. Calls that do not come from the application go to the original
+function.
 """
 
 from __future__ import annotations
@@ -49,11 +50,12 @@ _DRIFT_S: Final = 0.0013
 """Seconds added at each clock read, to test whether results depend on durations."""
 
 
-class NondeterminismProbes:
+class NondeterminismCallPatcher:
     """Patches the clocks and random sources, to record and vary the application's reads.
 
     Attributes:
-        reads: By cause and by ``function() at file:line``, the origins of the reads.
+        reads: The origins of the clock reads and random draws. They are keyed first by cause, and
+            then by ``function() at file:line``.
     """
 
     def __init__(self, run: Run, origins: OperationOriginTracker) -> None:
@@ -71,7 +73,9 @@ class NondeterminismProbes:
         self._patch_clock_functions()
         self._patch_random_functions()
 
-    def _record_call(self, cause: NondeterminismCause, function: str) -> tuple[bool, bool]:
+    def _record_clock_or_random_call(
+        self, cause: NondeterminismCause, function: str
+    ) -> tuple[bool, bool]:
         """Record a call that reads the clock or draws a random number.
 
         Return whether the application made the call, and whether this run must change its result.
@@ -86,7 +90,7 @@ class NondeterminismProbes:
         return True, self._run.cause is cause and name in self._run.suspects
 
     def _next_clock_offset_s(self, function: str) -> float:
-        _, is_varied = self._record_call(NondeterminismCause.CLOCK, function)
+        _, is_varied = self._record_clock_or_random_call(NondeterminismCause.CLOCK, function)
         if not is_varied:
             return 0.0
         self._drift_s += _DRIFT_S
@@ -105,8 +109,10 @@ class NondeterminismProbes:
             clocks[name] = partial(read, f"time.{name}()")
             clocks[f"{name}_ns"] = partial(_read_nanoseconds, read, f"time.{name}_ns()")
         for name in ("gmtime", "localtime", "ctime"):
-            clocks[name] = partial(_convert_time, getattr(time, name), wall_s)
-        clocks["strftime"] = partial(_format_time, time.strftime, clocks["localtime"])
+            clocks[name] = partial(_convert_given_or_current_time, getattr(time, name), wall_s)
+        clocks["strftime"] = partial(
+            _strftime_with_patched_clock, time.strftime, clocks["localtime"]
+        )
         _patch_module_functions(time, clocks)
 
         def now(cls: type[dt.datetime], tz: dt.tzinfo | None = None) -> object:
@@ -123,11 +129,13 @@ class NondeterminismProbes:
         _set_class_method(dt.date, today)
 
     def _get_random_generator(self, function: str) -> random.Random | None:
-        """Return the generator for one random draw, or None if the caller is not the application.
+        """Return the generator for one random draw by the application.
 
-        Without faults, a draw depends only on its record, so it is the same in every schedule.
+        Return None if the caller is not the application. In a run without faults, the generator's
+        seed depends only on the current record. So the draw gives the same value however the input
+        is timed.
         """
-        is_user, is_varied = self._record_call(NondeterminismCause.RANDOM, function)
+        is_user, is_varied = self._record_clock_or_random_call(NondeterminismCause.RANDOM, function)
         if not is_user:
             return None
         event = current_event()
@@ -156,35 +164,35 @@ class NondeterminismProbes:
                 self._seeded = (current_event(), random.Random(a))  # noqa: S311 - as requested
             seed_shared(a, version)
 
-        def seed_instance(self: random.Random, a: Any = None, version: int = 2) -> None:
+        def seed_random_instance(self: random.Random, a: Any = None, version: int = 2) -> None:
             seed_own(self, random_bytes(16) if a is None else a, version)
 
         _patch_module_functions(os, {"urandom": random_bytes})
         _patch_module_functions(random, {"_urandom": random_bytes, "seed": seed_for_record})
-        random.Random.seed = seed_instance
+        random.Random.seed = seed_random_instance
 
     def _wrap_random_function(
         self, name: str, replaced: Callable[..., object]
     ) -> Callable[..., object]:
-        def draw(*arguments: object, **options: object) -> object:
+        def draw_random_value(*arguments: object, **options: object) -> object:
             generator = self._get_random_generator(f"random.{name}()")
             function = replaced if generator is None else getattr(generator, name)
             return function(*arguments, **options)
 
-        return draw
+        return draw_random_value
 
 
 def _read_nanoseconds(read_s: Callable[[str], float], function: str) -> int:
     return int(read_s(function) * 1e9)
 
 
-def _convert_time(
+def _convert_given_or_current_time(
     convert: Callable[[float], object], wall_s: Callable[[str], float], seconds: float | None = None
 ) -> object:
     return convert(wall_s(f"time.{convert.__name__}()") if seconds is None else seconds)
 
 
-def _format_time(
+def _strftime_with_patched_clock(
     strftime: Callable[..., str], localtime: Callable[[], object], form: str, at: object = None
 ) -> str:
     return strftime(form, at or localtime())

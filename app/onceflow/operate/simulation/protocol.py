@@ -82,10 +82,10 @@ class SimulationWorkload(Struct):
 
 
 class Run(Struct, tag=True):
-    """A task that simulates one run of the application.
+    """A sandbox task that simulates one run of the application.
 
-    If ``cause`` is set, the run is an experiment: it changes the variables or calls that
-    ``suspects`` names.
+    If ``cause`` is set, the run is an experiment. An experiment changes the variables, clock reads
+    or random draws that are listed in ``suspects``.
     """
 
     workload: SimulationWorkload
@@ -128,10 +128,10 @@ class SandboxTaskOutcome(Struct):
     """The observations that a sandboxed task returns to the parent process.
 
     Attributes:
-        error: Why the task did not complete; ``exit_code`` is that of the error's class.
+        error: Why the task did not complete. ``exit_code`` is the exit code for this error.
         results: The observed results by destination, such as ``topic totals``.
-        suspects: By cause and name, the origins of the clock reads, random draws and changes of
-            variables.
+        suspects: The origins of the clock reads, random draws and changes of variables. They are
+            keyed first by cause, and then by name.
         commit_times: The virtual times of all commits. Runs with equal times had the same schedule.
         is_order_independent: Whether the structure of the application rules out results that
             depend on timing.

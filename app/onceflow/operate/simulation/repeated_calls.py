@@ -1,4 +1,7 @@
-"""Finds HTTP requests that reprocessing repeats without a stable idempotency key."""
+"""Finds HTTP requests that are sent again when a record is reprocessed.
+
+Such a repetition is harmful unless the request has a stable idempotency key.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ _IDEMPOTENT_METHODS: Final = frozenset({"PUT", "DELETE"})
 
 
 @dataclass(slots=True)
-class _ProcessingAttempt:
+class _AttemptHttpRequests:
     """The requests that one line of code has made in one attempt to process a record."""
 
     event: RecordEvent
@@ -52,7 +55,7 @@ class HttpCallRecorder:
         self._responses = responses
         self._origins = origins
         self._seed = seed
-        self._attempts: dict[object, list[_ProcessingAttempt]] = {}
+        self._attempts: dict[object, list[_AttemptHttpRequests]] = {}
         self._lines = set[str | None]()
 
     def create_responder(self) -> Responder:
@@ -60,11 +63,13 @@ class HttpCallRecorder:
         frame = self._origins.code.find_innermost_frame()
         origin = self._origins.capture_origin(frame and format_frame_location(frame))
         event = current_event()
-        return partial(self._respond, origin, event and self._get_attempts(event, origin))
+        return partial(
+            self._respond, origin, event and self._get_first_and_latest_attempts(event, origin)
+        )
 
-    def _get_attempts(
+    def _get_first_and_latest_attempts(
         self, event: RecordEvent, origin: OperationOrigin
-    ) -> tuple[_ProcessingAttempt, _ProcessingAttempt]:
+    ) -> tuple[_AttemptHttpRequests, _AttemptHttpRequests]:
         """Return the first and the latest attempt to process the current records."""
         if isinstance(event, AheadEvent):
             records: object = tuple(event.offsets)
@@ -76,16 +81,18 @@ class HttpCallRecorder:
         attempts = self._attempts.setdefault(identity, [])
         current = next((each for each in attempts if each.event is event), None)
         if current is None:
-            attempts.append(current := _ProcessingAttempt(event))
+            attempts.append(current := _AttemptHttpRequests(event))
         return attempts[0], current
 
     def _respond(
         self,
         origin: OperationOrigin,
-        attempts: tuple[_ProcessingAttempt, _ProcessingAttempt] | None,
+        attempts: tuple[_AttemptHttpRequests, _AttemptHttpRequests] | None,
         request: HttpRequest,
     ) -> StubResponse:
-        response = next((each for each in self._responses if _matches_request(each, request)), None)
+        response = next(
+            (each for each in self._responses if _stub_matches_request(each, request)), None
+        )
         if response is None:
             self.unanswered.setdefault(origin.code, _format_endpoint(request))
             response = StubResponse()
@@ -129,7 +136,7 @@ class HttpCallRecorder:
 
 
 def _find_repeated_request(
-    request: HttpRequest, first: _ProcessingAttempt, current: _ProcessingAttempt
+    request: HttpRequest, first: _AttemptHttpRequests, current: _AttemptHttpRequests
 ) -> HttpRequest | None:
     """Return the request of the first attempt that ``request`` repeats, or None."""
     key = _get_idempotency_key(request)
@@ -144,7 +151,7 @@ def _get_idempotency_key(request: HttpRequest) -> str | None:
     return next((value for name, value in request.headers.items() if "idempoten" in name), None)
 
 
-def _matches_request(response: StubResponse, request: HttpRequest) -> bool:
+def _stub_matches_request(response: StubResponse, request: HttpRequest) -> bool:
     urls = (request.url, request.url.partition("?")[0])
     has_method = response.method is None or response.method.upper() == request.method
     return has_method and any(fnmatchcase(url, response.url) for url in urls)

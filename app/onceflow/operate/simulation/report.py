@@ -22,7 +22,11 @@ class FindingKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class RecordPosition:
-    """Identifies a record. ``input`` is its file and line, unless the application produced it."""
+    """The topic, partition and offset of a record in a simulation.
+
+    ``input`` is the input file and line of the record. It is None if the application produced the
+    record.
+    """
 
     topic: str
     partition: int

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from onceflow.columns.json_parsing import encode_plain_json
 from onceflow.engine.failures.dead_letters import ERROR, STACK, TOPIC
-from onceflow.engine.runtime.runtime import Runtime
+from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.engine.runtime.topology_description import TopicRole, Topology, describe_topology
 from onceflow.engine.tables.global_table import ReplicatedTable
 from onceflow.engine.tables.row_layouts import create_row_decoder, decode_for_display
@@ -20,7 +20,7 @@ from onceflow.operate.simulation.protocol import ObservedResult
 from onceflow.operate.state.table_reader import (
     ChangelogBatch,
     TableChangelogSource,
-    materialize_rows,
+    materialize_entries_from_changelog,
 )
 from onceflow.simulation.kafka import Cluster, StoredRecord
 from onceflow.simulation.sinks import SimulatedDatabase
@@ -38,7 +38,10 @@ _TIMED_METHODS: Final = frozenset(
 
 
 class RunResultCollector:
-    """Collects the results of a run, each with the input step after which it first appeared.
+    """Collects the results of a simulated run.
+
+    The input is fed in numbered steps. Each result is stored with the number of the step after
+    which it first appeared.
 
     Attributes:
         results: The observed results, by destination.
@@ -53,7 +56,9 @@ class RunResultCollector:
         self._internal = set[str]()
         self._seen: dict[str, int] = defaultdict(int)
 
-    def collect(self, runtime: Runtime, databases: Iterable[SimulatedDatabase], step: int) -> None:
+    def collect(
+        self, runtime: EngineRuntime, databases: Iterable[SimulatedDatabase], step: int
+    ) -> None:
         """Add the records and sink rows that have been committed since the last call."""
         self._internal |= runtime.context.own_topics
         for topic in self._kafka.topics():
@@ -74,7 +79,7 @@ class RunResultCollector:
                 ObservedResult("", repr(row), step) for row in new
             ]
 
-    def collect_tables(self, runtime: Runtime) -> None:
+    def collect_tables(self, runtime: EngineRuntime) -> None:
         """Add the final entries of all tables, apart from the internal ones of joins."""
         join_tables = {part for join in runtime.context.joins for part in join.parts}
         for table in runtime.state_registry.list_state_sources():
@@ -89,7 +94,7 @@ class RunResultCollector:
             self.results[f"table {table.name}"] = [
                 ObservedResult(_format_value(row.key), _format_value(row.value), -1)
                 for number, each in sorted(changes.items())
-                for row in materialize_rows(source, number, each, _ROWS_MAX)
+                for row in materialize_entries_from_changelog(source, number, each, _ROWS_MAX)
             ]
 
     def _record_dead_letter(self, record: StoredRecord, step: int) -> ObservedResult:
@@ -107,7 +112,7 @@ def list_input_topics(topology: Topology) -> list[str]:
     return [each.name for each in topology.topics if each.roles == (TopicRole.SOURCE,)]
 
 
-def is_order_independent(runtime: Runtime) -> bool:
+def is_order_independent(runtime: EngineRuntime) -> bool:
     """Return whether the results depend only on the record order within each partition.
 
     That is certain only for a single agent that processes one topic record by record, without event
@@ -141,7 +146,7 @@ def _iter_referenced_names(code: CodeType) -> Iterator[str]:
             yield from _iter_referenced_names(constant)
 
 
-def _is_internal_topic(runtime: Runtime, topic: str) -> bool:
+def _is_internal_topic(runtime: EngineRuntime, topic: str) -> bool:
     conf: Any = runtime.app.conf
     is_own = topic.startswith(f"{conf.id}-") and topic.endswith(("-outbox", LEADER_SUFFIX))
     return is_own or topic.startswith((conf.reply_to_prefix, "__"))

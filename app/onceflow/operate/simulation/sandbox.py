@@ -61,12 +61,14 @@ class Sandbox:
         sys.addaudithook(self._on_audit_event)
         start = threading.Thread.start
 
-        def report_and_start(thread: threading.Thread) -> None:  # Python 3.11 has no audit event
+        def report_and_start_thread(
+            thread: threading.Thread,
+        ) -> None:  # Python 3.11 has no audit event
             if self.on_attempt is not None:
                 self.on_attempt(START_THREAD)
             start(thread)
 
-        threading.Thread.start = cast("Callable[..., None]", report_and_start)
+        threading.Thread.start = cast("Callable[..., None]", report_and_start_thread)
 
     def _on_audit_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         if (
@@ -122,23 +124,23 @@ def _build_seccomp_program(architecture: _SeccompArchitecture) -> list[tuple[int
     merely fail, because the C library tries them for harmless purposes, such as looking up a user.
     """
 
-    def return_if(value: int, action: int) -> list[tuple[int, int, int, int]]:
+    def build_return_if_equal(value: int, action: int) -> list[tuple[int, int, int, int]]:
         return [(_JUMP_IF_EQUAL, 0, 1, value), (_RETURN, 0, 0, action)]
 
-    def return_unless(value: int, action: int) -> list[tuple[int, int, int, int]]:
+    def build_return_unless_equal(value: int, action: int) -> list[tuple[int, int, int, int]]:
         return [(_JUMP_IF_EQUAL, 1, 0, value), (_RETURN, 0, 0, action)]
 
     return [
         (_LOAD, 0, 0, _AUDIT_ID),
-        *return_unless(architecture.audit_id, _FAIL),
+        *build_return_unless_equal(architecture.audit_id, _FAIL),
         (_LOAD, 0, 0, _NUMBER),
-        *(each for number in architecture.blocked for each in return_if(number, _FAIL)),
-        *return_unless(architecture.socket, _ALLOW),
+        *(each for number in architecture.blocked for each in build_return_if_equal(number, _FAIL)),
+        *build_return_unless_equal(architecture.socket, _ALLOW),
         (_LOAD, 0, 0, _SECOND_ARGUMENT),
         (_AND, 0, 0, _SOCKET_TYPE_MASK),
-        *return_unless(socket.SOCK_STREAM, _FAIL),
+        *build_return_unless_equal(socket.SOCK_STREAM, _FAIL),
         (_LOAD, 0, 0, _FIRST_ARGUMENT),
-        *return_if(socket.AF_UNIX, _ALLOW),
+        *build_return_if_equal(socket.AF_UNIX, _ALLOW),
         (_RETURN, 0, 0, _SIGSYS),
     ]
 

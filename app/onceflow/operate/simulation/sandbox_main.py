@@ -106,26 +106,27 @@ class _SandboxMonitor:
         raise PermissionError(finding.summary)
 
     def _block_kafka_clients(self) -> None:
-        """Block the application's own Kafka clients when they are created.
+        """Make the application's own Kafka clients fail as soon as they are created.
 
-        librdkafka connects on background threads, where the kernel blocks it but no line is known.
+        The kernel would block their connections anyway. But librdkafka connects on background
+        threads, so the finding could not name the responsible line of the application.
         """
         code, refuse = self.origins.code, self._block_operation
 
-        def client(*_args: object, **_options: object) -> None:
+        def reject_client_creation(*_args: object, **_options: object) -> None:
             refuse("create its own Kafka client", code.find_innermost_frame())
 
-        class GuardedModule(ModuleType):
+        class KafkaClientBlockingModule(ModuleType):
             def __getattribute__(self, name: str) -> Any:
                 found = super().__getattribute__(name)
                 if name in _KAFKA_CLIENTS and code.has_file(
                     next(iter_stack_frames()).f_code.co_filename
                 ):
-                    return type(name, (found,), {"__init__": client})
+                    return type(name, (found,), {"__init__": reject_client_creation})
                 return found
 
         for name in ("confluent_kafka", "confluent_kafka.admin"):
-            import_module(name).__class__ = GuardedModule
+            import_module(name).__class__ = KafkaClientBlockingModule
 
 
 async def _getaddrinfo(self: object, host: Any, port: Any, **options: Any) -> list[Any]:

@@ -16,7 +16,7 @@ from typing import Any, Final, cast
 
 from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.decisions.event_time.bounded_run import WorkerExitCondition
-from onceflow.engine.runtime.runtime import Runtime, get_runtime
+from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.errors import OnceflowError
 from onceflow.observe.logs import strip_library_frames
@@ -27,7 +27,7 @@ from onceflow.operate.simulation.app_loader import (
 )
 from onceflow.operate.simulation.call_sites import OperationOriginTracker
 from onceflow.operate.simulation.http_stub import HttpStub
-from onceflow.operate.simulation.nondeterminism_probes import NondeterminismProbes
+from onceflow.operate.simulation.nondeterminism_probes import NondeterminismCallPatcher
 from onceflow.operate.simulation.protocol import (
     InputRecord,
     NondeterminismCause,
@@ -111,13 +111,13 @@ class SimulationScenario:
         self._variables: list[VariableSnapshot] = []
         self._changed: dict[str, None] = {}
         self._topics = set[str]()
-        self._runtime: Runtime
+        self._runtime: EngineRuntime
         simulation.scheduler.now = run.workload.start_s - START_WALL_S
 
     def run(self) -> None:
         """Run the scenario. This must be the main thread of the simulation."""
         simulation, run = self._simulation, self._run
-        probes = NondeterminismProbes(run, self._origins)
+        probes = NondeterminismCallPatcher(run, self._origins)
         probes.install()
         simulation.kafka.on_commit.append(
             lambda _: self._outcome.commit_times.append(simulation.scheduler.now)
@@ -139,7 +139,7 @@ class SimulationScenario:
             for name in [*self._changed, *tracer.found]
         }
         self._outcome.suspects = {NondeterminismCause.VARIABLE: changes, **probes.reads}
-        self._fill_outcome()
+        self._store_results_in_outcome()
 
     def _start_workers(self) -> None:
         simulation, run = self._simulation, self._run
@@ -164,7 +164,7 @@ class SimulationScenario:
         return app
 
     def _are_all_workers_running(self) -> bool:
-        """Return whether all workers are running and have claimed all partitions."""
+        """Return whether all workers are running, and every partition has an owner."""
         workers = self._simulation.workers
         runtimes = [w.runtime for w in workers if w.runtime and w.runtime.inbox.is_running]
         claimed = {p for each in runtimes for p in each.inbox.machine.committed_offsets}
@@ -193,7 +193,7 @@ class SimulationScenario:
         if run.schedule is not RunSchedule.REFERENCE:
             return VariableChangeTracer([], self._origins)
 
-        async def watch(app: Any) -> VariableChangeTracer:
+        async def snapshot_and_trace_variables(app: Any) -> VariableChangeTracer:
             self._variables = snapshot_variables(
                 app, self._modules.get_app_modules().values(), code
             )
@@ -206,7 +206,7 @@ class SimulationScenario:
                 )
             return tracer
 
-        return worker.call(watch, _START_S_MAX)
+        return worker.call(snapshot_and_trace_variables, _START_S_MAX)
 
     def _draw_fault(self) -> Fault:
         draw = self._random.choice
@@ -220,11 +220,11 @@ class SimulationScenario:
         scheduler = self._simulation.scheduler
         process = scheduler.current
 
-        def kill() -> None:
+        def kill_worker_process() -> None:
             scheduler.count_path(f"fault.{FaultKind.KILL}")
             process.kill()
 
-        process.call_later(0.0, kill)
+        process.call_later(0.0, kill_worker_process)
 
     def _process_input_step(self, records: Sequence[InputRecord], faults: Sequence[Fault]) -> None:
         simulation = self._simulation
@@ -291,12 +291,12 @@ class SimulationScenario:
         for _ in range(_FINISH_ATTEMPTS):
             self._simulation.wait_until(lambda: last.app is not None, _START_S_MAX)
             with suppress(WorkerUnavailable):
-                last.call(_run_to_end, _FINISH_S_MAX)
-                self._runtime = cast("Runtime", last.runtime)
+                last.call(_run_app_to_end_of_input, _FINISH_S_MAX)
+                self._runtime = cast("EngineRuntime", last.runtime)
                 return
         raise OnceflowError("The application did not reach the end of its input.")
 
-    def _fill_outcome(self) -> None:
+    def _store_results_in_outcome(self) -> None:
         outcome, results, runtime = self._outcome, self._results, self._runtime
         results.collect(runtime, self._app_factory.databases.values(), self._origins.step)
         results.collect_tables(runtime)
@@ -316,7 +316,7 @@ def split_into_steps(records: Sequence[InputRecord]) -> list[Sequence[InputRecor
     return [*([each] for each in records[:_SINGLE_STEPS]), *bulk]
 
 
-async def _run_to_end(app: Any) -> None:
+async def _run_app_to_end_of_input(app: Any) -> None:
     runtime = get_runtime(app)
     while not runtime.inbox.is_running:  # noqa: ASYNC110 - a restarted worker has no event for it
         await asyncio.sleep(0.1)

@@ -48,16 +48,17 @@ class VariableSnapshot:
             repr(self._value) if _get_real_type(self._value) is itertools.count else None
         )
         self._saved = [
-            (each, _copy_contents(each)) for each in _iter_mutable_containers(self._value, code)
+            (each, _copy_container_contents(each))
+            for each in _iter_mutable_containers(self._value, code)
         ]
 
     def has_changed(self) -> bool:
         value = self._get()
         if self._counter is not None:
             return repr(value) != self._counter
-        return not _is_unchanged(value, self._value) or any(
-            len(now := _copy_contents(container)) != len(saved)
-            or not all(map(_is_unchanged, now, saved))
+        return not _is_same_object_or_equal_scalar(value, self._value) or any(
+            len(now := _copy_container_contents(container)) != len(saved)
+            or not all(map(_is_same_object_or_equal_scalar, now, saved))
             for container, saved in self._saved
         )
 
@@ -68,7 +69,7 @@ class VariableSnapshot:
             return
         self._set(self._value)
         for container, saved in self._saved:
-            _restore_contents(container, saved)
+            _restore_container_contents(container, saved)
 
 
 class VariableChangeTracer:
@@ -114,7 +115,7 @@ def snapshot_variables(
     bindings: list[_VariableBinding] = []
     definitions: list[Any] = [agent.fun for agent in app.agents.values()]
     for module in modules:
-        bindings += _bind_attributes(module, module.__name__)
+        bindings += _create_attribute_bindings(module, module.__name__)
         definitions += vars(module).values()
     seen = set[int]()
     for definition in definitions:  # grows, because functions and classes refer to others
@@ -128,8 +129,8 @@ def snapshot_variables(
             bindings += [
                 _VariableBinding(
                     f"{name} (a local variable of {agent.name})",
-                    partial(_get_local, agent, code, name),
-                    partial(_set_local, agent, code, name),
+                    partial(_get_agent_local_variable, agent, code, name),
+                    partial(_set_agent_local_variable, agent, code, name),
                 )
                 for name in frame.f_locals
                 if name not in frame.f_code.co_freevars
@@ -153,7 +154,9 @@ def _find_variable_bindings(definition: Any, code: UserCodeDetector) -> list[_Va
     """Return the variables that a class, function or bound method of the application holds."""
     kind = _get_real_type(definition)
     if issubclass(kind, type) and _is_user_class(definition, code):
-        return _bind_attributes(definition, f"{definition.__module__}.{definition.__qualname__}")
+        return _create_attribute_bindings(
+            definition, f"{definition.__module__}.{definition.__qualname__}"
+        )
     if kind is MethodType and _is_user_class(_get_real_type(definition.__self__), code):
         return [
             _VariableBinding(
@@ -168,12 +171,12 @@ def _find_variable_bindings(definition: Any, code: UserCodeDetector) -> list[_Va
     cells = zip(definition.__code__.co_freevars, definition.__closure__ or (), strict=True)
     defaults = (definition.__defaults__, definition.__kwdefaults__)
     return [
-        *_bind_attributes(definition, name),
+        *_create_attribute_bindings(definition, name),
         _VariableBinding(f"a default argument of {name}", lambda: defaults, _ignore_assignment),
         *(
             _VariableBinding(
                 f"{variable} (a closure variable of {name})",
-                partial(_get_cell, cell),
+                partial(_get_closure_cell_value, cell),
                 partial(setattr, cell, "cell_contents"),
             )
             for variable, cell in cells
@@ -181,7 +184,7 @@ def _find_variable_bindings(definition: Any, code: UserCodeDetector) -> list[_Va
     ]
 
 
-def _bind_attributes(owner: object, prefix: str) -> list[_VariableBinding]:
+def _create_attribute_bindings(owner: object, prefix: str) -> list[_VariableBinding]:
     return [
         _VariableBinding(
             f"{prefix}.{name}", partial(vars(owner).get, name), partial(setattr, owner, name)
@@ -195,18 +198,18 @@ def _ignore_assignment(_: object) -> None:
     """Do nothing. This is the setter for values that can only be modified in place."""
 
 
-def _get_cell(cell: CellType) -> object:
+def _get_closure_cell_value(cell: CellType) -> object:
     with suppress(ValueError):
         return cell.cell_contents
     return _MISSING
 
 
-def _get_local(agent: Any, code: UserCodeDetector, name: str) -> object:
+def _get_agent_local_variable(agent: Any, code: UserCodeDetector, name: str) -> object:
     frames = get_agent_frames(agent, code)
     return frames[0].f_locals.get(name, _MISSING) if frames else _MISSING
 
 
-def _set_local(agent: Any, code: UserCodeDetector, name: str, value: object) -> None:
+def _set_agent_local_variable(agent: Any, code: UserCodeDetector, name: str, value: object) -> None:
     for frame in get_agent_frames(agent, code)[:1]:
         frame.f_locals[name] = value
         if sys.version_info < (3, 13):  # `f_locals` is a copy there
@@ -243,12 +246,12 @@ def _iter_mutable_containers(value: object, code: UserCodeDetector) -> Iterator[
             waiting += item
         elif kind is Random or not _CONTAINERS.isdisjoint(kind.__mro__):
             yield item
-            waiting += _copy_contents(item)
+            waiting += _copy_container_contents(item)
         elif (kind is SimpleNamespace or _is_user_class(kind, code)) and hasattr(item, "__dict__"):
             waiting.append(vars(item))
 
 
-def _copy_contents(container: Any) -> list[Any]:
+def _copy_container_contents(container: Any) -> list[Any]:
     if type(container) is Random:
         version, state, next_gauss = container.getstate()
         return [version, next_gauss, *state]
@@ -257,7 +260,7 @@ def _copy_contents(container: Any) -> list[Any]:
     return list(container)
 
 
-def _restore_contents(container: Any, contents: list[Any]) -> None:
+def _restore_container_contents(container: Any, contents: list[Any]) -> None:
     if type(container) is Random:
         container.setstate((contents[0], tuple(contents[2:]), contents[1]))
         return
@@ -271,5 +274,5 @@ def _restore_contents(container: Any, contents: list[Any]) -> None:
         container.extend(contents)
 
 
-def _is_unchanged(one: object, other: object) -> bool:
+def _is_same_object_or_equal_scalar(one: object, other: object) -> bool:
     return one is other or (type(one) is type(other) and type(one) in _SCALARS and one == other)

@@ -26,12 +26,15 @@ from onceflow.operate.progress import ProgressCallback
 from onceflow.operate.state.table_reader import fold_changelog_to_rows
 from onceflow.state.join_buffer_rows import strip_timer_names
 from onceflow.state.keys import from_changelog_key, to_changelog_key
-from onceflow.state.restore import KeyLayout
+from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.set_rows import ADD, DISCARD, encode_operation_key, split_member_key
-from onceflow.state.timer_rows import extract_key_json
+from onceflow.state.timer_rows import extract_table_key_json
 
 ChangedRows = Mapping[bytes, bytes | None]
-"""Row values by changelog key, or by store key for set members. None means deleted."""
+"""Maps the key of each changed row to its new value, or to None if it was deleted.
+
+The key is the changelog key. For a member of a set table, it is the state store key.
+"""
 
 
 Keys = Sequence[bytes]
@@ -56,7 +59,7 @@ class ChangelogRowAccessor:
     seen: ProgressCallback | None = None
 
     @property
-    def layout(self) -> KeyLayout:
+    def layout(self) -> StoreKeyLayout:
         """The layout that maps changelog keys to store keys."""
         return self.shape.layout
 
@@ -82,7 +85,7 @@ class ChangelogRowAccessor:
     def get_metadata_keys(self) -> frozenset[bytes]:
         """Return the changelog keys of the metadata rows that each partition has."""
         keys = self.shape.metadata_keys
-        is_windowed = self.layout is KeyLayout.WINDOWED
+        is_windowed = self.layout is StoreKeyLayout.WINDOWED
         return frozenset(map(to_changelog_key, keys) if is_windowed else keys)
 
     def extract_table_keys(self, rows: Keys) -> Keys:
@@ -93,12 +96,12 @@ class ChangelogRowAccessor:
         elif isinstance(decoder, AggregateRowDecoder):
             found = [each[START_BYTES:] for each in rows]
         elif isinstance(decoder, TimerOrSessionRowDecoder):
-            found = [extract_key_json(each) for each in rows]
+            found = [extract_table_key_json(each) for each in rows]
         elif isinstance(decoder, JoinBufferDecoder):
             found = [decoder.split_key(from_changelog_key(each)).inner for each in rows]
         elif layout in SET_LAYOUTS:
             found = [split_member_key(each, windowed=SET_LAYOUTS[layout])[1] for each in rows]
-        elif layout is KeyLayout.WINDOWED:
+        elif layout is StoreKeyLayout.WINDOWED:
             found = [each[1 : each.rfind(b",[")] for each in rows]
         else:
             found = rows
@@ -133,7 +136,10 @@ class ChangelogRowAccessor:
     def iter_clearing_tombstones(
         self, config: ClientConfig, number: int
     ) -> Iterator[OutgoingPartitionBatch]:
-        """Yield tombstones for all rows of a partition. Blocks."""
+        """Yield tombstones for all rows of a partition.
+
+        This call does blocking I/O.
+        """
         for chunk in self.read_partition_chunks(config, number):
             changed = chain.from_iterable(
                 part.items() for part in self.collect_latest_values(chunk.runs)
@@ -144,7 +150,10 @@ class ChangelogRowAccessor:
 
 
 class LogChunk(NamedTuple):
-    """Consecutive records of a partition, the next offset to read, and the end offset."""
+    """A batch of consecutive records that was read from one partition.
+
+    ``position`` is the next offset to read, and ``end`` is the offset at which reading stops.
+    """
 
     runs: list[RecordRun]
     position: int
@@ -154,7 +163,10 @@ class LogChunk(NamedTuple):
 def read_log_chunks(
     config: ClientConfig, partition: Partition, start: int = LOG_START, end: int | None = None
 ) -> Iterator[LogChunk]:
-    """Yield a partition in chunks of limited size, up to ``end`` or its current end. Blocks."""
+    """Yield a partition in chunks of limited size, up to ``end`` or its current end.
+
+    This call does blocking I/O.
+    """
     runs: list[RecordRun] = []
     records = size_bytes = 0
     last = 0

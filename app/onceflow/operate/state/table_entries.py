@@ -1,8 +1,8 @@
-"""Turns the rows of a changelog into the entries that two computations of a table must agree on.
+"""Converts changelog rows to entries, so that two copies of a table can be compared.
 
-Rows also hold data that depends on the timing of commits: timer index entries, the division of
-sessions into pages, the timers of a join, and windows that are due but not yet closed. Entries
-leave all of that out. The audit and the check of a rebuilt table both compare entries.
+Some data in the rows depends on the timing of commits: timer index entries, the division of
+sessions into pages, the timers of a join, and windows that are due but not yet closed. The entries
+omit this data. Both the audit and the check of a rebuilt table compare entries.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def is_internal_row(decoder: RowDecoder, store_key: bytes) -> bool:
     return store_key < decoder.rows_from or store_key in decoder.metadata_keys
 
 
-def extract_entries(
+def extract_comparable_entries(
     decoder: RowDecoder, rows: Iterable[tuple[bytes, bytes | None]]
 ) -> dict[EntryKey, Any]:
     """Return the entries in these (store key, row) pairs. User-encoded values remain bytes."""
@@ -61,14 +61,14 @@ def extract_entries(
     return entries
 
 
-def is_entry_due(decoder: RowDecoder, key: EntryKey, closed_ms: int | None) -> bool:
+def is_entry_window_expired(decoder: RowDecoder, key: EntryKey, closed_ms: int | None) -> bool:
     """Return whether an entry's window has expired, so that a worker may have removed it.
 
     Args:
         decoder: the row layout of the table.
         key: the key of the entry.
-        closed_ms: the table's stream time minus the time for which it keeps an entry after the end
-            of its window, or after the last record of its session; None if it is unknown.
+        closed_ms: the table's stream time minus its retention period; None if unknown. The
+            retention period counts from the end of a window, or from the last record of a session.
     """
     if closed_ms is None or key.window is None:
         return False

@@ -6,7 +6,7 @@ Local stores are not read: a worker locks them, they may be an epoch behind, and
 the other partitions.
 
 A key is searched in all partitions, because a row is in the partition of the *record* that wrote
-it. That record may have another key than the table, or encode it differently.
+it. That record's key may differ from the table key, or may be encoded differently.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from onceflow.engine.clients.offset_backup import WorkerDirectory
+from onceflow.engine.clients.offset_backup import QueryRoutingDirectory
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.row_layouts import (
     SET_LAYOUTS,
@@ -39,11 +39,14 @@ from onceflow.kafka.configuration import ClientConfig
 from onceflow.limits import STATE_ROWS_HELD_MAX, STATE_ROWS_MAX
 from onceflow.operate.lag import read_offset_backup_topic
 from onceflow.state.keys import from_changelog_keys
-from onceflow.state.restore import KeyLayout
-from onceflow.state.set_rows import fold_set_operations
+from onceflow.state.restore import StoreKeyLayout
+from onceflow.state.set_rows import set_operations_to_rows
 
 _FIRST_SERVER_ERROR_STATUS = 500
-"""HTTP statuses from this one on are server errors, after which the next worker is tried."""
+"""The lowest HTTP status code that means a server error.
+
+After a server error, the query is sent to the next worker.
+"""
 
 
 class StateRow(NamedTuple):
@@ -56,7 +59,7 @@ class StateRow(NamedTuple):
 
 
 def fold_changelog_to_rows(
-    layout: KeyLayout, keys: Sequence[bytes | None], values: Sequence[bytes | None]
+    layout: StoreKeyLayout, keys: Sequence[bytes | None], values: Sequence[bytes | None]
 ) -> dict[bytes, bytes | None]:
     """Reduce changelog records to the latest value of each store key.
 
@@ -70,8 +73,8 @@ def fold_changelog_to_rows(
             "wrong. Find and stop that producer."
         )
     if layout in SET_LAYOUTS:
-        return fold_set_operations(present, values, windowed=SET_LAYOUTS[layout])
-    if layout is KeyLayout.WINDOWED:
+        return set_operations_to_rows(present, values, windowed=SET_LAYOUTS[layout])
+    if layout is StoreKeyLayout.WINDOWED:
         present = from_changelog_keys(present)
     return dict(zip(present, values, strict=True))
 
@@ -132,7 +135,9 @@ def read_state_from_changelog(
     on_progress: Callable[[int, int], None],
     historical_ends: Mapping[Partition, int] | None = None,
 ) -> StateQueryResult:
-    """Read up to ``limit`` rows, partition by partition. Blocks.
+    """Read up to ``limit`` rows, partition by partition.
+
+    This call does blocking I/O.
 
     ``on_progress`` is called with the number of records read and of offsets left.
     ``historical_ends`` has the changelog's end offsets at an earlier time, for a point-in-time
@@ -158,7 +163,7 @@ def read_state_from_changelog(
 
     with open_reader_pool(config) as pool:
         for number in source.numbers:
-            rows += materialize_rows(
+            rows += materialize_entries_from_changelog(
                 source, number, read_changes(pool, number), limit + 1 - len(rows), selection
             )
             if len(rows) > limit:
@@ -166,7 +171,7 @@ def read_state_from_changelog(
     return StateQueryResult(source, rows[:limit], len(rows) > limit, ends)
 
 
-async def query_workers(
+async def query_workers_for_table_entries(
     app: Any, source: TableChangelogSource, query: StateQuery
 ) -> StateQueryResult | None:
     """Query the application's workers for up to ``query.limit`` entries.
@@ -183,7 +188,7 @@ async def query_workers(
     backup = await asyncio.to_thread(read_offset_backup_topic, runtime.clients.config, app.conf.id)
     workers = QueryClient(token, runtime.context.settings.http_tls_ca)
     try:
-        for worker in WorkerDirectory.from_metadata(backup).workers.values():
+        for worker in QueryRoutingDirectory.from_metadata(backup).workers.values():
             try:
                 return await _query_worker(workers, worker.url, source, query)
             except Unanswered as error:
@@ -212,7 +217,7 @@ async def _query_worker(
     return StateQueryResult(source, rows[: query.limit], is_cut, ends)
 
 
-def materialize_rows(
+def materialize_entries_from_changelog(
     source: TableChangelogSource,
     number: int,
     changes: Iterable[ChangelogBatch],
@@ -227,7 +232,7 @@ def materialize_rows(
     selection = selection or RowFilter()
     matching: dict[RowKeyParts, bytes] = {}
     for keys, values in changes:
-        _apply_changes(
+        _apply_matching_row_changes(
             matching, source, selection, fold_changelog_to_rows(source.shape.layout, keys, values)
         )
         if len(matching) > STATE_ROWS_HELD_MAX:
@@ -248,7 +253,7 @@ def materialize_rows(
     return rows[:limit]
 
 
-def _apply_changes(
+def _apply_matching_row_changes(
     matching: dict[RowKeyParts, bytes],
     source: TableChangelogSource,
     selection: RowFilter,

@@ -33,7 +33,10 @@ class VersionPairOffsets(NamedTuple):
 
 
 def find_shared_topics(active: VersionSnapshot, standby: VersionSnapshot) -> set[str]:
-    """Return the input topics that both versions share, and that therefore get cutover offsets."""
+    """Return the input topics that both the active and the standby version read.
+
+    Only these topics get cutover offsets.
+    """
     plan = standby.plan or StandbyPlan()
     planned = plan.skipped.union(*(table.inputs for table in plan.tables.values()))
     read = {partition.topic for partition in active.committed} | active.topics
@@ -44,7 +47,10 @@ def find_shared_topics(active: VersionSnapshot, standby: VersionSnapshot) -> set
 def pair_input_offsets(
     active: VersionSnapshot, standby: VersionSnapshot
 ) -> list[VersionPairOffsets]:
-    """Return the offsets in every partition of the shared topics; a missing one counts as 0."""
+    """Return both versions' committed offsets in each input partition that they share.
+
+    A missing offset counts as 0.
+    """
     topics, cutover, reached = find_shared_topics(active, standby), active.offsets, standby.offsets
     return [
         VersionPairOffsets(partition, cutover.get(partition, 0), reached.get(partition, 0))
@@ -57,22 +63,22 @@ class BacklogKind(Enum):
     """The kind of work that remains to be done before an upgrade's cutover."""
 
     PROCESS = auto()
-    """The standby processes input that the active version has committed."""
+    """The standby must process input that the active version has already committed."""
     SKIP = auto()
-    """The standby adopts the active version's offset without fetching the records."""
+    """The standby must jump to the active version's offset, without fetching records."""
     OVERTAKE = auto()
     """The standby is ahead in the input, so the active version must catch up."""
     DRAIN = auto()
-    """A version processes its own internal topic."""
+    """A version must process the remaining records of one of its internal topics."""
     BEGIN_COPY = auto()
-    """The standby has not yet recorded where it starts to copy a table's changelog.
+    """The standby must record the offset from which it copies a table's changelog.
 
-    This is required even if the changelog is empty.
+    The standby must record this offset even if the changelog is empty.
     """
     COPY = auto()
-    """The standby copies the changelog of a carried table."""
+    """The standby must copy the changelog of a table that it keeps instead of rebuilding."""
     UNASSIGNED_COPY = auto()
-    """The standby should copy a table, but none of its tasks is able to.
+    """The standby should copy a table, but has no task with the table's partition count.
 
     The cutover can proceed only if the table is empty or unchanged.
     """
@@ -122,18 +128,21 @@ class CutoverBacklogReader:
         self, active: VersionSnapshot, standby: VersionSnapshot
     ) -> list[BacklogRange]:
         """Return all ranges of offsets that may contain unprocessed records."""
-        internal = [*_iter_internal_ranges(active), *_iter_internal_ranges(standby)]
-        open_ended = [*internal, *await self._find_copy_ranges(standby)]
+        internal = [
+            *_iter_internal_topic_backlog_ranges(active),
+            *_iter_internal_topic_backlog_ranges(standby),
+        ]
+        open_ended = [*internal, *await self._find_table_copy_backlog(standby)]
         partitions = {each.partition for each in open_ended}
         ends = await self._admin.fetch_end_offsets(partitions) if partitions else {}
         closed = [each._replace(end=max(each.end, ends[each.partition])) for each in open_ended]
         return [
             each
-            for each in (*_iter_input_ranges(active, standby), *closed)
+            for each in (*_iter_input_backlog_ranges(active, standby), *closed)
             if each.start < each.end
         ]
 
-    async def _find_copy_ranges(self, standby: VersionSnapshot) -> list[BacklogRange]:
+    async def _find_table_copy_backlog(self, standby: VersionSnapshot) -> list[BacklogRange]:
         plan = standby.plan
         if plan is None or not plan.carried:
             return []
@@ -176,7 +185,10 @@ class CutoverBacklogReader:
         return [each for each in ranges if each not in self._empty]
 
     def _find_empty_ranges(self, ranges: Mapping[Partition, BacklogRange]) -> list[BacklogRange]:
-        """Return the ranges that are proven to have no committed record. Blocks."""
+        """Return the ranges that are proven to have no committed record.
+
+        This call does blocking I/O.
+        """
         left, empty = dict(ranges), list[BacklogRange]()
         until_s = env.monotonic() + OFFSETS_S_MAX
         with closing(self._readers.open({p: each.start for p, each in left.items()})) as reader:
@@ -192,7 +204,9 @@ class CutoverBacklogReader:
         return empty
 
 
-def _iter_input_ranges(active: VersionSnapshot, standby: VersionSnapshot) -> Iterator[BacklogRange]:
+def _iter_input_backlog_ranges(
+    active: VersionSnapshot, standby: VersionSnapshot
+) -> Iterator[BacklogRange]:
     skipped = (standby.plan or StandbyPlan()).skipped
     for partition, cutover, reached in pair_input_offsets(active, standby):
         if reached > cutover:
@@ -202,7 +216,7 @@ def _iter_input_ranges(active: VersionSnapshot, standby: VersionSnapshot) -> Ite
             yield BacklogRange(work, "", partition, reached, cutover)
 
 
-def _iter_internal_ranges(version: VersionSnapshot) -> Iterator[BacklogRange]:
+def _iter_internal_topic_backlog_ranges(version: VersionSnapshot) -> Iterator[BacklogRange]:
     offsets = version.offsets
     for partition in sorted(_find_partitions_to_drain(version)):
         start = offsets.get(partition, 0)
@@ -261,7 +275,7 @@ def describe_missing_workers(active: VersionSnapshot, standby: VersionSnapshot) 
 def describe_busy_workers(version: VersionSnapshot, names: Collection[str]) -> Iterator[str]:
     """Describe why each of these workers is delaying the cutover.
 
-    ``names`` are the incarnation ids of the workers.
+    ``names`` are the ids of the worker instances.
     """
     for name in sorted(names):
         report = version.reports.get(name)

@@ -1,4 +1,7 @@
-"""Compares a rebuilt table with its predecessor, by folding the changelogs of both."""
+"""Compares a table that a new version has rebuilt with the old version's table.
+
+The contents of both tables are reconstructed from their changelogs.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from onceflow.columns.json_parsing import encode_plain_json
 from onceflow.decisions.joins.stream_join import JoinInterval
-from onceflow.decisions.upgrade.manifest import TablePlan
+from onceflow.decisions.upgrade.manifest import StandbyTablePlan
 from onceflow.engine.stores.value_codec import canonicalize_row
 from onceflow.engine.tables.row_layouts import (
     AggregateRowDecoder,
@@ -30,13 +33,13 @@ from onceflow.kafka.records import RecordRun
 from onceflow.operate.state.table_entries import (
     EntryKey,
     decode_entry_value,
-    extract_entries,
-    is_entry_due,
+    extract_comparable_entries,
+    is_entry_window_expired,
     is_internal_row,
 )
 from onceflow.operate.state.table_reader import fold_changelog_to_rows
 from onceflow.safe_text import format_timestamp
-from onceflow.state.restore import KeyLayout
+from onceflow.state.restore import StoreKeyLayout
 
 _ROW_BYTES_MAX: Final = 128
 """Size above which a value is held in memory only as a prefix and a digest."""
@@ -50,15 +53,15 @@ _DIGEST_PREFIX: Final = b"\xff\x00digest"
 _DIGEST_BYTES: Final = 16
 
 _DECODERS: Final[dict[str, RowDecoder]] = {
-    "table": TableRowDecoder(KeyLayout.PLAIN, json_keys=True, json_values=True),
-    "set": TableRowDecoder(KeyLayout.SETS, json_keys=True, json_values=True),
-    "windowed set": TableRowDecoder(KeyLayout.WINDOWED_SETS, json_keys=True, json_values=True),
-    "windows": TableRowDecoder(KeyLayout.WINDOWED, json_keys=True, json_values=True),
-    "timers": TimerOrSessionRowDecoder(KeyLayout.WINDOWED, json_keys=True, json_values=True),
+    "table": TableRowDecoder(StoreKeyLayout.PLAIN, json_keys=True, json_values=True),
+    "set": TableRowDecoder(StoreKeyLayout.SETS, json_keys=True, json_values=True),
+    "windowed set": TableRowDecoder(StoreKeyLayout.WINDOWED_SETS, json_keys=True, json_values=True),
+    "windows": TableRowDecoder(StoreKeyLayout.WINDOWED, json_keys=True, json_values=True),
+    "timers": TimerOrSessionRowDecoder(StoreKeyLayout.WINDOWED, json_keys=True, json_values=True),
     "wall-clock timers": TimerOrSessionRowDecoder(
-        KeyLayout.WINDOWED, json_keys=True, json_values=True
+        StoreKeyLayout.WINDOWED, json_keys=True, json_values=True
     ),
-    "versioned": VersionedRowDecoder(KeyLayout.WINDOWED, json_keys=True, json_values=True),
+    "versioned": VersionedRowDecoder(StoreKeyLayout.WINDOWED, json_keys=True, json_values=True),
 }
 
 _DECLARED_DECODERS: Final[dict[str, type[RowDecoder]]] = {
@@ -71,21 +74,23 @@ _DECODE_ERRORS: Final = (DeserializationError, TaskCorrupted, ValueError, TypeEr
 """The errors that decoding raises for the rows of another kind of table."""
 
 
-def select_row_decoder(table: TablePlan, declared: Iterable[RowDecoder]) -> RowDecoder | None:
+def select_row_decoder(
+    table: StandbyTablePlan, declared: Iterable[RowDecoder]
+) -> RowDecoder | None:
     """Return the decoder for a standby's table; None if its rows cannot be compared.
 
     Args:
         table: the table's plan.
-        declared: the decoders of the imported code's tables that have its name or its source's
-            name.
+        declared: candidate decoders from the imported application. They belong to tables with the
+            same name as this table, or as its source table.
     """
     kind = table.definition.traits.get("kind", "")
     if (interval := get_join_interval(table)) is not None:
         return JoinBufferDecoder(
-            KeyLayout.WINDOWED, json_keys=True, json_values=True, interval=interval
+            StoreKeyLayout.WINDOWED, json_keys=True, json_values=True, interval=interval
         )
     if kind in WINDOW_TYPES and not table.definition.owner:
-        decoder = TableRowDecoder(KeyLayout.WINDOWED, json_keys=True, json_values=True)
+        decoder = TableRowDecoder(StoreKeyLayout.WINDOWED, json_keys=True, json_values=True)
         return adapt_decoder_to_row_format(decoder, WINDOW_TYPES[kind].row_format)
     if kind not in _DECLARED_DECODERS:
         return None if table.definition.owner else _DECODERS.get(kind)
@@ -93,12 +98,12 @@ def select_row_decoder(table: TablePlan, declared: Iterable[RowDecoder]) -> RowD
     return None if table.difference else next(fitting, None)
 
 
-def is_user_timer_table(table: TablePlan) -> bool:
+def is_user_timer_table(table: StandbyTablePlan) -> bool:
     """Return whether a table holds timers that the user has declared."""
     return table.definition.traits.get("kind") == "timers" and not table.definition.owner
 
 
-def get_window_lookback_ms(table: TablePlan) -> int:
+def get_window_lookback_ms(table: StandbyTablePlan) -> int:
     """Return the `WindowType.lookback_ms` of a table, without the application's code.
 
     The value is read from the table definition that the version has published in Kafka.
@@ -107,32 +112,36 @@ def get_window_lookback_ms(table: TablePlan) -> int:
     return 0 if window_type is None else get_table_duration_ms(table, window_type.lookback_trait)
 
 
-def get_table_duration_ms(table: TablePlan, trait: str) -> int:
-    """Return a duration from a table's published definition, such as its window size.
+def get_table_duration_ms(table: StandbyTablePlan, trait: str) -> int:
+    """Return a duration, such as the window size, from a table's published definition.
 
-    ``trait`` is the name of the duration. Return 0 if the table has no such duration.
+    ``trait`` is the name of the duration in the definition. Return 0 if the table has no such
+    duration.
     """
     return int(table.definition.traits.get(trait, "0").removesuffix(" ms"))
 
 
-def get_join_interval(table: TablePlan) -> JoinInterval | None:
+def get_join_interval(table: StandbyTablePlan) -> JoinInterval | None:
     """Return the interval of a join buffer; None for other tables."""
     text = table.definition.traits.get("interval")
     return None if text is None else JoinInterval(*map(int, text.removesuffix(" ms").split(" to ")))
 
 
 class RowLocation(NamedTuple):
-    """A row's partition and store key. The partition is 0 if the partition counts differ."""
+    """The partition number and the store key of a table row.
+
+    If the two compared tables have different partition counts, the number is always 0.
+    """
 
     number: int
     store_key: bytes
 
 
 class VersionEntryDifference(NamedTuple):
-    """A table entry whose value differs between the active version and the standby. A value is None
-    in the version that lacks the entry.
+    """A table entry whose value differs between the active version and the standby.
 
-    The value of a timer is preceded by its window, which begins at the time that it is set for.
+    The value is None for a version that lacks the entry. For a timer, the value is a (window,
+    value) pair. The window starts at the time for which the timer is set.
     """
 
     key: EntryKey
@@ -157,8 +166,10 @@ class RebuildComparisonResult(NamedTuple):
 
 
 class RebuiltTableComparator:
-    """Compares a table that the standby has rebuilt with the active version's table. It holds the
-    rows of both tables, as far as their changelogs have been applied.
+    """Compares a table that the standby has rebuilt with the active version's table.
+
+    The comparator holds the rows of both tables in memory. The caller supplies the rows by applying
+    the records of both changelogs.
 
     Args:
         decoder: the decoder for the rows of both tables.
@@ -188,12 +199,18 @@ class RebuiltTableComparator:
         self._standby: dict[int, dict[bytes, bytes]] = defaultdict(dict)
         self._unequal: set[RowLocation] = set()
         self._touched: dict[str, set[RowLocation]] = {}
-        """Per changelog, the rows written since the last comparison; empty before the first one."""
+        """The rows that were written since the last comparison, by changelog topic.
+
+        The dict is empty until the first comparison.
+        """
         self._changing: dict[str, set[RowLocation]] = {}
         """Per changelog, the rows written since `ignore_further_writes` was called."""
 
     def apply_run(self, run: RecordRun) -> None:
-        """Apply a run of changelog records. The two changelogs may be applied concurrently."""
+        """Update the in-memory copy of a table with records from its changelog.
+
+        Records of the two changelogs may be applied concurrently.
+        """
         number = run.number if self._is_copartitioned else 0
         rows = (self._active if run.topic == self.changelogs[0] else self._standby)[number]
         try:
@@ -205,7 +222,7 @@ class RebuiltTableComparator:
         except _DECODE_ERRORS:
             self.is_readable = False
             return
-        if self._decoder.layout is not KeyLayout.PLAIN or self._decoder.metadata_keys:
+        if self._decoder.layout is not StoreKeyLayout.PLAIN or self._decoder.metadata_keys:
             changed = {
                 k: row for k, row in changed.items() if not is_internal_row(self._decoder, k)
             }
@@ -221,18 +238,24 @@ class RebuiltTableComparator:
                 written[run.topic].update(RowLocation(number, store_key) for store_key in changed)
 
     def ignore_further_writes(self, *, is_active: bool) -> None:
-        """Exclude the rows that one version changes from now on from the next comparison."""
+        """Make the next comparison skip every row that one version writes after this call.
+
+        ``is_active`` selects the active version if True, and the standby if False.
+        """
         self._changing[self.changelogs[0 if is_active else 1]] = set()
 
     def compare(
         self, closed_ms: Callable[[int], tuple[int | None, int | None]], *, is_paused: bool
     ) -> RebuildComparisonResult | None:
-        """Compare the tables; return None if their rows cannot be decoded. Blocks.
+        """Compare the two tables. Return None if their rows cannot be decoded.
+
+        This call blocks.
 
         Args:
-            closed_ms: maps a partition to the times up to which entries are due in the active
-                version's table and in the standby's; see `is_entry_due`.
-            is_paused: whether both changelogs reflect the same input, so that no row is left out.
+            closed_ms: a function that returns two times for a partition, one for the active
+                version's table and one for the standby's table. Entries have expired up to these
+                times; see `is_entry_window_expired`.
+            is_paused: whether both changelogs reflect the same input. If so, no row is skipped.
         """
         changing = set[RowLocation]().union(*(() if is_paused else self._changing.values()))
         self._changing = {}
@@ -280,12 +303,17 @@ class RebuiltTableComparator:
     def _get_open_entries(
         self, rows: dict[bytes, bytes], store_keys: Collection[bytes], closed_ms: int | None
     ) -> tuple[dict[EntryKey, Any], int]:
-        """Return the entries of these rows that are not yet due, and the number of due entries."""
-        entries = extract_entries(self._decoder, ((key, rows.get(key)) for key in store_keys))
+        """Return the entries in these rows whose windows are still open.
+
+        Also return the number of entries whose windows have expired.
+        """
+        entries = extract_comparable_entries(
+            self._decoder, ((key, rows.get(key)) for key in store_keys)
+        )
         found = {
             key: at
             for key, at in entries.items()
-            if not is_entry_due(self._decoder, key, closed_ms)
+            if not is_entry_window_expired(self._decoder, key, closed_ms)
         }
         due = len(entries) - len(found)
         if self._has_timers:
@@ -302,9 +330,16 @@ class RebuiltTableComparator:
         )
 
     def find_earliest_window_start_ms(self) -> int | None:
-        """Return the start time of the earliest window or session in either table. Blocks."""
+        """Return the start time of the earliest window or session in either table.
+
+        This call blocks.
+        """
         partitions = chain(self._active.values(), self._standby.values())
-        keys = (key for rows in partitions for key in extract_entries(self._decoder, rows.items()))
+        keys = (
+            key
+            for rows in partitions
+            for key in extract_comparable_entries(self._decoder, rows.items())
+        )
         try:
             return min((key.window.start_ms for key in keys if key.window), default=None)
         except _DECODE_ERRORS:

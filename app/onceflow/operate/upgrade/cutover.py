@@ -1,9 +1,9 @@
 """Makes the standby the active version, at exact input offsets.
 
-`decisions.upgrade.cutover` describes the steps. Each one is a transaction that changes the roles of
-both versions. Only one command can take steps, because each takes over the active version's
-transactional id. A command that finds an interrupted cutover cancels it and begins again, so the
-output resumes immediately and no check is skipped.
+`decisions.upgrade.cutover` describes the steps. Each step is a transaction that changes the roles
+of both versions. Only one command at a time can perform steps, because each command takes over the
+active version's transactional id. A command that finds an interrupted cutover cancels it and begins
+again. So the output resumes immediately, and no check is skipped.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from onceflow.engine.clients.upgrade_role_writer import acquire_role_writer, wri
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, OutcomeUnknown, TransactionAborted, Unreachable
 from onceflow.ids import Partition
-from onceflow.kafka.offsets import OffsetsPending, OffsetStability
+from onceflow.kafka.offsets import OffsetReadConsistency, OffsetsPending
 from onceflow.limits import CUTOVER_S_MAX
 from onceflow.operate.upgrade.backlog import (
     BacklogRange,
@@ -51,8 +51,8 @@ from onceflow.operate.upgrade.status import (
 from onceflow.operate.upgrade.versions import VersionPairReader, VersionSnapshot, open_version_pair
 
 if TYPE_CHECKING:
-    from onceflow.engine.runtime.runtime import Runtime
-    from onceflow.kafka.command_writer import CommandTxnWriter
+    from onceflow.engine.runtime.runtime import EngineRuntime
+    from onceflow.kafka.command_writer import CliTransactionWriter
 
 PrintMessage: TypeAlias = Callable[[str], None]
 
@@ -64,10 +64,11 @@ _POLL_S: Final = 0.2
 
 _CAUGHT_UP_S: Final = 2.0
 _CAUGHT_UP_COMMITS: Final = 3
-"""The number of commits in which both versions must be able to clear their backlog.
+"""How many commits the two versions may take to clear their backlog before a cutover.
 
-A cutover pauses the output only once they can. The limit is `_CAUGHT_UP_S` instead, if that is
-longer. A record needs one commit for each topic that it passes through.
+A cutover pauses the output only if the backlog clears within this many commits, or within
+`_CAUGHT_UP_S`. Several commits are allowed because a record needs one commit for each topic that it
+passes through.
 """
 
 _ROUND_S_MAX: Final = 10.0
@@ -106,7 +107,7 @@ class CutoverDirection(Enum):
     OLD = auto()
 
 
-async def cut_over(runtime: Runtime, options: CutoverOptions, report: PrintMessage) -> float:
+async def cut_over(runtime: EngineRuntime, options: CutoverOptions, report: PrintMessage) -> float:
     """Make the new version active; return for how many seconds the output was paused.
 
     Raises:
@@ -118,8 +119,11 @@ async def cut_over(runtime: Runtime, options: CutoverOptions, report: PrintMessa
         return await activate_version(versions, CutoverDirection.NEW, options, report) or 0.0
 
 
-async def roll_back(runtime: Runtime, options: CutoverOptions, report: PrintMessage) -> float:
-    """Make the old version active again. The result and errors are as for `cut_over`."""
+async def roll_back(runtime: EngineRuntime, options: CutoverOptions, report: PrintMessage) -> float:
+    """Make the old version active again; return for how many seconds output was paused.
+
+    This function raises the same errors as `cut_over`.
+    """
     with closing(await open_version_pair(runtime, options.wait_s, report)) as versions:
         return await activate_version(versions, CutoverDirection.OLD, options, report) or 0.0
 
@@ -145,9 +149,12 @@ async def activate_version(
     options: CutoverOptions,
     report: PrintMessage,
 ) -> float | None:
-    """Activate one version; return the output pause in seconds, or None if already active."""
-    active, standby = await versions.read_both()
-    with closing(Cutover(versions, options, report)) as cutover:
+    """Make the version that ``direction`` selects the active version.
+
+    Return for how many seconds the output was paused, or None if that version was already active.
+    """
+    active, standby = await versions.read_both_versions()
+    with closing(CutoverExecutor(versions, options, report)) as cutover:
         if is_cutover_needed(direction, active, standby):
             return await cutover.run()
         await cutover.cancel_interrupted()
@@ -155,7 +162,7 @@ async def activate_version(
     return None
 
 
-class Cutover:
+class CutoverExecutor:
     """Exchanges the roles of the active version and the standby. Close it after use."""
 
     def __init__(
@@ -166,7 +173,7 @@ class Cutover:
         self._report = report
         self._backlog = CutoverBacklogReader(versions)
         self._risk_checker = CutoverRiskChecker(versions.runtime)
-        self._writer: CommandTxnWriter | None = None
+        self._writer: CliTransactionWriter | None = None
         self._role_number = 0
         self._deadline_s = env.monotonic() + options.wait_s
         self._paused_at_s = self._last_report_s = env.monotonic()
@@ -182,7 +189,10 @@ class Cutover:
             self._writer.close()
 
     async def run(self) -> float:
-        """Cut over, and return the output pause in seconds. The errors are as for `cut_over`."""
+        """Make the standby active, and return for how many seconds the output was paused.
+
+        This method raises the same errors as `cut_over`.
+        """
         while True:
             try:
                 await self._attempt_cutover()
@@ -200,7 +210,7 @@ class Cutover:
 
     async def cancel_interrupted(self) -> None:
         """Cancel an interrupted cutover, so that the active version is not left draining."""
-        active, standby = await self._versions.read_both()
+        active, standby = await self._versions.read_both_versions()
         await self._versions.check_can_take_over(active, standby)
         if (
             active.role.stage is UpgradeStage.DRAINING
@@ -222,30 +232,33 @@ class Cutover:
                 progress.active.name, (await self._risk_checker.find_risks(progress)).blockers
             )
         await self._assign_roles(
-            UpgradeStage.ACTIVE, UpgradeStage.SHADOW, self._build_call_permission(progress.standby)
+            UpgradeStage.ACTIVE,
+            UpgradeStage.SHADOW,
+            self._build_allow_external_calls_records(progress.standby),
         )
         if not self._options.accept:
             await self._check_risks(await self._wait_for_catch_up(is_final=False))
         while True:
             await self._wait_for_catch_up(is_final=True)
             try:
-                if await self._pause_and_switch():
+                if await self._pause_output_and_switch_roles():
                     return
             except OnceflowError:
                 # A failed write releases the id, because its outcome may be that the standby is
                 # active.
-                if self._writer is not None and self._writer.holds_id:
+                if self._writer is not None and self._writer.holds_transactional_id:
                     await self._assign_roles(UpgradeStage.ACTIVE, UpgradeStage.SHADOW)
                 raise
 
     async def _fence_other_commands(self) -> Progress | None:
-        """Fence other commands, cancel their unfinished cutover, and return the progress.
+        """Fence any other cutover command, and cancel its unfinished cutover.
 
-        Return None if another command has already completed the cutover.
+        Return the upgrade's progress, or None if the other command has already completed the
+        cutover.
         """
         versions = self._versions
-        active, standby = await versions.read_both()
-        if not _has_taken_over(standby, active):
+        active, standby = await versions.read_both_versions()
+        if not _has_standby_become_active(standby, active):
             await versions.check_can_take_over(
                 active, standby
             )  # Do not fence another pair's cutover.
@@ -254,8 +267,8 @@ class Cutover:
             self._writer = await asyncio.to_thread(
                 acquire_role_writer, config, *names, active.manifest
             )
-            active, standby = await versions.read_both()
-        if _has_taken_over(standby, active):
+            active, standby = await versions.read_both_versions()
+        if _has_standby_become_active(standby, active):
             return None
         await versions.check_can_take_over(active, standby)
         self._role_number = max(active.role.number, standby.role.number)
@@ -268,10 +281,14 @@ class Cutover:
         return compute_upgrade_progress(versions.runtime, active, standby)
 
     async def _read_progress(self) -> Progress:
-        return await self._verify_roles_unchanged(*await self._versions.read_both())
+        return await self._verify_roles_unchanged(*await self._versions.read_both_versions())
 
-    async def _read_progress_while_paused(self, stability: OffsetStability) -> Progress:
-        """Read both versions concurrently; ``stability`` applies to the cutover offsets."""
+    async def _read_progress_while_paused(self, stability: OffsetReadConsistency) -> Progress:
+        """Read the state of both versions concurrently, and return the upgrade's progress.
+
+        ``stability`` controls how the active version's committed offsets are read. These offsets
+        become the cutover offsets.
+        """
         versions = self._versions
         active = asyncio.ensure_future(
             versions.read_version(versions.active, stability, timeout_s=0)
@@ -306,14 +323,16 @@ class Cutover:
 
         Each change gets a new role number, which the workers acknowledge in their reports.
         """
-        if self._writer is None or not self._writer.holds_id:
+        if self._writer is None or not self._writer.holds_transactional_id:
             raise Unreachable("the connection for changing the roles was lost")
         stages = {self._versions.active: active, self._versions.standby: standby}
         roles = {self._versions.active: UpgradeRole(number=self._role_number)}
         await asyncio.to_thread(write_roles, self._writer, roles, stages, metadata)
         self._role_number += 1
 
-    def _build_call_permission(self, standby: VersionSnapshot) -> dict[str, list[MetadataRecord]]:
+    def _build_allow_external_calls_records(
+        self, standby: VersionSnapshot
+    ) -> dict[str, list[MetadataRecord]]:
         if not self._options.with_calls:
             return {}
         period = find_deactivation(standby.notes).period
@@ -365,7 +384,10 @@ class Cutover:
         )
 
     async def _wait_for_backlog(self) -> tuple[Progress, list[str]]:
-        """Wait briefly for the current backlog to clear; return the progress and any obstacles."""
+        """Wait briefly for both versions to process their current backlog.
+
+        Return the upgrade's progress, and the reasons why the cutover cannot start yet.
+        """
         progress = await self._read_progress()
         if causes := describe_missing_workers(progress.active, progress.standby):
             return progress, causes
@@ -394,7 +416,7 @@ class Cutover:
             if (has_committed and is_over) or elapsed_s > _ROUND_S_MAX:
                 return progress, [*causes, *unacked]
 
-    async def _pause_and_switch(self) -> bool:
+    async def _pause_output_and_switch_roles(self) -> bool:
         """Pause the output and switch the roles. Return False if the attempt must be repeated."""
         self._paused_at_s = env.monotonic()
         await self._assign_roles(UpgradeStage.DRAINING, UpgradeStage.SHADOW)
@@ -416,7 +438,7 @@ class Cutover:
     async def _wait_until_stopped(self) -> Progress:
         """Wait until both versions have stopped at the cutover offsets, with nothing left to do."""
         while True:
-            progress = await self._read_progress_while_paused(OffsetStability.LATEST)
+            progress = await self._read_progress_while_paused(OffsetReadConsistency.LATEST)
             active, standby = progress.active, progress.standby
             if not (causes := _describe_unfinished_workers(progress)):
                 backlog = await self._backlog.find_unprocessed_ranges(active, standby)
@@ -425,7 +447,7 @@ class Cutover:
                 )
             if not causes:
                 # Reports are read before offsets. A worker may have taken up new work in between.
-                reread = await self._read_progress_while_paused(OffsetStability.STABLE)
+                reread = await self._read_progress_while_paused(OffsetReadConsistency.STABLE)
                 causes = _describe_unfinished_workers(reread) or _describe_changing_versions(
                     progress, reread
                 )
@@ -467,12 +489,12 @@ class Cutover:
         }
 
 
-Switch = Cutover
+Switch = CutoverExecutor
 Place = VersionPairOffsets
-"""Aliases for the earlier class names in `onceflow.operate.succession`."""
+"""An alias that keeps an earlier class name of `onceflow.operate.succession` working."""
 
 
-def _has_taken_over(standby: VersionSnapshot, active: VersionSnapshot) -> bool:
+def _has_standby_become_active(standby: VersionSnapshot, active: VersionSnapshot) -> bool:
     return standby.role.stage is UpgradeStage.ACTIVE and active.role.stage is UpgradeStage.INACTIVE
 
 

@@ -33,7 +33,7 @@ from onceflow.engine.runtime.topology_description import may_be_internal_topic
 from onceflow.engine.runtime.upgrade_dead_letters import DeadLetterReader
 from onceflow.environment import env
 from onceflow.ids import Partition
-from onceflow.kafka.offsets import OffsetStability
+from onceflow.kafka.offsets import OffsetReadConsistency
 from onceflow.limits import OFFSETS_S_MAX
 from onceflow.operate.dlq.dead_letters import DeadLetterId, RedriveReceipt, open_dlq_of_version
 from onceflow.operate.reset.planning import ResetPlan, StoppedAppState, TableResetMode
@@ -44,7 +44,7 @@ from onceflow.operate.upgrade_lineage import (
 )
 
 if TYPE_CHECKING:
-    from onceflow.engine.runtime.runtime import Runtime
+    from onceflow.engine.runtime.runtime import EngineRuntime
 
 _REPAIR_S_MAX: Final = 5.0
 """Timeout for a standby to process the records that were just replayed from the DLQ."""
@@ -53,7 +53,7 @@ _REPAIR_POLL_S: Final = 0.1
 
 
 async def read_agent_failures(
-    runtime: Runtime, family: AppVersionFamily, version: str
+    runtime: EngineRuntime, family: AppVersionFamily, version: str
 ) -> list[DeadLetterLocation]:
     """Return the dead letters of a version's agents, in the order of its queue."""
     failures = await DeadLetterReader(runtime.clients, version).read_new_dead_letters()
@@ -62,18 +62,18 @@ async def read_agent_failures(
 
 
 async def _read_redrive_receipts(
-    runtime: Runtime, family: AppVersionFamily, version: str
+    runtime: EngineRuntime, family: AppVersionFamily, version: str
 ) -> dict[DeadLetterId, RedriveReceipt]:
     return await asyncio.to_thread(
         (await open_dlq_of_version(runtime, family, version)).read_receipts
     )
 
 
-async def count_shadow_failures(runtime: Runtime, standby: str) -> int:
-    """Count the records that failed in shadow mode and that the standby's state lacks.
+async def count_shadow_failures(runtime: EngineRuntime, standby: str) -> int:
+    """Count the records that the standby's state lacks because they failed in shadow mode.
 
-    A record that was replayed from the DLQ counts until the standby has processed it. The reason is
-    that the standby drops such a record once it is active.
+    A record that was replayed from the DLQ still counts until the standby has processed it. If the
+    standby became active first, it would drop the replayed record.
     """
     failures = await DeadLetterReader(runtime.clients, standby).read_new_dead_letters()
     if not failures:
@@ -102,7 +102,7 @@ async def count_shadow_failures(runtime: Runtime, standby: str) -> int:
 
 
 async def _count_unprocessed_records(
-    runtime: Runtime, version: str, records: Collection[tuple[Partition, int]]
+    runtime: EngineRuntime, version: str, records: Collection[tuple[Partition, int]]
 ) -> int:
     """Wait up to `_REPAIR_S_MAX` for a version to process records; return how many remain."""
     if not records:
@@ -111,7 +111,7 @@ async def _count_unprocessed_records(
     with closing(runtime.clients.factories.offsets(runtime.clients.config)) as offsets:
         while True:
             found = await offsets.fetch_committed(
-                version, partitions, OffsetStability.LATEST, OFFSETS_S_MAX
+                version, partitions, OffsetReadConsistency.LATEST, OFFSETS_S_MAX
             )
             left = sum((found[each].offset or 0) <= offset for each, offset in records)
             if not left or env.monotonic() >= until_s:
@@ -119,13 +119,14 @@ async def _count_unprocessed_records(
             await asyncio.sleep(_REPAIR_POLL_S)
 
 
-async def add_version_effects_to_plan(
-    runtime: Runtime, plan: ResetPlan, state: StoppedAppState
+async def add_version_effects_to_reset_plan(
+    runtime: EngineRuntime, plan: ResetPlan, state: StoppedAppState
 ) -> tuple[ResetPlan, list[tuple[Partition, int]]]:
     """Extend a reset plan with its effects on dead letters and on other versions.
 
     Returns:
-        The plan, and the originals of the replayed records that the application would process.
+        The extended plan, and a list of (partition, offset) pairs. Each pair locates a failed
+        record that was replayed from the DLQ, and whose copy the application would process.
     """
     own, family = plan.app_id, await read_version_family(runtime)
     metadata, is_standby = family.notes[own], family.get_role(own).stage in SHADOW_STAGES
@@ -175,8 +176,9 @@ def _find_reprocessed_failures(
 ) -> list[DeadLetterLocation]:
     """Return the dead letters whose original records are processed again after a reset.
 
-    A record of a repartition topic is written again if its input record is read again. Its dead
-    letter does not name that record, so rewinding any input counts.
+    A failed record in a repartition topic is written again if its upstream input record is read
+    again. The dead letter does not identify that input record. So the failed record counts as
+    reprocessed if the reset rewinds any input.
     """
     starts = {p: after for p, _, after in plan.moves if p not in state.made_again}
     is_rewound = any(before is None or after < before for _, before, after in plan.moves)

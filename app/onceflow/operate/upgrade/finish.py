@@ -1,9 +1,10 @@
 """Finishes an upgrade: deletes old versions' topics, consumer groups and sink bookkeeping.
 
-The first step is the decision. One transaction marks the versions as retired, in their own offset
-backup topics and in the active version's, and moves there what later versions need to know. From
-then on their workers do not start, and no cutover can activate them. All further steps only
-delete. A version's offset backup topic lists its other topics and is deleted last, so a command
+The first step is one transaction that marks the old versions as retired. It writes to the offset
+backup topics of the old versions and of the active version. It also copies the metadata that later
+versions need to the active version's topic. From then on, workers of a retired version do not
+start, and no cutover can activate that version. All further steps only delete resources. A
+version's offset backup topic lists the version's other topics, and is deleted last. So a command
 that was killed at any point can be run again.
 """
 
@@ -24,7 +25,7 @@ from onceflow.engine.clients.context import (
 )
 from onceflow.engine.clients.kafka_clients import transactional_ids
 from onceflow.engine.clients.offset_backup import (
-    WorkerDirectory,
+    QueryRoutingDirectory,
     encode_backup_record,
     find_known_topics,
 )
@@ -41,7 +42,7 @@ from onceflow.engine.clients.upgrade_lineage import (
     build_retired_version_record,
     find_former_versions,
     find_retired_versions,
-    select_inheritable_records,
+    select_records_kept_after_retirement,
 )
 from onceflow.engine.clients.upgrade_metadata import MetadataRecord, MetadataRecords, find_manifest
 from onceflow.engine.clients.upgrade_role import (
@@ -56,16 +57,16 @@ from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import LEADER_SUFFIX, POSITIONS_SUFFIX, Partition
 from onceflow.kafka.admin import delete_group
 from onceflow.kafka.command_writer import OutgoingRecord
-from onceflow.kafka.offsets import OffsetStability
+from onceflow.kafka.offsets import OffsetReadConsistency
 from onceflow.kafka.producer import fence_transactional_id
 from onceflow.limits import FENCE_S_MAX, OFFSETS_S_MAX
 from onceflow.operate.dlq.dead_letters import (
-    RedriveRouting,
+    RedriveVersionRouter,
     open_dlq_of_version,
     receipt_topic_name,
 )
 from onceflow.operate.progress import pluralize
-from onceflow.operate.reset.planning import StoppedAppState, find_owners_to_fence
+from onceflow.operate.reset.planning import StoppedAppState, find_worker_instances_to_fence
 from onceflow.operate.upgrade.dead_letters import read_agent_failures
 from onceflow.operate.upgrade.sink_bookkeeping import (
     delete_bookkeeping,
@@ -77,7 +78,7 @@ from onceflow.operate.upgrade_lineage import AppVersionFamily, read_version_fami
 from onceflow.sinks.outbox import OutboxSink
 
 if TYPE_CHECKING:
-    from onceflow.engine.runtime.runtime import Runtime
+    from onceflow.engine.runtime.runtime import EngineRuntime
 
 _CHANGELOG_SUFFIX: Final = "-changelog"
 
@@ -99,7 +100,7 @@ class UpgradeFinishOptions:
 
 
 @dataclass(frozen=True, slots=True)
-class VersionRemoval:
+class VersionRemovalPlan:
     """The resources of one version that are deleted.
 
     Attributes:
@@ -130,13 +131,15 @@ class UpgradeFinishPlan:
 
     active: str
     options: UpgradeFinishOptions
-    removals: tuple[VersionRemoval, ...]
+    removals: tuple[VersionRemovalPlan, ...]
     sinks: tuple[str, ...]
     refusals: tuple[str, ...]
     remains: tuple[str, ...]
 
 
-async def plan_upgrade_finish(runtime: Runtime, options: UpgradeFinishOptions) -> UpgradeFinishPlan:
+async def plan_upgrade_finish(
+    runtime: EngineRuntime, options: UpgradeFinishOptions
+) -> UpgradeFinishPlan:
     """Plan the deletions that finish an upgrade. ``runtime`` may belong to any version.
 
     Raises:
@@ -148,12 +151,12 @@ async def plan_upgrade_finish(runtime: Runtime, options: UpgradeFinishOptions) -
 
 
 async def _build_finish_plan(
-    runtime: Runtime, family: AppVersionFamily, options: UpgradeFinishOptions
+    runtime: EngineRuntime, family: AppVersionFamily, options: UpgradeFinishOptions
 ) -> UpgradeFinishPlan:
     existing = {each.topic for each in await runtime.clients.admin.list_partitions()}
     versions = _select_versions_to_remove(runtime, family, options, existing)
     in_use = _list_topics_in_use(runtime, family, versions)
-    removals: list[VersionRemoval] = []
+    removals: list[VersionRemovalPlan] = []
     blockers = await _find_active_version_blockers(runtime, family) if versions else []
     for version in versions:
         topics = (
@@ -164,20 +167,22 @@ async def _build_finish_plan(
             0 if is_resumed else await _count_unreplayed_dead_letters(runtime, family, version)
         )
         kept_topics = _find_topics_with_id_prefix(version, existing) - topics - in_use
-        removal = VersionRemoval(
+        removal = VersionRemovalPlan(
             version, (*sorted(topics),), (*sorted(kept_topics),), unreplayed, is_resumed
         )
         removals.append(removal)
         blockers += [
             f"{version}: {each}" for each in await _find_removal_blockers(runtime, removal, options)
         ]
-    remains = [line for each in removals for line in _describe_leftovers(each, family.active)]
+    remains = [
+        line for each in removals for line in _describe_resources_not_removed(each, family.active)
+    ]
     sinks = (*sorted(get_app_sinks(runtime)),)
     return UpgradeFinishPlan(family.active, options, (*removals,), sinks, (*blockers,), (*remains,))
 
 
 def _select_versions_to_remove(
-    runtime: Runtime,
+    runtime: EngineRuntime,
     family: AppVersionFamily,
     options: UpgradeFinishOptions,
     existing: Collection[str],
@@ -231,7 +236,9 @@ def _explain_nothing_to_remove(
     )
 
 
-def _list_internal_topics(runtime: Runtime, version: str, metadata: MetadataRecords) -> set[str]:
+def _list_internal_topics(
+    runtime: EngineRuntime, version: str, metadata: MetadataRecords
+) -> set[str]:
     """Return the names of a version's internal topics, whether or not they exist."""
     queue, manifest, version_info = (
         dead_letter_topic_name(version),
@@ -245,7 +252,7 @@ def _list_internal_topics(runtime: Runtime, version: str, metadata: MetadataReco
         receipt_topic_name(queue),
     }
     found.add(version + LEADER_SUFFIX)
-    workers = WorkerDirectory.from_metadata(metadata).workers.values()
+    workers = QueryRoutingDirectory.from_metadata(metadata).workers.values()
     changelogs = {topic for worker in workers for topic in worker.tables or ()}
     if manifest is not None:
         changelogs |= {table.changelog for table in manifest.tables.values()}
@@ -278,7 +285,7 @@ def _is_generated_topic(version: str, topic: str) -> bool:
 
 
 def _list_topics_in_use(
-    runtime: Runtime, family: AppVersionFamily, removed: Collection[str]
+    runtime: EngineRuntime, family: AppVersionFamily, removed: Collection[str]
 ) -> set[str]:
     """Return the topics that are used by the versions that are not being removed."""
     found = set[str]()
@@ -306,15 +313,15 @@ def _find_topics_with_id_prefix(version: str, topics: Collection[str]) -> set[st
 
 
 async def _count_unreplayed_dead_letters(
-    runtime: Runtime, family: AppVersionFamily, version: str
+    runtime: EngineRuntime, family: AppVersionFamily, version: str
 ) -> int:
     """Return the number of a version's dead letters that no version has processed."""
     dlq, routing = (
         await open_dlq_of_version(runtime, family, version),
-        RedriveRouting(family, version),
+        RedriveVersionRouter(family, version),
     )
 
-    def count() -> int:
+    def count_unreplayed() -> int:
         receipts = dlq.read_receipts()
         return sum(
             not (
@@ -325,10 +332,12 @@ async def _count_unreplayed_dead_letters(
             for each in dlq.read_dead_letters(None, lambda _read, _left: None)
         )
 
-    return await asyncio.to_thread(count)
+    return await asyncio.to_thread(count_unreplayed)
 
 
-async def _find_active_version_blockers(runtime: Runtime, family: AppVersionFamily) -> list[str]:
+async def _find_active_version_blockers(
+    runtime: EngineRuntime, family: AppVersionFamily
+) -> list[str]:
     clients, active = runtime.clients, family.active
     if family.is_cutting_over:
         return [f"a cutover from {active} is in progress: run the command again when it has ended"]
@@ -343,7 +352,7 @@ async def _find_active_version_blockers(runtime: Runtime, family: AppVersionFami
 
 
 async def _find_removal_blockers(
-    runtime: Runtime, removal: VersionRemoval, options: UpgradeFinishOptions
+    runtime: EngineRuntime, removal: VersionRemovalPlan, options: UpgradeFinishOptions
 ) -> list[str]:
     clients, version, blockers = runtime.clients, removal.version, list[str]()
     if members := (await clients.factories.describe_group(clients.admin, version)).members:
@@ -364,7 +373,7 @@ async def _find_removal_blockers(
     return blockers
 
 
-def _describe_leftovers(removal: VersionRemoval, active: str) -> Iterator[str]:
+def _describe_resources_not_removed(removal: VersionRemovalPlan, active: str) -> Iterator[str]:
     version = removal.version
     yield (
         f"the data directories of the workers of {version} on their machines, its ACLs, and its "
@@ -389,7 +398,7 @@ def check_finish_allowed(plan: UpgradeFinishPlan) -> None:
 
 
 async def execute_upgrade_finish(
-    runtime: Runtime, plan: UpgradeFinishPlan, report: Callable[[str], None]
+    runtime: EngineRuntime, plan: UpgradeFinishPlan, report: Callable[[str], None]
 ) -> None:
     """Retire the versions in a plan, and delete their resources.
 
@@ -414,8 +423,8 @@ async def execute_upgrade_finish(
 
 
 async def _retire_versions(
-    runtime: Runtime, plan: UpgradeFinishPlan, report: Callable[[str], None]
-) -> Sequence[VersionRemoval]:
+    runtime: EngineRuntime, plan: UpgradeFinishPlan, report: Callable[[str], None]
+) -> Sequence[VersionRemovalPlan]:
     """Recheck the plan while cutovers are locked out, and mark its versions as retired."""
     config, versions = runtime.clients.config, [each.version for each in plan.removals]
     seen = await read_version_family(runtime, *versions)
@@ -448,7 +457,7 @@ async def _retire_versions(
 
 
 async def _fence_workers(
-    runtime: Runtime, version: str, metadata: MetadataRecords, report: Callable[[str], None]
+    runtime: EngineRuntime, version: str, metadata: MetadataRecords, report: Callable[[str], None]
 ) -> None:
     """Fence a version's killed or suspended workers, which aborts their transactions."""
     clients = runtime.clients
@@ -457,16 +466,16 @@ async def _fence_workers(
     partitions = [each for each in await clients.admin.list_partitions() if each in metadata]
     with closing(clients.factories.offsets(clients.config)) as offsets:
         committed = await offsets.fetch_committed(
-            version, partitions, OffsetStability.LATEST, OFFSETS_S_MAX
+            version, partitions, OffsetReadConsistency.LATEST, OFFSETS_S_MAX
         )
-    for incarnation in find_owners_to_fence(StoppedAppState(committed, {})):
+    for incarnation in find_worker_instances_to_fence(StoppedAppState(committed, {})):
         report(f"Fencing worker instance {incarnation}, which did not release its partitions")
         for each in transactional_ids(version, incarnation):
             await asyncio.to_thread(fence_transactional_id, clients.config, each, FENCE_S_MAX)
 
 
 async def _build_retirement_records(
-    runtime: Runtime, family: AppVersionFamily, versions: Sequence[str]
+    runtime: EngineRuntime, family: AppVersionFamily, versions: Sequence[str]
 ) -> list[OutgoingRecord]:
     """Return the records of the transaction that retires versions."""
     active, role = family.active, family.get_role(family.active)
@@ -481,7 +490,7 @@ async def _build_retirement_records(
     metadata: dict[str, list[MetadataRecord]] = {active: active_records}
     for version in versions:
         active_records += [
-            *select_inheritable_records(family.notes[version]).items(),
+            *select_records_kept_after_retirement(family.notes[version]).items(),
             build_retired_version_record(version, active),
         ]
         if version in family.former:
@@ -496,7 +505,7 @@ async def _build_retirement_records(
 
 
 async def _build_skip_list_records(
-    runtime: Runtime, family: AppVersionFamily, version: str
+    runtime: EngineRuntime, family: AppVersionFamily, version: str
 ) -> list[MetadataRecord]:
     """Return metadata records that list the input records on which a version failed.
 

@@ -1,8 +1,8 @@
-"""Finds input that went into a table of the active version, but that the standby cannot read.
+"""Finds input that the standby needs to rebuild a table, but can no longer read.
 
-Retention and DeleteRecords remove the beginning of a partition, and compaction removes records from
-its middle. Neither matters for records that the active version never read, that the standby read
-in time, or whose windows are closed.
+Retention and DeleteRecords remove the beginning of a partition. Compaction removes records from the
+middle. A removed record does not matter in three cases: the active version never read it, the
+standby read it before the removal, or its windows are closed.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress
-from onceflow.decisions.upgrade.manifest import TablePlan, is_listed_for_rebuild
+from onceflow.decisions.upgrade.manifest import StandbyTablePlan, is_listed_for_rebuild
 from onceflow.engine.clients.state_provenance import find_first_offset
 from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import read_to_end
@@ -36,7 +36,7 @@ _UNBOUNDED: Final = frozenset({"table", "set", "timers", "wall-clock timers", "v
 """The kinds of tables whose entries can depend on records of any age."""
 
 
-def has_windows(table: TablePlan) -> bool:
+def has_windows(table: StandbyTablePlan) -> bool:
     """Return whether each entry of a table depends on a limited period of event time."""
     return table.definition.traits["kind"] not in _UNBOUNDED
 
@@ -57,9 +57,9 @@ class RebuildInputChecker:
         self._is_compacted: dict[str, bool] = {}
         self._first_times_ms: dict[Partition, int] = {}
         self._covered: set[str] = set()
-        """The changelog names of the tables that do not need the missing input records.
+        """The changelog names of the tables that are unaffected by missing input records.
 
-        All open windows of these tables began after the missing records.
+        A table is unaffected if all of its open windows began after the missing records.
         """
 
     async def refresh(
@@ -70,7 +70,10 @@ class RebuildInputChecker:
         *,
         is_paused: bool,
     ) -> None:
-        """Fetch the input topics' log starts and configs. While paused, read no records."""
+        """Fetch the log start offsets and the configurations of the input topics.
+
+        If ``is_paused`` is True, a cutover has paused the output, and this method reads no records.
+        """
         self._active, self._standby, admin = active, standby, self._clients.admin
         partitions = sorted(each for each in active.committed if each.topic in topics)
         self._log_starts = await admin.fetch_start_offsets(partitions) if partitions else {}
@@ -85,7 +88,10 @@ class RebuildInputChecker:
                 self._is_compacted[topic] = is_compacted
 
     def _has_offset_gaps(self, partition: Partition) -> bool:
-        """Return whether offsets have gaps, from compaction or transaction markers. Blocks."""
+        """Return whether offsets have gaps, from compaction or transaction markers.
+
+        This call does blocking I/O.
+        """
         expected = self._log_starts[partition]
         with closing(read_to_end(self._clients.config, partition, expected)) as pieces:
             for run in chain.from_iterable(runs for runs, _ in pieces):
@@ -94,7 +100,7 @@ class RebuildInputChecker:
                     return True
         return False
 
-    def describe_deleted_input(self, table: TablePlan) -> str:
+    def describe_deleted_input(self, table: StandbyTablePlan) -> str:
         """Describe the records that were deleted before the standby read them, or return ""."""
         active, standby = self._active.offsets, self._standby.offsets
         ranges = {
@@ -107,13 +113,15 @@ class RebuildInputChecker:
 
     async def describe_missing_input(
         self,
-        table: TablePlan,
+        table: StandbyTablePlan,
         closed: WindowClosingProgress | None,
         comparison: RebuiltTableComparator | None,
         *,
         is_paused: bool,
     ) -> str:
-        """Describe the records that a table needs and that the standby lacks; "" if there are none.
+        """Describe the input records that the standby is missing for one table.
+
+        Return "" if no records are missing.
 
         Args:
             table: the plan of the table.
@@ -143,7 +151,7 @@ class RebuildInputChecker:
             causes.append(f"compaction may have removed records from {', '.join(compacted)}")
         return ", and ".join(causes)
 
-    def _find_unread_ranges(self, table: TablePlan) -> dict[Partition, range]:
+    def _find_unread_ranges(self, table: StandbyTablePlan) -> dict[Partition, range]:
         """Return the offset ranges that the active version read, but the standby skipped."""
         active, manifest = self._active, self._active.manifest
         source = None if manifest is None else manifest.tables.get(table.source)
@@ -168,12 +176,15 @@ class RebuildInputChecker:
 
     def _are_open_windows_complete(
         self,
-        table: TablePlan,
+        table: StandbyTablePlan,
         ranges: Mapping[Partition, range],
         closed: WindowClosingProgress | None,
         comparison: RebuiltTableComparator | None,
     ) -> bool:
-        """Return whether all open windows of a table begin after the missing records. Blocks."""
+        """Return whether all open windows of a table begin after the missing records.
+
+        This call does blocking I/O.
+        """
         if not self._first_times_ms.keys() >= ranges.keys():
             return False
         starts_ms = [None if comparison is None else comparison.find_earliest_window_start_ms()]

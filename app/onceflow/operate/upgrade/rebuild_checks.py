@@ -1,12 +1,14 @@
-"""Checks the tables that a standby computes from the input, before it becomes active.
+"""Checks the tables that a standby rebuilds from the input, before it becomes active.
 
-A rebuilt table may differ from its predecessor on purpose, so a difference alone blocks nothing. It
-blocks a cutover only together with a cause that is not in the code: missing input, a manual
-correction, the order of several inputs, or timers that are pending in one version only.
+A rebuilt table may differ from the active version's table on purpose, so a difference alone does
+not block a cutover. A difference blocks only if it may have a cause outside the code. Such causes
+are missing input, a manual correction, the order of several inputs, and timers that are pending in
+only one version.
 
-While the active version runs, the standby lags, and only rows that stay unchanged in both versions
-are compared. A risk that such a comparison cannot decide is a warning. It is decided while the
-output is paused, when both versions are at the same offsets.
+While the active version runs, the standby lags behind. The comparison then covers only the rows
+that neither version is changing. If that is not enough to rule out a risk, the risk is reported as
+a warning. The check is repeated while the output is paused, when both versions are at the same
+offsets.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from onceflow.decisions.commit.marker import parse_marker
 from onceflow.decisions.upgrade.cutover import UpgradeStage, WindowClosingProgress
-from onceflow.decisions.upgrade.manifest import StandbyPlan, TablePlan
+from onceflow.decisions.upgrade.manifest import StandbyPlan, StandbyTablePlan
 from onceflow.engine.clients.state_provenance import StateCorrection, find_corrections
 from onceflow.engine.clients.upgrade_role import merge_closed_windows
 from onceflow.engine.tables.row_layouts import create_row_decoder
@@ -54,7 +56,7 @@ from onceflow.operate.upgrade.unrecorded_corrections import (
 from onceflow.operate.upgrade.versions import VersionPairReader, VersionSnapshot
 
 if TYPE_CHECKING:
-    from onceflow.engine.runtime.runtime import Runtime
+    from onceflow.engine.runtime.runtime import EngineRuntime
 
 _CATCH_UP_S: Final = 10.0
 """Timeout per comparison for each version to catch up with the other's offsets."""
@@ -93,19 +95,20 @@ class RebuiltTableReport(NamedTuple):
 
 
 @dataclass(eq=False)
-class _RebuiltTable:
-    """A table that the standby computes from the input, and the results of checking it.
+class _RebuiltTableCheckState:
+    """A table that the standby rebuilds from the input, and the results of checking it.
 
     Attributes:
-        comparison: None if it has no predecessor whose rows can be compared.
+        comparison: compares the table with the active version's table. It is None if the active
+            version has no comparable table.
         outcome: the result of the last comparison; None if the standby was too far behind.
-        missing: describes the input that it needs, but that the standby has not read.
-        corrections: the store keys that were corrected in its predecessor only.
-        unrecorded: the corrections of its predecessor that earlier releases made.
+        missing: a description of the needed input that the standby has not read.
+        corrections: the store keys that were edited manually in the active version only.
+        unrecorded: the manual edits that earlier onceflow releases made without recording them.
     """
 
     name: str
-    plan: TablePlan
+    plan: StandbyTablePlan
     comparison: RebuiltTableComparator | None
     outcome: RebuildComparisonResult | None = None
     examples: list[str] = field(default_factory=list[str])
@@ -127,7 +130,10 @@ class _RebuiltTable:
 
     @property
     def may_close_more_entries(self) -> bool:
-        """Whether the standby may still close entries that the active version has closed."""
+        """Whether the standby has yet to close windows that the active version has closed.
+
+        This is always assumed for the timers of an outer join.
+        """
         definition = self.plan.definition
         # An outer join emits its unmatched records through timers, which are not compared.
         is_outer_join = bool(definition.owner) and definition.traits["kind"] == "timers"
@@ -145,13 +151,15 @@ class RebuiltTableChecker:
     changelog records. Close it after use.
     """
 
-    def __init__(self, runtime: Runtime, active: VersionSnapshot, standby: VersionSnapshot) -> None:
+    def __init__(
+        self, runtime: EngineRuntime, active: VersionSnapshot, standby: VersionSnapshot
+    ) -> None:
         self._runtime = runtime
         self._active: VersionSnapshot = active
         self._standby: VersionSnapshot = standby
         self._versions: VersionPairReader | None = None
         self._plan: StandbyPlan | None = None
-        self._tables: list[_RebuiltTable] = []
+        self._tables: list[_RebuiltTableCheckState] = []
         self._readers: dict[str, ChangelogReader] = {}
         self._downtimes: list[AppDowntime] = []
         self._coverage = RebuildInputChecker(runtime.clients)
@@ -167,13 +175,15 @@ class RebuiltTableChecker:
     async def refresh(
         self, active: VersionSnapshot, standby: VersionSnapshot, *, is_paused: bool
     ) -> list[RebuiltTableReport]:
-        """Return a report for every computed table; none if the standby has published no plan.
+        """Check every table that the standby rebuilds, and return one report per table.
+
+        Return an empty list if the standby has not yet published its plan.
 
         Args:
             active: the current state of the active version.
             standby: the current state of the standby.
-            is_paused: whether both have stopped at the cutover offsets. Tables are then compared
-                exactly, but only if the result can block the cutover.
+            is_paused: whether both versions have stopped at the cutover offsets. If so, a table is
+                compared exactly, but only if the result can block the cutover.
         """
         self._active, self._standby, plan = active, standby, standby.plan
         if plan is None:
@@ -185,7 +195,7 @@ class RebuiltTableChecker:
         inputs = {topic for table in self._tables for topic in table.plan.inputs}
         await self._coverage.refresh(self._active, self._standby, inputs, is_paused=is_paused)
         for table in self._tables:
-            await self._find_risks(table, is_paused=is_paused)
+            await self._find_lost_edits_and_missing_input(table, is_paused=is_paused)
         tables = (
             [*filter(self._must_equal_predecessor, self._comparable_tables)] if is_paused else []
         )
@@ -195,12 +205,15 @@ class RebuiltTableChecker:
         return [self._build_report(table, is_paused=is_paused) for table in self._tables]
 
     @property
-    def _comparable_tables(self) -> list[_RebuiltTable]:
+    def _comparable_tables(self) -> list[_RebuiltTableCheckState]:
         return [table for table in self._tables if table.is_comparable]
 
     @property
-    def _is_resuming(self) -> bool:
-        """Whether the standby was active before, and only catches up on the input since then."""
+    def _was_standby_active_before(self) -> bool:
+        """Whether the standby was the active version earlier, as in a rollback.
+
+        Such a standby only needs to process the input that arrived since it was deactivated.
+        """
         was_deactivated = self._plan is not None and self._plan.period > 0
         return was_deactivated or self._active.descends_from(self._standby.name)
 
@@ -211,7 +224,7 @@ class RebuiltTableChecker:
         topics = await clients.admin.describe_topics(filter(None, chain.from_iterable(names)))
         counts = {name: topic.partition_count for name, topic in topics.items()}
         self._tables = [
-            _RebuiltTable(name, table, self._create_comparison(name, table, counts))
+            _RebuiltTableCheckState(name, table, self._create_comparison(name, table, counts))
             for name, table in computed
         ]
         pairs = [table.comparison.changelogs for table in self._tables if table.comparison]
@@ -220,11 +233,11 @@ class RebuiltTableChecker:
             positions = dict.fromkeys(partitions, LOG_START)
             self._readers[version.name] = await asyncio.to_thread(clients.open_reader, positions)
         self._plan = plan
-        if pairs and not self._is_resuming:
+        if pairs and not self._was_standby_active_before:
             self._downtimes = await asyncio.to_thread(find_downtimes, clients, self._active.name)
 
     def _create_comparison(
-        self, name: str, table: TablePlan, counts: Mapping[str, int]
+        self, name: str, table: StandbyTablePlan, counts: Mapping[str, int]
     ) -> RebuiltTableComparator | None:
         changelogs = table.source_changelog, table.definition.changelog
         if not counts.keys() >= {*changelogs}:
@@ -300,7 +313,9 @@ class RebuiltTableChecker:
                 if env.monotonic() > until_s:
                     return False
                 await asyncio.sleep(_POLL_S)
-                ranges = _advance_ranges(ranges, await versions.read_version(version, timeout_s=0))
+                ranges = _advance_ranges_to_committed_offsets(
+                    ranges, await versions.read_version(version, timeout_s=0)
+                )
         await self._read_changelogs(version)
         return True
 
@@ -318,7 +333,9 @@ class RebuiltTableChecker:
 
         await asyncio.to_thread(apply_runs)
 
-    async def _compare_tables(self, tables: Collection[_RebuiltTable], *, is_paused: bool) -> None:
+    async def _compare_tables(
+        self, tables: Collection[_RebuiltTableCheckState], *, is_paused: bool
+    ) -> None:
         for table in tables:
             if table.comparison is not None:
                 # The active version reports its stream time only now and then until a cutover.
@@ -338,7 +355,7 @@ class RebuiltTableChecker:
                 table.examples = self._format_examples(table, table.differences)
 
     def _get_reported_watermarks(
-        self, table: _RebuiltTable
+        self, table: _RebuiltTableCheckState
     ) -> tuple[WindowClosingProgress | None, WindowClosingProgress | None]:
         """Return the watermarks that the active version and the standby reported for a table."""
         return (
@@ -348,7 +365,9 @@ class RebuiltTableChecker:
 
     # -- risk assessment --
 
-    async def _find_risks(self, table: _RebuiltTable, *, is_paused: bool) -> None:
+    async def _find_lost_edits_and_missing_input(
+        self, table: _RebuiltTableCheckState, *, is_paused: bool
+    ) -> None:
         plan, since = table.plan, 0 if self._plan is None else self._plan.period
         repeated = {at.key: at.at_ms for at in find_corrections(self._standby.notes, table.name)}
         corrections = [*find_corrections(self._active.notes, plan.source), *table.unrecorded]
@@ -360,22 +379,22 @@ class RebuiltTableChecker:
             }
         )
         is_part = bool(plan.definition.owner) and get_join_interval(plan) is None
-        if not self._is_resuming and not is_part:
+        if not self._was_standby_active_before and not is_part:
             comparison = table.comparison if table.is_comparable else None
             table.missing = await self._coverage.describe_missing_input(
                 plan, self._get_reported_watermarks(table)[1], comparison, is_paused=is_paused
             )
 
-    def _must_equal_predecessor(self, table: _RebuiltTable) -> bool:
+    def _must_equal_predecessor(self, table: _RebuiltTableCheckState) -> bool:
         """Return whether a table must equal its predecessor for the cutover to proceed."""
         has_cause = (
             bool(table.missing)
             or self._depends_on_input_order(table)
             or is_user_timer_table(table.plan)
         )
-        return has_cause and not self._is_resuming
+        return has_cause and not self._was_standby_active_before
 
-    def _depends_on_input_order(self, table: _RebuiltTable) -> bool:
+    def _depends_on_input_order(self, table: _RebuiltTableCheckState) -> bool:
         """Return whether the order of the input topics could explain a table's differences.
 
         This is so if the table has several inputs and the same definition as in the active version.
@@ -387,7 +406,9 @@ class RebuiltTableChecker:
         is_declared = not plan.definition.owner and get_join_interval(plan) is None
         return len(plan.inputs) > 1 and is_same_form and is_declared
 
-    def _build_report(self, table: _RebuiltTable, *, is_paused: bool) -> RebuiltTableReport:
+    def _build_report(
+        self, table: _RebuiltTableCheckState, *, is_paused: bool
+    ) -> RebuiltTableReport:
         outcome, differences = table.outcome, table.differences
         compared = 0 if outcome is None else outcome.compared
         report = RebuiltTableReport(table.name, compared, len(differences), [], [], [])
@@ -420,7 +441,7 @@ class RebuiltTableChecker:
         return report
 
     def _format_examples(
-        self, table: _RebuiltTable, differences: Collection[VersionEntryDifference]
+        self, table: _RebuiltTableCheckState, differences: Collection[VersionEntryDifference]
     ) -> list[str]:
         comparison, versions = table.comparison, (self._active.name, self._standby.name)
         first = nsmallest(_EXAMPLES_MAX, differences, key=lambda each: each.key.inner)
@@ -431,7 +452,7 @@ class RebuiltTableChecker:
         )
 
     def _describe_risks(
-        self, table: _RebuiltTable, *, is_paused: bool
+        self, table: _RebuiltTableCheckState, *, is_paused: bool
     ) -> Iterator[tuple[str, bool]]:
         """Yield the reasons why a rebuilt table could give wrong results after a cutover.
 
@@ -452,7 +473,7 @@ class RebuiltTableChecker:
             later = " Or cut over when the affected windows have closed." * has_windows(table.plan)
             yield f"{cause}{evidence} {remedy}{later}", bool(differences) or is_hopeless
         yield from self._describe_lost_corrections(table, is_paused=is_paused)
-        if self._is_resuming or not differences:
+        if self._was_standby_active_before or not differences:
             return
         if is_user_timer_table(table.plan) and (text := self._describe_unmatched_timers(table)):
             yield f"{text} {remedy}", True
@@ -465,7 +486,7 @@ class RebuiltTableChecker:
             yield f"{cause}{evidence} {remedy}", True
 
     def _describe_lost_corrections(
-        self, table: _RebuiltTable, *, is_paused: bool
+        self, table: _RebuiltTableCheckState, *, is_paused: bool
     ) -> Iterator[tuple[str, bool]]:
         keys, is_certain = table.corrections, True
         comparison, outcome = table.comparison, table.outcome
@@ -482,10 +503,10 @@ class RebuiltTableChecker:
                 f"table from the input. Corrected entries: {len(keys):,}, such as {examples}. "
                 f"Repeat the corrections in {self._standby.name}."
             )
-            can_carry = not (self._is_resuming or table.plan.difference)
+            can_carry = not (self._was_standby_active_before or table.plan.difference)
             yield f"{text} Alternatively, carry {_CARRY_ADVICE}" if can_carry else text, is_certain
 
-    def _describe_unmatched_timers(self, table: _RebuiltTable) -> str:
+    def _describe_unmatched_timers(self, table: _RebuiltTableCheckState) -> str:
         """Describe the timers that are pending in one version only; "" if there are none."""
         lost = [each for each in table.differences if each.standby is None]
         repeated = [each for each in table.differences if each.active is None]
@@ -498,13 +519,15 @@ class RebuiltTableChecker:
         return f"{text}: {'; '.join(parts)}." if parts else ""
 
 
-def _describe_remedy(table: TablePlan) -> str:
+def _describe_remedy(table: StandbyTablePlan) -> str:
     if table.difference:
         return f"To carry it over with upgrade_from=, undo this change: {table.difference}."
     return f"Carry {_CARRY_ADVICE}"
 
 
-def _advance_ranges(ranges: list[BacklogRange], version: VersionSnapshot) -> list[BacklogRange]:
+def _advance_ranges_to_committed_offsets(
+    ranges: list[BacklogRange], version: VersionSnapshot
+) -> list[BacklogRange]:
     offsets = version.offsets
     return [each._replace(start=offsets.get(each.partition, 0)) for each in ranges]
 
@@ -517,16 +540,17 @@ def _find_newest_watermark_ms(version: VersionSnapshot, topics: Collection[str])
 
 
 def _compute_due_times_ms(
-    table: TablePlan,
+    table: StandbyTablePlan,
     active: WindowClosingProgress | None,
     standby: WindowClosingProgress | None,
     least_ms: int | None,
     number: int,
 ) -> tuple[int | None, int | None]:
-    """Return the times up to which a partition's entries are due in the two versions.
+    """Return the times up to which a partition's entries have expired in each version.
 
-    The standby closes the entries that the active version has closed, so only the active version's
-    stream time counts. It is assumed to be at least ``least_ms``.
+    The first time is for the active version, and the second is for the standby. Both times are
+    derived from the active version's stream time, because the standby closes the same entries as
+    the active version. The stream time is assumed to be at least ``least_ms``.
     """
     active, standby = active or standby, standby or active
     if active is None or standby is None:

@@ -1,6 +1,7 @@
-"""Checks and deletes the sink bookkeeping of a version that `upgrade finish` removes.
+"""Checks and deletes the data that onceflow keeps in sinks for an old version.
 
-That version's code is not available, so the sinks of the running code connect in its scope.
+`upgrade finish` uses this module when it removes the version. The old version's code is not
+available. So the sinks of the running code are opened with the old version's scope instead.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from onceflow.sinks.outbox import OutboxSink
 from onceflow.sinks.participant import Participant
 
 if TYPE_CHECKING:
-    from onceflow.engine.runtime.runtime import Runtime
+    from onceflow.engine.runtime.runtime import EngineRuntime
 
 Sink: TypeAlias = Participant | OutboxSink
 
@@ -38,14 +39,14 @@ class UnfinishedSinkWork(NamedTuple):
     unchecked: list[str]
 
 
-def get_app_sinks(runtime: Runtime) -> dict[str, Sink]:
+def get_app_sinks(runtime: EngineRuntime) -> dict[str, Sink]:
     """Return the two-phase-commit and outbox sinks of the imported application, by name."""
     participants, _ = collect_sinks(runtime.app, lambda agent: agent.participants)
     outboxes, _ = collect_sinks(runtime.app, lambda agent: agent.outbox_sinks)
     return {**participants, **outboxes}
 
 
-async def find_unfinished_sink_work(runtime: Runtime, version: str) -> UnfinishedSinkWork:
+async def find_unfinished_sink_work(runtime: EngineRuntime, version: str) -> UnfinishedSinkWork:
     """Check a version's sinks for in-doubt transactions and undelivered outbox rows."""
     admin, sinks, findings = (
         runtime.clients.admin,
@@ -87,12 +88,12 @@ def _describe_in_doubt_transactions(sink: Participant, scope: Scope) -> str:
 
 
 async def _describe_undelivered_rows(
-    runtime: Runtime, sink: OutboxSink, scope: Scope, name: str, topic: TopicDescription
+    runtime: EngineRuntime, sink: OutboxSink, scope: Scope, name: str, topic: TopicDescription
 ) -> str:
     clients, numbers = runtime.clients, frozenset(range(topic.partition_count))
     lows = await clients.admin.fetch_start_offsets(Partition(name, number) for number in numbers)
 
-    def has_rows() -> bool:
+    def has_undelivered_rows() -> bool:
         with closing(sink):
             sink.open(scope)
             progress, rejected = sink.progress(), sink.untold(numbers)
@@ -103,7 +104,7 @@ async def _describe_undelivered_rows(
                 starts[partition] = max(low, at.offset)
         return bool(rejected) or _has_unread_records(runtime, starts)
 
-    if not await asyncio.to_thread(has_rows):
+    if not await asyncio.to_thread(has_undelivered_rows):
         return ""
     return (
         f"{name} has rows that were not delivered to {sink.where}: run one of its workers until "
@@ -111,14 +112,20 @@ async def _describe_undelivered_rows(
     )
 
 
-def _has_unread_records(runtime: Runtime, starts: Mapping[Partition, int]) -> bool:
+def _has_unread_records(runtime: EngineRuntime, starts: Mapping[Partition, int]) -> bool:
     clients = runtime.clients
     found = clients.factories.next_timestamps(clients.config, starts, ADMIN_S_MAX)
     return found.keys() != starts.keys() or any(each is not None for each in found.values())
 
 
-async def delete_bookkeeping(runtime: Runtime, version: str, report: Callable[[str], None]) -> None:
-    """Delete a version's marker rows and outbox progress. Any leftovers are harmless."""
+async def delete_bookkeeping(
+    runtime: EngineRuntime, version: str, report: Callable[[str], None]
+) -> None:
+    """Delete the bookkeeping data that onceflow stores in the sinks for one version.
+
+    This data consists of the rows that record committed transactions (marker rows), and the
+    delivery progress of outboxes. Data that cannot be deleted is harmless.
+    """
     scope = Scope.of(await runtime.clients.admin.fetch_cluster_id(), version)
     for name, sink in get_app_sinks(runtime).items():
         try:

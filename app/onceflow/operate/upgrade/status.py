@@ -10,7 +10,7 @@ from onceflow.decisions.upgrade.cutover import WindowClosingProgress, window_ove
 from onceflow.decisions.upgrade.manifest import StandbyPlan, TableTreatment
 from onceflow.engine.clients.context import dead_letter_topic_name
 from onceflow.engine.clients.offset_backup import find_paused_agents
-from onceflow.engine.clients.upgrade_role import map_renamed_names, merge_closed_windows
+from onceflow.engine.clients.upgrade_role import map_renamed_tables_and_agents, merge_closed_windows
 from onceflow.engine.event_time.close_delay import has_sessions
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
@@ -28,7 +28,7 @@ from onceflow.operate.upgrade.rebuild_checks import RebuiltTableChecker, Rebuilt
 from onceflow.operate.upgrade.versions import VersionPairReader, VersionSnapshot
 
 if TYPE_CHECKING:
-    from onceflow.engine.runtime.runtime import Runtime
+    from onceflow.engine.runtime.runtime import EngineRuntime
 
 
 class Progress(NamedTuple):
@@ -60,10 +60,10 @@ class Progress(NamedTuple):
 
 
 def compute_upgrade_progress(
-    runtime: Runtime, active: VersionSnapshot, standby: VersionSnapshot
+    runtime: EngineRuntime, active: VersionSnapshot, standby: VersionSnapshot
 ) -> Progress:
     """Compute an upgrade's progress from both snapshots. ``runtime`` may be of either version."""
-    names = map_renamed_names(active.begun, standby.name, standby.begun)
+    names = map_renamed_tables_and_agents(active.begun, standby.name, standby.begun)
     carried = (standby.plan or StandbyPlan()).carried
 
     def get_windowed_tables(
@@ -144,7 +144,7 @@ def find_static_cutover_blockers(progress: Progress) -> Iterator[str]:
             f"{standby} would be lost. Use the same gap and grace in both versions."
         )
     names, manifest = (
-        map_renamed_names(progress.active.begun, standby, progress.standby.begun),
+        map_renamed_tables_and_agents(progress.active.begun, standby, progress.standby.begun),
         progress.standby.manifest,
     )
     paused = {names.get(each, each) for each in find_paused_agents(progress.active.notes)}
@@ -189,7 +189,7 @@ def _describe_possible_renames(progress: Progress) -> Iterator[str]:
 class CutoverRiskChecker:
     """Runs all pre-cutover checks, reading only new data on repeated calls. Close it after use."""
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: EngineRuntime) -> None:
         self._runtime = runtime
         self._rebuilds: RebuiltTableChecker | None = None
         self._no_failures_until: Mapping[Partition, int] | None = None
@@ -244,10 +244,10 @@ class CutoverRiskChecker:
 
 
 def check_no_blockers(active: str, blockers: Iterable[str]) -> None:
-    """Reject a cutover if there are blockers.
+    """Reject a cutover if anything blocks it.
 
     Raises:
-        DataAtRisk: lists all blockers; exit code 4.
+        DataAtRisk: there are blockers. The message lists all of them, and the exit code is 4.
     """
     if text := "\n".join(blockers):
         raise DataAtRisk(
@@ -267,10 +267,11 @@ class TableUpgradeStatus(NamedTuple):
 
     Attributes:
         treatment: a `TableTreatment`, or "dropped".
-        source: its name in the active version; "" if it has none.
-        copy_lag: for a carried table, the changelog offsets that the standby has yet to record.
-        is_read_in_shadow_mode: whether it is carried, and running agents use its current contents.
-        report: for a computed table, the comparison with its predecessor.
+        source: the table's name in the active version; "" if that version lacks the table.
+        copy_lag: for a copied table, the number of changelog offsets by which the standby lags.
+        is_read_in_shadow_mode: whether the table is copied, and running agents use its current
+            contents.
+        report: for a rebuilt table, the comparison with the active version's table.
     """
 
     name: str
@@ -296,12 +297,12 @@ class UpgradeStatus(NamedTuple):
 
 async def read_upgrade_status(versions: VersionPairReader) -> UpgradeStatus:
     """Read the state of an upgrade, and run the checks of a cutover. Changes nothing."""
-    active, standby = await versions.read_both()
+    active, standby = await versions.read_both_versions()
     await versions.check_can_take_over(active, standby)
     with closing(CutoverRiskChecker(versions.runtime)) as checks:
         risks = await checks.find_risks(compute_upgrade_progress(versions.runtime, active, standby))
     progress, reader = (
-        compute_upgrade_progress(versions.runtime, *await versions.read_both()),
+        compute_upgrade_progress(versions.runtime, *await versions.read_both_versions()),
         CutoverBacklogReader(versions),
     )
     active, standby = progress.active, progress.standby

@@ -1,8 +1,9 @@
-"""Finds the manual corrections that earlier releases made without recording them.
+"""Finds manual table edits that earlier onceflow releases made without recording them.
 
-Their changelog records look like any other, except that they were written while all workers were
-stopped. The offset backup topic shows those periods until it is compacted, which takes four hours
-or more. It does not show a period that began with a killed worker.
+The changelog record of such an edit looks like any other record, except that it was written while
+all workers were stopped. The offset backup topic shows when the workers were stopped. Compaction
+removes this information after four hours or more. The topic does not show a downtime that began
+because a worker was killed.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import orjson
 
-from onceflow.decisions.commit.marker import ReleaseState, parse_marker
+from onceflow.decisions.commit.marker import PartitionReleaseState, parse_marker
 from onceflow.decisions.upgrade.manifest import Manifest
 from onceflow.engine.clients.context import offset_backup_topic_name
 from onceflow.engine.clients.offset_backup import encode_backup_record
@@ -41,7 +42,9 @@ class AppDowntime(NamedTuple):
 
 
 def find_downtimes(clients: KafkaClients, app_id: str) -> list[AppDowntime]:
-    """Return the periods in which all workers of an application were stopped. Blocks.
+    """Return the periods in which all workers of an application were stopped.
+
+    This call does blocking I/O.
 
     Only periods before this onceflow release first ran are returned. Periods with a reset or a
     rescale are left out.
@@ -53,7 +56,7 @@ def find_downtimes(clients: KafkaClients, app_id: str) -> list[AppDowntime]:
         except DataAtRisk:  # the guard of a reset or a rescale, which write to changelogs too
             since_ms = None
             continue
-        if marker is not None and marker.released is ReleaseState.HELD:
+        if marker is not None and marker.released is PartitionReleaseState.HELD:
             if since_ms is not None:
                 found.append(AppDowntime(since_ms + _SKEW_MS, at_ms - _SKEW_MS))
             held.add(key)
@@ -65,9 +68,10 @@ def find_downtimes(clients: KafkaClients, app_id: str) -> list[AppDowntime]:
 
 
 def _read_backed_up_markers(clients: KafkaClients, app_id: str) -> Iterator[tuple[bytes, str, int]]:
-    """Yield the key, commit marker and time of the offsets that earlier releases backed up.
+    """Yield the entries that earlier onceflow releases wrote to the offset backup topic.
 
-    Reading ends at the first manifest record, which earlier releases did not write.
+    Each entry is the record's key, the offset metadata (commit marker) and the record's timestamp.
+    Reading stops at the first manifest record, because earlier releases wrote no manifests.
     """
     manifest_key = encode_backup_record(*build_manifest_record(Manifest())).key
     start = {Partition(offset_backup_topic_name(app_id), 0): LOG_START}
@@ -83,7 +87,10 @@ def _read_backed_up_markers(clients: KafkaClients, app_id: str) -> Iterator[tupl
 def find_corrections_during(
     downtimes: Sequence[AppDowntime], run: RecordRun
 ) -> Iterator[StateCorrection]:
-    """Yield the records of a plain table's changelog that were written in these downtimes."""
+    """Yield the changelog records that were written while all workers were stopped.
+
+    Such a record is a manual correction. The changelog must belong to a plain (non-windowed) table.
+    """
     times_ms = run.kafka_timestamps
     for from_ms, until_ms in downtimes:
         if from_ms < max(times_ms) and min(times_ms) < until_ms:

@@ -12,7 +12,7 @@ from contextlib import closing
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from onceflow.decisions.commit.marker import OffsetBackupRecord, ReleaseState, parse_marker
+from onceflow.decisions.commit.marker import OffsetBackupRecord, PartitionReleaseState, parse_marker
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, UpgradeRole, UpgradeStage
 from onceflow.decisions.upgrade.manifest import Manifest, StandbyPlan
 from onceflow.engine.clients.context import offset_backup_topic_name
@@ -34,12 +34,12 @@ from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader
-from onceflow.kafka.offsets import OffsetAndMetadata, OffsetsPending, OffsetStability
+from onceflow.kafka.offsets import OffsetAndMetadata, OffsetReadConsistency, OffsetsPending
 from onceflow.limits import CUTOVER_S_MAX, OFFSETS_S_MAX, RESTORE_POLL_RECORDS, RESTORE_POLL_S
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.runtime.runtime import Runtime
+    from onceflow.engine.runtime.runtime import EngineRuntime
 
 _START_POLL_S: Final = 0.5
 """Interval between checks of whether the workers of a new version have started."""
@@ -86,14 +86,20 @@ class VersionSnapshot(NamedTuple):
 
     @property
     def internal_topics(self) -> set[str]:
-        """The topics that this version writes and reads, and the other version does not read."""
+        """This version's private topics, such as its repartition topics.
+
+        This version writes and reads these topics. The other version does not read them.
+        """
         if not self.reports and (manifest := self.manifest) is not None:
             return {*manifest.repartition_topics}  # Workers report only once they have a role.
         return {topic for report in self.reports.values() for topic in report.between}
 
     @property
     def owners(self) -> dict[Partition, str]:
-        """The incarnation that currently holds each partition, according to its commit marker."""
+        """The id of the worker instance that currently owns each partition.
+
+        The owner is read from the metadata of the partition's committed offset.
+        """
         topics = self.topics
         markers = {
             p: parse_marker(at.metadata) for p, at in self.committed.items() if p.topic in topics
@@ -101,7 +107,7 @@ class VersionSnapshot(NamedTuple):
         return {
             partition: marker.incarnation
             for partition, marker in markers.items()
-            if marker is not None and marker.released is ReleaseState.HELD
+            if marker is not None and marker.released is PartitionReleaseState.HELD
         }
 
     @property
@@ -145,10 +151,10 @@ class _VersionStateReader:
     async def read_metadata(self) -> MetadataRecords:
         """Return the metadata records; raise `OffsetsPending` if a transaction blocks them."""
         ends = await self._clients.admin.fetch_end_offsets([self._partition])
-        await asyncio.to_thread(self._read_until, ends[self._partition])
+        await asyncio.to_thread(self._read_metadata_until_offset, ends[self._partition])
         return dict(self._metadata)
 
-    def _read_until(self, end: int) -> None:
+    def _read_metadata_until_offset(self, end: int) -> None:
         if self._reader is None:
             self._reader = self._clients.open_reader({self._partition: LOG_START})
         progress_s = env.monotonic()
@@ -160,11 +166,11 @@ class _VersionStateReader:
             elif env.monotonic() - progress_s > OFFSETS_S_MAX:
                 raise OffsetsPending(self._name, frozenset({self._partition}), OFFSETS_S_MAX)
 
-    async def read_snapshot(self, stability: OffsetStability) -> VersionSnapshot:
+    async def read_snapshot(self, stability: OffsetReadConsistency) -> VersionSnapshot:
         """Return the current state of the version.
 
-        The workers' reports are read before the offsets, so the reports are never the newer of the
-        two.
+        The workers' reports are read before the committed offsets. So the offsets are at least as
+        recent as the reports.
         """
         admin = self._clients.admin
         group = await self._clients.factories.describe_group(admin, self._name)
@@ -212,7 +218,7 @@ class VersionPairReader:
         readers: provides readers that reuse one consumer.
     """
 
-    def __init__(self, runtime: Runtime, active: str, standby: str) -> None:
+    def __init__(self, runtime: EngineRuntime, active: str, standby: str) -> None:
         self.runtime = runtime
         self.active = active
         self.standby = standby
@@ -232,7 +238,7 @@ class VersionPairReader:
     async def read_version(
         self,
         name: str,
-        stability: OffsetStability = OffsetStability.LATEST,
+        stability: OffsetReadConsistency = OffsetReadConsistency.LATEST,
         timeout_s: float = CUTOVER_S_MAX,
     ) -> VersionSnapshot:
         """Return the current state of one version.
@@ -249,10 +255,11 @@ class VersionPairReader:
                 if env.monotonic() >= until_s:
                     raise
 
-    async def read_both(self) -> tuple[VersionSnapshot, VersionSnapshot]:
-        """Return the active version and the standby.
+    async def read_both_versions(self) -> tuple[VersionSnapshot, VersionSnapshot]:
+        """Return snapshots of the active version and of the standby.
 
-        The standby is read first, so that it never seems to be ahead of a moving active version.
+        The standby is read first. Otherwise it could appear to be ahead of the active version,
+        whose offsets keep advancing.
         """
         standby = await self.read_version(self.standby)
         return await self.read_version(self.active), standby
@@ -298,7 +305,7 @@ class VersionPairReader:
         return name
 
 
-async def fetch_version_metadata(runtime: Runtime, name: str) -> MetadataRecords:
+async def fetch_version_metadata(runtime: EngineRuntime, name: str) -> MetadataRecords:
     """Return an application's metadata records; empty if its offset backup topic does not exist."""
     if not await runtime.clients.admin.describe_topics([offset_backup_topic_name(name)]):
         return {}
@@ -313,11 +320,12 @@ async def fetch_version_metadata(runtime: Runtime, name: str) -> MetadataRecords
 
 
 async def open_version_pair(
-    runtime: Runtime, wait_s: float = 0.0, report: Callable[[str], None] | None = None
+    runtime: EngineRuntime, wait_s: float = 0.0, report: Callable[[str], None] | None = None
 ) -> VersionPairReader:
     """Return a reader for both versions of the upgrade that an application is part of.
 
-    If its settings name a predecessor, wait up to ``wait_s`` for the first claim of its workers.
+    If the application's settings name a version that it replaces, wait up to ``wait_s`` for the
+    application's workers to take ownership of their partitions.
 
     Raises:
         ConfigError: there is no other version.
@@ -333,7 +341,7 @@ async def open_version_pair(
         check_not_retired(own, old)
         if report is not None:
             report(f"Waiting: no worker of {own} has claimed its partitions yet.")
-        while not _has_started(metadata) and env.monotonic() < until_s:
+        while not _have_version_workers_started(metadata) and env.monotonic() < until_s:
             await asyncio.sleep(_START_POLL_S)
             metadata = await fetch_version_metadata(runtime, own)
     check_not_retired(own, metadata)
@@ -356,8 +364,8 @@ async def open_version_pair(
     return VersionPairReader(runtime, own, role.other)
 
 
-def _has_started(metadata: MetadataRecords) -> bool:
-    """Return whether the workers of a version have started and claimed partitions.
+def _have_version_workers_started(metadata: MetadataRecords) -> bool:
+    """Return whether the workers of a version have started and own partitions.
 
     A standby must also have published its plan for filling its tables.
     """
@@ -370,5 +378,5 @@ def _has_started(metadata: MetadataRecords) -> bool:
 
 
 def _has_never_run(metadata: MetadataRecords) -> bool:
-    """Return whether no worker of an application has ever claimed a partition."""
+    """Return whether no worker of an application has ever owned a partition."""
     return not find_role(metadata).other and not find_known_topics(metadata)

@@ -45,7 +45,7 @@ _OPERATIONS: Final[list[Any]] = [
 """The operations that every client may perform, as the broker has no ACLs."""
 
 _API_VERSIONS: Final = (("Produce", 0, 13), ("EndTxn", 26, 5), ("DescribeLogDirs", 35, 5))
-"""Name, key and highest version of some requests, as Kafka 4.3 reports them."""
+"""The name, API key and highest version of some request types in Kafka 4.3."""
 
 _BROKER_CONFIG: Final = {
     "auto.create.topics.enable": "false",
@@ -69,7 +69,7 @@ class AdminClient:
         self._broker = client.broker
         if "feature" in client.settings.get("debug", ""):
             handle = create_immediate_reply_handler(lambda: _API_VERSIONS)
-            client.data.send(Request("ApiVersions", handle, self._log_versions, lambda _: None))
+            client.data.send(Request("ApiVersions", handle, self._log_api_versions, lambda _: None))
 
     def __enter__(self) -> Self:
         return self
@@ -78,36 +78,38 @@ class AdminClient:
         self._client.close()
 
     def poll(self, timeout: float | None = None) -> int:
-        """Serve callbacks; return how many events there were."""
+        """Run the queued callbacks, and return their number."""
         return self._client.poll(timeout)
 
     def create_topics(self, new_topics: Iterable[Any], **options: Any) -> Futures[str]:
         """Create topics."""
         wanted = {each.topic: each for each in new_topics}
 
-        def create(name: str) -> None:
+        def create_one_topic(name: str) -> None:
             new = wanted[name]
             _validate_new_topic(self._broker, new)
             if not options.get("validate_only"):
                 config = {key: str(value) for key, value in dict(new.config or {}).items()}
                 self._broker.create_topic(name, max(new.num_partitions, 1), config)
 
-        return self._request("CreateTopics", wanted, create, options)
+        return self._send_admin_request("CreateTopics", wanted, create_one_topic, options)
 
     def create_partitions(self, new_partitions: Iterable[Any], **options: Any) -> Futures[str]:
         """Add partitions to topics."""
         counts = {each.topic: each.new_total_count for each in new_partitions}
         grow = self._broker.add_partitions
-        return self._request("CreatePartitions", counts, lambda n: grow(n, counts[n]), options)
+        return self._send_admin_request(
+            "CreatePartitions", counts, lambda n: grow(n, counts[n]), options
+        )
 
     def delete_topics(self, topics: Iterable[str], **options: Any) -> Futures[str]:
         """Delete topics."""
-        return self._request("DeleteTopics", topics, self._broker.delete_topic, options)
+        return self._send_admin_request("DeleteTopics", topics, self._broker.delete_topic, options)
 
     def describe_topics(self, topics: TopicCollection, **options: Any) -> Futures[str]:
         """Describe topics."""
 
-        def describe(name: str) -> admin.TopicDescription:
+        def describe_one_topic(name: str) -> admin.TopicDescription:
             topic = self._broker.get_topic(name)
             numbers = range(len(topic.logs))
             partitions = [TopicPartitionInfo(n, _NODE, [_NODE], [_NODE]) for n in numbers]
@@ -117,26 +119,30 @@ class AdminClient:
                 description.authorized_operations = list(_OPERATIONS)
             return description
 
-        return self._request("Metadata", topics.topic_names, describe, options)
+        return self._send_admin_request("Metadata", topics.topic_names, describe_one_topic, options)
 
     def describe_configs(self, resources: Iterable[Any], **options: Any) -> Futures[Any]:
         """Return the settings of topics, or of the broker."""
 
-        def describe(resource: Any) -> dict[str, admin.ConfigEntry]:
+        def describe_resource_config(resource: Any) -> dict[str, admin.ConfigEntry]:
             is_broker = resource.restype == admin.ResourceType.BROKER
             config = _BROKER_CONFIG if is_broker else self._broker.get_topic(resource.name).config
             return {name: admin.ConfigEntry(name, value) for name, value in config.items()}
 
-        return self._request("DescribeConfigs", resources, describe, options)
+        return self._send_admin_request(
+            "DescribeConfigs", resources, describe_resource_config, options
+        )
 
     def incremental_alter_configs(self, resources: Iterable[Any], **options: Any) -> Futures[Any]:
         """Update individual config entries of topics."""
 
-        def alter(resource: Any) -> None:
+        def alter_topic_config(resource: Any) -> None:
             changes = {each.name: each.value for each in resource.incremental_configs}
             self._broker.get_topic(resource.name).config.update(changes)
 
-        return self._request("IncrementalAlterConfigs", resources, alter, options)
+        return self._send_admin_request(
+            "IncrementalAlterConfigs", resources, alter_topic_config, options
+        )
 
     def list_offsets(
         self,
@@ -147,7 +153,7 @@ class AdminClient:
     ) -> Futures[TopicPartition]:
         """Return the earliest or latest offsets of partitions, or those for timestamps."""
 
-        def find(row: TopicPartition) -> admin.ListOffsetsResultInfo:
+        def find_partition_offset(row: TopicPartition) -> admin.ListOffsetsResultInfo:
             if row.partition >= self._broker.partition_count(row.topic):
                 # librdkafka finds no leader to send the request to.
                 raise BrokerError(KafkaError._NOENT)
@@ -158,14 +164,16 @@ class AdminClient:
             )
             return admin.ListOffsetsResultInfo(offset, timestamp_ms, 0)
 
-        return self._request("ListOffsets", topic_partition_offsets, find, options)
+        return self._send_admin_request(
+            "ListOffsetsQuery", topic_partition_offsets, find_partition_offset, options
+        )
 
     def delete_records(
         self, topic_partition_offsets: Iterable[TopicPartition], **options: Any
     ) -> Futures[TopicPartition]:
         """Delete the records below the given offsets."""
 
-        def delete(row: TopicPartition) -> admin.DeletedRecords:
+        def delete_partition_records(row: TopicPartition) -> admin.DeletedRecords:
             log = self._broker.get_log(Partition(row.topic, row.partition))
             offset = log.high_watermark if row.offset == OFFSET_END else row.offset
             if "delete" not in log.topic.config["cleanup.policy"]:
@@ -176,25 +184,29 @@ class AdminClient:
                 self._client.scheduler.count_path("kafka.records_deleted")
             return admin.DeletedRecords(log.start_offset)
 
-        return self._request("DeleteRecords", topic_partition_offsets, delete, options)
+        return self._send_admin_request(
+            "DeleteRecords", topic_partition_offsets, delete_partition_records, options
+        )
 
     def describe_consumer_groups(self, group_ids: Iterable[str], **options: Any) -> Futures[str]:
         """Describe groups and their members."""
         broker = self._broker
-        return self._request(
+        return self._send_admin_request(
             "DescribeGroups", group_ids, lambda g: _describe_group(broker, g), options
         )
 
     def delete_consumer_groups(self, group_ids: Iterable[str], **options: Any) -> Futures[str]:
         """Delete groups that have no members."""
-        return self._request("DeleteGroups", group_ids, self._broker.delete_group, options)
+        return self._send_admin_request(
+            "DeleteGroups", group_ids, self._broker.delete_group, options
+        )
 
-    def _log_versions(self, versions: Iterable[tuple[str, int, int]]) -> None:
+    def _log_api_versions(self, versions: Iterable[tuple[str, int, int]]) -> None:
         for name, key, version in versions:
             text = f"  ApiKey {name} ({key}) Versions 0..{version}"
             self._client.log(logging.DEBUG, "APIVERSION", text)
 
-    def _request(
+    def _send_admin_request(
         self,
         name: str,
         items: Iterable[K],
@@ -208,7 +220,7 @@ class AdminClient:
         if not futures:
             raise ValueError(f"{name} needs at least one item")
 
-        def complete(results: list[object]) -> None:
+        def complete_futures(results: list[object]) -> None:
             timer.cancel()
             client.data.cancel(request)
             for future, result in zip(futures.values(), results, strict=True):
@@ -217,19 +229,21 @@ class AdminClient:
                 else:
                     future.set_result(result)
 
-        def fail(code: int) -> None:
-            complete([KafkaError(code)] * len(futures))
+        def fail_futures(code: int) -> None:
+            complete_futures([KafkaError(code)] * len(futures))
 
         for future in futures.values():
             future.set_running_or_notify_cancel()
         handle = create_immediate_reply_handler(
             lambda: [_call_and_capture_error(handle_item, item) for item in futures]
         )
-        request = client.data.send(Request(name, handle, complete, fail, is_retriable=False))
+        request = client.data.send(
+            Request(name, handle, complete_futures, fail_futures, is_retriable=False)
+        )
         timeout_s = options.get(
             "request_timeout", client.get_setting_seconds("socket.timeout.ms", 60_000)
         )
-        timer = client.process.call_later(timeout_s, fail, KafkaError._TIMED_OUT)
+        timer = client.process.call_later(timeout_s, fail_futures, KafkaError._TIMED_OUT)
         return dict(futures)
 
 

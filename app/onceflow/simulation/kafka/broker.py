@@ -1,4 +1,8 @@
-"""The broker: its topics, and the requests that involve more than one of its parts."""
+"""The simulated Kafka broker.
+
+It holds the topics. It also handles the requests that involve several components, such as the
+partition logs and the transaction coordinator.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,11 @@ BROKER_ID: Final = 1
 
 
 class ProduceResponse(NamedTuple):
-    """The response to Produce: the first offset, and the broker's timestamp if it set one."""
+    """The broker's response to a Produce request.
+
+    It has the offset of the first record. It also has the append time, if the broker set the
+    timestamps.
+    """
 
     offset: int
     append_time_ms: int | None
@@ -124,7 +132,7 @@ class Broker:
     def list_offset(
         self, partition: Partition, timestamp_ms: int, *, is_read_committed: bool
     ) -> tuple[int, int]:
-        """Return the offset and timestamp for a time or a logical offset (ListOffsets)."""
+        """Return the offset and timestamp for a time or a logical offset (ListOffsetsQuery)."""
         log = self.get_log(partition)
         end = log.last_stable_offset if is_read_committed else log.high_watermark
         if timestamp_ms == OFFSET_BEGINNING:
@@ -137,7 +145,10 @@ class Broker:
         return record.offset, record.timestamp_ms
 
     def get_or_create_group(self, group_id: str, protocol: type[G]) -> G:
-        """Return a group, creating it if needed; an empty group may switch its protocol."""
+        """Return a consumer group, and create it if it does not exist.
+
+        A group without members may switch to another group protocol.
+        """
         group = self.groups.get(group_id)
         if isinstance(group, protocol):
             return group
@@ -173,7 +184,10 @@ class Broker:
         metadata: GroupMetadata,
         offsets: Offsets,
     ) -> None:
-        """Add offsets to a transaction (TxnOffsetCommit); only members are validated."""
+        """Add consumer offsets to a transaction (TxnOffsetCommit).
+
+        Group membership is validated only if the client identifies itself as a member.
+        """
         stored = self.offsets[metadata.group_id]
         self.transactions.verify_write(transactional_id, producer, stored)
         if not metadata.is_anonymous:

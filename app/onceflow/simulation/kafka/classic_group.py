@@ -14,7 +14,12 @@ from typing import NamedTuple
 from confluent_kafka import ConsumerGroupState, KafkaError
 
 from onceflow.ids import Partition
-from onceflow.simulation.kafka.group import ConsumerGroup, GroupMetadata, Member, Subscription
+from onceflow.simulation.kafka.group import (
+    BrokerSideMember,
+    ConsumerGroup,
+    GroupMetadata,
+    MemberSubscription,
+)
 from onceflow.simulation.kafka.network import BrokerError, Network, ReplyHandle
 from onceflow.simulation.scheduler import Timer
 
@@ -30,7 +35,7 @@ class JoinGroupResponse(NamedTuple):
 
 
 @dataclass(eq=False)
-class _ClassicMember(Member):
+class _BrokerSideClassicMember(BrokerSideMember):
     partitions: list[Partition] = field(default_factory=list[Partition])
     join_reply: ReplyHandle[JoinGroupResponse] | None = None
     sync_reply: ReplyHandle[list[Partition]] | None = None
@@ -46,7 +51,7 @@ class _ClassicMember(Member):
         self.join_reply = self.sync_reply = None
 
 
-class ClassicGroup(ConsumerGroup[_ClassicMember]):
+class ClassicConsumerGroup(ConsumerGroup[_BrokerSideClassicMember]):
     """A group under the classic protocol."""
 
     def __init__(
@@ -56,7 +61,7 @@ class ClassicGroup(ConsumerGroup[_ClassicMember]):
         self._state = ConsumerGroupState.EMPTY
         self._member_numbers = count(1)
         self._offered_ids: set[str] = set()
-        self._group_leader: _ClassicMember | None = None
+        self._group_leader: _BrokerSideClassicMember | None = None
         self._rebalance_timer: Timer | None = None
 
     @property
@@ -64,12 +69,15 @@ class ClassicGroup(ConsumerGroup[_ClassicMember]):
         """The state that DescribeGroups reports."""
         return self._state
 
-    def get_assignment(self, member: _ClassicMember) -> Collection[Partition]:
+    def get_assignment(self, member: _BrokerSideClassicMember) -> Collection[Partition]:
         """Return the partitions that are assigned to a member."""
         return member.partitions if self._state is ConsumerGroupState.STABLE else ()
 
     def join(
-        self, member_id: str, subscription: Subscription, reply: ReplyHandle[JoinGroupResponse]
+        self,
+        member_id: str,
+        subscription: MemberSubscription,
+        reply: ReplyHandle[JoinGroupResponse],
     ) -> None:
         """Handle JoinGroup. The response waits until all members have joined."""
         if not member_id:
@@ -81,7 +89,7 @@ class ClassicGroup(ConsumerGroup[_ClassicMember]):
             member, is_unchanged = self._add_static_member(member_id, subscription)
         elif member_id in self._offered_ids:
             self._offered_ids.remove(member_id)
-            member, is_unchanged = _ClassicMember(member_id, subscription), False
+            member, is_unchanged = _BrokerSideClassicMember(member_id, subscription), False
             self._add_member(member)
         else:
             member = self._require_member(member_id, subscription.instance_id)
@@ -122,12 +130,15 @@ class ClassicGroup(ConsumerGroup[_ClassicMember]):
         self._remove_member(member)
 
     def validate_commit(self, metadata: GroupMetadata, partitions: Collection[Partition]) -> None:
-        """Reject an offset commit from another generation, regardless of its partitions."""
+        """Reject an offset commit from another generation of the group.
+
+        The classic protocol does not check which partitions are committed.
+        """
         del partitions
         self._get_validated_member(metadata)
 
     def rebalance(self) -> None:
-        """Make all members join again, and start the next generation once they have."""
+        """Make all members join again. The next generation starts when all have joined."""
         if self._state is not ConsumerGroupState.PREPARING_REBALANCING:
             self._state = ConsumerGroupState.PREPARING_REBALANCING
             for member in self.members.values():
@@ -171,14 +182,14 @@ class ClassicGroup(ConsumerGroup[_ClassicMember]):
                 member.join_reply, member.heartbeat_s = None, self._scheduler.now
 
     def _add_static_member(
-        self, member_id: str, subscription: Subscription
-    ) -> tuple[_ClassicMember, bool]:
-        """Add a static member; return it, and whether a rebalance can be skipped.
+        self, member_id: str, subscription: MemberSubscription
+    ) -> tuple[_BrokerSideClassicMember, bool]:
+        """Add a static member. Return the member, and whether a rebalance can be skipped.
 
-        In a stable group, it inherits the replaced member's partitions regardless of its
-        subscription.
+        The member may replace an earlier member with the same instance id. In a stable group, the
+        new member then inherits the earlier member's partitions, even if its subscription differs.
         """
-        member = _ClassicMember(member_id, subscription)
+        member = _BrokerSideClassicMember(member_id, subscription)
         former = self._find_static_member(subscription.instance_id)
         if former is not None:
             self._scheduler.count_path("kafka.static_member_replaced")
@@ -188,13 +199,13 @@ class ClassicGroup(ConsumerGroup[_ClassicMember]):
         self._add_member(member)
         return member, former is not None and self._state is ConsumerGroupState.STABLE
 
-    def _get_validated_member(self, metadata: GroupMetadata) -> _ClassicMember:
+    def _get_validated_member(self, metadata: GroupMetadata) -> _BrokerSideClassicMember:
         member = self._require_member(metadata.member_id, metadata.instance_id)
         if metadata.generation != self.generation:
             raise BrokerError(KafkaError.ILLEGAL_GENERATION)
         return member
 
-    def _renew_session(self, metadata: GroupMetadata) -> _ClassicMember:
+    def _renew_session(self, metadata: GroupMetadata) -> _BrokerSideClassicMember:
         member = self._get_validated_member(metadata)
         member.heartbeat_s = self._scheduler.now
         if self._state is ConsumerGroupState.PREPARING_REBALANCING:

@@ -77,8 +77,12 @@ class SimulatedClientCore:
         self.process = self.scheduler.current
         self.client_id = str(settings.get("client.id", "rdkafka"))
         self.name = f"{self.client_id}#{number}"
-        self.data = Connection(broker.network, self.process, BROKER_NAME, self._on_failure)
-        self.coordinator = Connection(broker.network, self.process, "Coordinator", self._on_failure)
+        self.data = Connection(
+            broker.network, self.process, BROKER_NAME, self._on_connection_failure
+        )
+        self.coordinator = Connection(
+            broker.network, self.process, "Coordinator", self._on_connection_failure
+        )
         self.events: deque[Callable[[], object]] = deque()
         self.is_closed = False
         self._waiters: list[tuple[Callable[[], object], SimulatedEvent]] = []
@@ -133,7 +137,7 @@ class SimulatedClientCore:
         return True
 
     def wake(self) -> None:
-        """Wake the threads whose conditions hold now."""
+        """Wake each thread in `wait` whose condition has become true."""
         for condition, event in self._waiters:
             if condition():
                 event.set()
@@ -157,7 +161,7 @@ class SimulatedClientCore:
         return outcome.values[0]
 
     def list_topics(self, topic: str | None = None, timeout: float = -1) -> ClusterMetadata:
-        """Return the cluster's metadata, with one topic or all."""
+        """Return the cluster's metadata, either for one topic or for all topics."""
         return self.call(
             self.data,
             "Metadata",
@@ -175,19 +179,22 @@ class SimulatedClientCore:
         """Queue a statistics document periodically, if the settings enable statistics."""
         interval_s = self.get_setting_seconds("statistics.interval.ms", 0)
 
-        def emit() -> None:
+        def queue_statistics_callback() -> None:
             if self.is_closed:
                 return
             document = {"name": self.name, "ts": int(self.process.monotonic() * 1_000_000)}
             text = msgspec.json.encode(document | describe()).decode()
             self.queue_callback(self.settings["stats_cb"], text)
-            self.process.call_later(interval_s, emit)
+            self.process.call_later(interval_s, queue_statistics_callback)
 
         if interval_s > 0 and "stats_cb" in self.settings:
-            self.process.call_later(interval_s, emit)
+            self.process.call_later(interval_s, queue_statistics_callback)
 
-    def _on_failure(self, connection: Connection) -> None:
-        """Report a failed connection. A coordinator disconnect is only logged."""
+    def _on_connection_failure(self, connection: Connection) -> None:
+        """Log a broken connection or a failed attempt to connect, and report it as an error.
+
+        A mere disconnect from the coordinator is logged, but is not reported as an error.
+        """
         if connection.failed_attempts == 0:
             self.log(logging.INFO, "FAIL", f"{connection.name}: Disconnected: reset by peer")
         elif connection.failed_attempts == 1:

@@ -12,18 +12,25 @@ from confluent_kafka import OFFSET_INVALID, KafkaError, Message, TopicPartition
 from onceflow.ids import Partition
 from onceflow.simulation.kafka.client import SimulatedClientCore
 from onceflow.simulation.kafka.fetcher import Fetcher
-from onceflow.simulation.kafka.member import ClassicMember, IncrementalMember, RebalanceEvent
+from onceflow.simulation.kafka.member import (
+    ClassicProtocolMembership,
+    IncrementalProtocolMembership,
+    RebalanceCallbackKind,
+)
 from onceflow.simulation.kafka.network import Request, create_immediate_reply_handler
 from onceflow.simulation.kafka.producer import to_committed_offsets
 
 RebalanceCallback = Callable[[Any, list[TopicPartition]], object]
 
 _CLOSE_S_MAX: Final = 5.0
-"""How long ``close`` waits for the responses to commits and to leaving the group."""
+"""How long ``close`` waits for the responses to its commit and leave requests."""
 
 
 class AssignableConsumer:
-    """The consumer methods that work on assigned partitions, without the group."""
+    """The part of the simulated consumer that manages assigned partitions.
+
+    It does not take part in a consumer group.
+    """
 
     def __init__(self, client: SimulatedClientCore) -> None:
         self.list_topics = client.list_topics
@@ -39,17 +46,17 @@ class AssignableConsumer:
 
     def unassign(self) -> None:
         """Remove all partitions from the assignment."""
-        self._begin_assignment()
+        self._record_assignment_call()
         self._fetcher.remove_partitions(list(self._fetcher.cursors))
 
     def incremental_assign(self, partitions: Iterable[TopicPartition]) -> None:
         """Add partitions to the assignment."""
-        self._begin_assignment()
+        self._record_assignment_call()
         self._fetcher.add_partitions({_to_partition(each): each.offset for each in partitions})
 
     def incremental_unassign(self, partitions: Iterable[TopicPartition]) -> None:
         """Remove partitions from the assignment."""
-        self._begin_assignment()
+        self._record_assignment_call()
         self._fetcher.remove_partitions(map(_to_partition, partitions))
 
     def pause(self, partitions: Iterable[TopicPartition]) -> None:
@@ -70,16 +77,19 @@ class AssignableConsumer:
     def offsets_for_times(
         self, partitions: Iterable[TopicPartition], timeout: float | None = None
     ) -> list[TopicPartition]:
-        """Return each partition's first offset at or after the timestamp in its ``offset``."""
+        """Return the first offset at or after a given timestamp, for each partition.
+
+        The timestamp is passed in the ``offset`` attribute of each partition.
+        """
         self._require_open()
         times_ms = {_to_partition(each): each.offset for each in partitions}
         find = partial(self._client.broker.list_offset, is_read_committed=self._is_read_committed)
         handle = create_immediate_reply_handler(
             lambda: [TopicPartition(*p, find(p, t)[0]) for p, t in times_ms.items()]
         )
-        return self._client.call(self._client.data, "ListOffsets", handle, timeout)
+        return self._client.call(self._client.data, "ListOffsetsQuery", handle, timeout)
 
-    def _begin_assignment(self) -> None:
+    def _record_assignment_call(self) -> None:
         self._require_open()
         self._was_assignment_called = True
 
@@ -94,9 +104,11 @@ class Consumer(AssignableConsumer):
     def __init__(self, client: SimulatedClientCore) -> None:
         super().__init__(client)
         self._is_incremental = client.settings.get("group.protocol") == "consumer"
-        protocol = IncrementalMember if self._is_incremental else ClassicMember
+        protocol = (
+            IncrementalProtocolMembership if self._is_incremental else ClassicProtocolMembership
+        )
         self._member = protocol(client, self._queue_rebalance, self._queue_error)
-        self._callbacks: dict[RebalanceEvent, RebalanceCallback | None] = {}
+        self._callbacks: dict[RebalanceCallbackKind, RebalanceCallback | None] = {}
         self._errors: deque[Message] = deque()
         client.emit_statistics(self._build_statistics)
 
@@ -110,9 +122,9 @@ class Consumer(AssignableConsumer):
         """Join the group with these topics."""
         self._require_open()
         self._callbacks = {
-            RebalanceEvent.ASSIGN: on_assign,
-            RebalanceEvent.REVOKE: on_revoke,
-            RebalanceEvent.LOSE: on_lost or on_revoke,
+            RebalanceCallbackKind.ASSIGN: on_assign,
+            RebalanceCallbackKind.REVOKE: on_revoke,
+            RebalanceCallbackKind.LOSE: on_lost or on_revoke,
         }
         self._member.subscribe(topics)
 
@@ -128,7 +140,9 @@ class Consumer(AssignableConsumer):
         deadline_s = client.compute_deadline(timeout)
         messages: list[Message] = []
         self._member.record_poll()
-        while len(messages) < num_messages and client.wait(self._has_work, deadline_s):
+        while len(messages) < num_messages and client.wait(
+            self._has_callbacks_or_messages, deadline_s
+        ):
             if messages and self._member.is_changing:
                 break  # Records must not be returned after their partition's revocation.
             if client.events:
@@ -155,10 +169,12 @@ class Consumer(AssignableConsumer):
         )
         if asynchronous:
 
-            def done(_: object) -> None:
+            def on_commit_response(_: object) -> None:
                 client.wake()
 
-            client.coordinator.send(Request("OffsetCommit", handle, done, done))
+            client.coordinator.send(
+                Request("OffsetCommit", handle, on_commit_response, on_commit_response)
+            )
             return None
         timeout_s = client.get_setting_seconds("session.timeout.ms", 45_000)
         client.call(client.coordinator, "OffsetCommit", handle, timeout_s)
@@ -167,7 +183,10 @@ class Consumer(AssignableConsumer):
     def committed(
         self, partitions: Iterable[TopicPartition], timeout: float | None = None
     ) -> list[TopicPartition]:
-        """Return committed offsets; under read_committed, wait for pending ones first."""
+        """Return the committed offsets of these partitions.
+
+        With read_committed, first wait until no open transaction has offsets for these partitions.
+        """
         self._require_open()
         client, requested = self._client, [*map(_to_partition, partitions)]
         offsets = client.broker.offsets[self._member.metadata.group_id]
@@ -212,20 +231,22 @@ class Consumer(AssignableConsumer):
         self.unassign()
         client.close()
 
-    def _has_work(self) -> bool:
+    def _has_callbacks_or_messages(self) -> bool:
         return bool(self._client.events or self._errors or self._fetcher.chunks)
 
     def _queue_error(self, error: KafkaError) -> None:
         if self._member.has_failed:
-            self._fetcher.suspend()
+            self._fetcher.suspend_for_rebalance()
         self._errors.append(Message(error=error))
         self._client.wake()
 
-    def _queue_rebalance(self, change: RebalanceEvent, partitions: list[Partition]) -> None:
-        self._fetcher.suspend()
-        self._client.queue_callback(self._serve_rebalance, change, partitions)
+    def _queue_rebalance(self, change: RebalanceCallbackKind, partitions: list[Partition]) -> None:
+        self._fetcher.suspend_for_rebalance()
+        self._client.queue_callback(self._run_rebalance_callback, change, partitions)
 
-    def _serve_rebalance(self, change: RebalanceEvent, partitions: list[Partition]) -> None:
+    def _run_rebalance_callback(
+        self, change: RebalanceCallbackKind, partitions: list[Partition]
+    ) -> None:
         """Call a rebalance callback, and change the assignment if the callback did not."""
         rows = [TopicPartition(*each) for each in partitions]
         callback = self._callbacks[change]
@@ -236,13 +257,13 @@ class Consumer(AssignableConsumer):
         finally:
             if not self._was_assignment_called:
                 self._apply_rebalance(change, rows)
-            self._fetcher.unsuspend()
+            self._fetcher.resume_after_rebalance()
             self._member.finish_rebalance_callback(change, partitions)
 
-    def _apply_rebalance(self, change: RebalanceEvent, rows: list[TopicPartition]) -> None:
+    def _apply_rebalance(self, change: RebalanceCallbackKind, rows: list[TopicPartition]) -> None:
         if not self._is_incremental:
-            self.assign(rows if change is RebalanceEvent.ASSIGN else [])
-        elif change is RebalanceEvent.ASSIGN:
+            self.assign(rows if change is RebalanceCallbackKind.ASSIGN else [])
+        elif change is RebalanceCallbackKind.ASSIGN:
             self.incremental_assign(rows)
         else:
             self.incremental_unassign(r for r in rows if _to_partition(r) in self._fetcher.cursors)

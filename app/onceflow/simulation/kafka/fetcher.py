@@ -1,4 +1,6 @@
-"""Fetching: the consumer's positions and prefetched records, and the broker's long poll.
+"""Simulates how a consumer fetches records.
+
+This covers the consumer's positions, its prefetched records, and the long poll on the broker.
 
 A real consumer repeats its fetch several times a second. Here a fetch waits on the broker until a
 log changes, and the consumer replaces it when its positions change, so idle consumers cost nothing.
@@ -58,7 +60,7 @@ _FetchResponse = dict[Partition, _PartitionFetchResult | int]
 
 @dataclass(slots=True, eq=False)
 class _PartitionFetchState:
-    """An assigned partition.
+    """The consumer's fetch progress in one assigned partition.
 
     Attributes:
         next_offset: the next offset to fetch; may be a logical offset.
@@ -97,7 +99,7 @@ class _PrefetchedChunk(NamedTuple):
         return self.version == self.cursor.version
 
 
-class _WaitingFetchRequest:
+class _LongPollFetchRequest:
     """A fetch request on the broker, which waits for new records or new end offsets.
 
     Attributes:
@@ -122,7 +124,7 @@ class _WaitingFetchRequest:
         return self._reply is not None and self._reply.is_awaited
 
     def handle(self, reply: ReplyHandle[_FetchResponse]) -> None:
-        self.stop_watching()
+        self.stop_watching_logs()
         response = self._read_partitions()
         if response:
             reply.send(response)
@@ -130,19 +132,19 @@ class _WaitingFetchRequest:
             self._reply = reply
             self._watched = [*map(self._client.broker.get_log, self._wanted)]
             for log in self._watched:
-                log.watchers[self._on_change] = None
+                log.watchers[self._on_log_change] = None
 
-    def stop_watching(self) -> None:
+    def stop_watching_logs(self) -> None:
         for log in self._watched:
-            del log.watchers[self._on_change]
+            del log.watchers[self._on_log_change]
         self._reply, self._watched = None, []
 
-    def _on_change(self) -> None:
+    def _on_log_change(self) -> None:
         if self._reply is not None and self.is_waiting and self._client.process.is_alive:
             self.unchanged_until_s = self._client.scheduler.now
             self.handle(self._reply)
         else:
-            self.stop_watching()
+            self.stop_watching_logs()
 
     def _read_partitions(self) -> _FetchResponse:
         response: _FetchResponse = {}
@@ -204,7 +206,7 @@ class Fetcher:
         self._paused: set[Partition] = set()
         self._is_suspended = False
         self._is_refresh_due = False
-        self._poll: _WaitingFetchRequest | None = None
+        self._poll: _LongPollFetchRequest | None = None
         self._request: Request[_FetchResponse] | None = None
         self._last_response_s: float | None = None
 
@@ -215,7 +217,7 @@ class Fetcher:
         self.cursors |= {
             p: _PartitionFetchState(p, offset, offset) for p, offset in offsets.items()
         }
-        self._refresh_soon()
+        self._cancel_and_reschedule_fetch()
 
     def remove_partitions(self, partitions: Iterable[Partition]) -> None:
         """Stop fetching partitions."""
@@ -223,19 +225,19 @@ class Fetcher:
             if partition not in self.cursors:
                 text = f"{partition} can't be unassigned since it is not in the current assignment"
                 raise KafkaException(KafkaError(KafkaError._INVALID_ARG, text))
-            self._rewind(self.cursors.pop(partition))
+            self._discard_prefetched_records(self.cursors.pop(partition))
 
     def pause(self, partitions: Iterable[Partition]) -> None:
         """Stop delivering partitions, and drop their prefetched records."""
         for partition in partitions:
             self._paused.add(partition)
             if partition in self.cursors:
-                self._rewind(self.cursors[partition])
+                self._discard_prefetched_records(self.cursors[partition])
 
     def resume(self, partitions: Iterable[Partition]) -> None:
         """Resume fetching from paused partitions."""
         self._paused.difference_update(partitions)
-        self._refresh_soon()
+        self._cancel_and_reschedule_fetch()
 
     def seek(self, partition: Partition, offset: int) -> None:
         """Move the position of a partition to another offset."""
@@ -246,21 +248,25 @@ class Fetcher:
             raise KafkaException(KafkaError(code, f"Failed to seek to offset {offset}"))
         cursor.position, cursor.app_offset = offset, OFFSET_INVALID
         cursor.eof_offset = OFFSET_INVALID
-        self._rewind(cursor)
+        self._discard_prefetched_records(cursor)
 
-    def suspend(self) -> None:
-        """Deliver nothing until a rebalance callback has been served."""
+    def suspend_for_rebalance(self) -> None:
+        """Stop delivering records until the rebalance callback has run."""
         self._is_suspended = True
         for cursor in self.cursors.values():
-            self._rewind(cursor)
+            self._discard_prefetched_records(cursor)
 
-    def unsuspend(self) -> None:
+    def resume_after_rebalance(self) -> None:
         """Resume delivery after a rebalance callback."""
         self._is_suspended = False
-        self._refresh_soon()
+        self._cancel_and_reschedule_fetch()
 
     def take_messages(self, count: int) -> list[Message]:
-        """Remove at most ``count`` messages of the first chunk, and count them as delivered."""
+        """Remove and return up to ``count`` prefetched messages.
+
+        The messages all come from the oldest prefetched chunk. The partition's position advances
+        past them.
+        """
         chunk = self.chunks.popleft()
         if len(chunk.messages) > count:
             rest = chunk.messages[count:]
@@ -288,7 +294,7 @@ class Fetcher:
                 "ls_offset": cursor.ends.last_stable_offset,
                 "hi_offset": cursor.ends.high_watermark,
             }
-        self._update_last_response()
+        self._update_last_response_time()
         now = self._client.scheduler.now
         idle_us = (
             -1 if self._last_response_s is None else int((now - self._last_response_s) * 1_000_000)
@@ -297,7 +303,7 @@ class Fetcher:
         broker = {"nodeid": BROKER_ID, "state": state, "rxidle": idle_us}
         return {"brokers": {BROKER_NAME: broker}, "topics": topics}
 
-    def _update_last_response(self) -> None:
+    def _update_last_response_time(self) -> None:
         """Update the time of the last fetch response, for the client's statistics.
 
         A real client would receive empty responses while it waits. So a waiting fetch counts as
@@ -308,32 +314,32 @@ class Fetcher:
         elif self._poll is not None and self._poll.unchanged_until_s is not None:
             self._last_response_s = self._poll.unchanged_until_s
 
-    def _rewind(self, cursor: _PartitionFetchState) -> None:
+    def _discard_prefetched_records(self, cursor: _PartitionFetchState) -> None:
         """Drop a partition's prefetched records and the fetch in flight."""
         cursor.version += 1
         cursor.next_offset, cursor.queued, cursor.are_ends_current = cursor.position, 0, False
         if self.chunks:
             self.chunks = deque(chunk for chunk in self.chunks if chunk.is_current)
-        self._refresh_soon()
+        self._cancel_and_reschedule_fetch()
 
-    def _refresh_soon(self) -> None:
+    def _cancel_and_reschedule_fetch(self) -> None:
         if self._poll is not None:
-            self._update_last_response()
-            self._poll.stop_watching()
+            self._update_last_response_time()
+            self._poll.stop_watching_logs()
             self._client.data.cancel(self._request)
             self._poll = self._request = None
         if not self._is_refresh_due:
             self._is_refresh_due = True
-            self._client.process.call_later(0.0, self._refresh)
+            self._client.process.call_later(0.0, self._run_scheduled_fetch)
 
-    def _refresh(self) -> None:
+    def _run_scheduled_fetch(self) -> None:
         self._is_refresh_due = False
         self._fetch()
 
     def _fetch(self) -> None:
         cursors = [c for p, c in self.cursors.items() if not c.is_halted and p not in self._paused]
         if cursors and not self._is_suspended:
-            self._poll = _WaitingFetchRequest(self._client, cursors)
+            self._poll = _LongPollFetchRequest(self._client, cursors)
             request = Request("Fetch", self._poll.handle, self._on_response, self._on_error)
             self._request = self._client.data.send(request)
 

@@ -1,4 +1,7 @@
-"""Members, sessions and the assignor, which both consumer group protocols share."""
+"""The parts of the broker's group coordinator that both group protocols share.
+
+These parts are the members, their sessions and the partition assignor.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ class GroupMetadata(NamedTuple):
 
     @property
     def is_anonymous(self) -> bool:
-        """Whether the client does not claim to be a member."""
+        """Whether the client commits offsets without identifying itself as a group member."""
         return self.generation < 0 and not self.member_id and self.instance_id is None
 
     def encode(self) -> bytes:
@@ -46,8 +49,8 @@ class GroupMetadata(NamedTuple):
         return cls(group_id, generation, member_id, None if instance == "\x01" else instance[1:-1])
 
 
-class Subscription(NamedTuple):
-    """The details that a consumer reports to the group coordinator."""
+class MemberSubscription(NamedTuple):
+    """The ids, topics and timeouts that a consumer reports when it joins a group."""
 
     client_id: str
     instance_id: str | None
@@ -57,20 +60,23 @@ class Subscription(NamedTuple):
 
 
 @dataclass(eq=False)
-class Member:
+class BrokerSideMember:
     """A member of a group, as the coordinator knows it."""
 
     member_id: str
-    subscription: Subscription
+    subscription: MemberSubscription
     heartbeat_s: float = 0.0
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the member awaits a response; its session does not expire meanwhile."""
+        """Whether the member is waiting for a response from the coordinator.
+
+        The session of a waiting member does not expire.
+        """
         return False
 
 
-M = TypeVar("M", bound=Member)
+M = TypeVar("M", bound=BrokerSideMember)
 
 
 class ConsumerGroup(ABC, Generic[M]):

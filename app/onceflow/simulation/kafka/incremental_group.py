@@ -13,7 +13,12 @@ from typing import Final, NamedTuple
 from confluent_kafka import ConsumerGroupState, KafkaError
 
 from onceflow.ids import Partition
-from onceflow.simulation.kafka.group import ConsumerGroup, GroupMetadata, Member, Subscription
+from onceflow.simulation.kafka.group import (
+    BrokerSideMember,
+    ConsumerGroup,
+    GroupMetadata,
+    MemberSubscription,
+)
 from onceflow.simulation.kafka.network import BrokerError
 
 SESSION_TIMEOUT_S: Final = 10.0
@@ -23,9 +28,9 @@ HEARTBEAT_INTERVAL_S: Final = 1.0
 """``group.consumer.heartbeat.interval.ms`` as ``onceflow kafka start`` sets it."""
 
 _STATIC_LEAVE_EPOCH: Final = -2
-"""The member epoch of a departed static member, which keeps its partitions for now.
+"""The member epoch that marks a static member as having left the group temporarily.
 
-They are released when its session expires.
+Such a member keeps its partitions until its session expires.
 """
 
 
@@ -37,8 +42,11 @@ class MemberAssignment(NamedTuple):
 
 
 @dataclass(eq=False)
-class _IncrementalMember(Member):
-    """A KIP-848 member. ``assigned`` and ``revoking`` map partitions to assignment epochs."""
+class _BrokerSideIncrementalMember(BrokerSideMember):
+    """The broker's view of a group member under the KIP-848 protocol.
+
+    ``assigned`` and ``revoking`` map each partition to the epoch in which it was assigned.
+    """
 
     member_epoch: int = 0
     previous_epoch: int = 0
@@ -48,7 +56,7 @@ class _IncrementalMember(Member):
     revoke_by_s: float = 0.0
 
 
-class IncrementalGroup(ConsumerGroup[_IncrementalMember]):
+class IncrementalConsumerGroup(ConsumerGroup[_BrokerSideIncrementalMember]):
     """A group under the protocol of KIP-848. Its generation is the group epoch."""
 
     @property
@@ -60,7 +68,7 @@ class IncrementalGroup(ConsumerGroup[_IncrementalMember]):
             return ConsumerGroupState.STABLE
         return ConsumerGroupState.UNKNOWN
 
-    def get_assignment(self, member: _IncrementalMember) -> Collection[Partition]:
+    def get_assignment(self, member: _BrokerSideIncrementalMember) -> Collection[Partition]:
         """Return the partitions that are assigned to a member."""
         return member.assigned
 
@@ -68,12 +76,12 @@ class IncrementalGroup(ConsumerGroup[_IncrementalMember]):
         self,
         member_id: str,
         member_epoch: int,
-        subscription: Subscription,
+        subscription: MemberSubscription,
         owned: frozenset[Partition],
     ) -> MemberAssignment:
         """Handle ConsumerGroupHeartbeat. A member joins with epoch 0."""
         if member_epoch == 0:
-            member = self._join(member_id, subscription)
+            member = self._join_member(member_id, subscription)
         else:
             member = self._require_member(member_id, subscription.instance_id)
             # After a lost response the member still has its previous epoch.
@@ -119,12 +127,14 @@ class IncrementalGroup(ConsumerGroup[_IncrementalMember]):
         for member_id, partitions in self._assign_ranges().items():
             self.members[member_id].target = partitions
 
-    def _join(self, member_id: str, subscription: Subscription) -> _IncrementalMember:
+    def _join_member(
+        self, member_id: str, subscription: MemberSubscription
+    ) -> _BrokerSideIncrementalMember:
         if member_id in self.members:
             return self.members[member_id]
         former = self._find_static_member(subscription.instance_id)
         if former is None:
-            member = _IncrementalMember(member_id, subscription)
+            member = _BrokerSideIncrementalMember(member_id, subscription)
             self._add_member(member)
             self.rebalance()
             return member
@@ -133,16 +143,16 @@ class IncrementalGroup(ConsumerGroup[_IncrementalMember]):
             raise BrokerError(KafkaError.UNRELEASED_INSTANCE_ID)
         self._scheduler.count_path("kafka.static_member_replaced")
         del self.members[former.member_id]
-        member = _IncrementalMember(member_id, former.subscription, target=former.target)
+        member = _BrokerSideIncrementalMember(member_id, former.subscription, target=former.target)
         member.assigned = dict.fromkeys(former.assigned, 0)
         self._add_member(member)
         return member
 
-    def _has_target_assignment(self, member: _IncrementalMember) -> bool:
+    def _has_target_assignment(self, member: _BrokerSideIncrementalMember) -> bool:
         return member.member_epoch == self.generation and len(member.assigned) == len(member.target)
 
     def _reconcile_assignment(
-        self, member: _IncrementalMember, owned: frozenset[Partition]
+        self, member: _BrokerSideIncrementalMember, owned: frozenset[Partition]
     ) -> None:
         """Take the next step towards the member's target: first revoke, then assign."""
         now = self._scheduler.now

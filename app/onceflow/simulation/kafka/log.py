@@ -84,7 +84,10 @@ class ProducerEpoch(NamedTuple):
 
 
 class ProducerBatch(NamedTuple):
-    """Records of one producer for one partition, with the sequence number of the first."""
+    """A batch of records that one producer sends to one partition.
+
+    ``sequence`` is the sequence number of the first record.
+    """
 
     producer: ProducerEpoch
     sequence: int
@@ -94,7 +97,7 @@ class ProducerBatch(NamedTuple):
 
 @dataclass(slots=True)
 class _PartitionTransaction:
-    """The part of one transaction that is in one partition."""
+    """A transaction as one partition sees it: its first offset, and whether it aborted."""
 
     first_offset: int
     is_aborted: bool = False
@@ -224,7 +227,10 @@ class PartitionLog:
         return None
 
     def append(self, records: Sequence[Record], producer_id: int | None) -> list[StoredRecord]:
-        """Append records, in the producer's open transaction if ``producer_id`` is set."""
+        """Append records to the log.
+
+        If ``producer_id`` is set, the records become part of that producer's open transaction.
+        """
         first = self.high_watermark
         span = (
             None
@@ -244,7 +250,7 @@ class PartitionLog:
         return stored
 
     def record_commit(self, records: Iterable[StoredRecord]) -> None:
-        """Add records to the history of committed records, which scenarios read."""
+        """Add records to the topic's list of committed records, which test scenarios inspect."""
         for record in records:
             self.topic.committed_records.append(record)
             insort(self.committed_offsets, record.offset)
@@ -260,7 +266,7 @@ class PartitionLog:
     def read(
         self, offset: int, size_bytes_max: int, *, is_read_committed: bool
     ) -> tuple[list[StoredRecord], int]:
-        """Return the visible records from an offset on, and the offset to read next."""
+        """Return the visible records that start at an offset, and the next offset to read."""
         end = self.last_stable_offset if is_read_committed else self.high_watermark
         entries = self._entries
         records: list[StoredRecord] = []
@@ -274,7 +280,7 @@ class PartitionLog:
         return records, max(offset, end)
 
     def find_by_timestamp(self, timestamp_ms: int) -> StoredRecord | None:
-        """Return the first record whose timestamp is at least this one."""
+        """Return the first record whose timestamp is at or after the given timestamp."""
         records = (entry.record for entry in self._entries)
         return next((each for each in records if each.timestamp_ms >= timestamp_ms), None)
 
@@ -301,7 +307,10 @@ class PartitionLog:
         return self.delete_records_before(start_offset)
 
     def compact(self, now_ms: int) -> int:
-        """Remove aborted and superseded records and expired tombstones; return how many."""
+        """Remove aborted records, superseded records and expired tombstones.
+
+        Return the number of removed records.
+        """
         lag_ms = int(self.topic.config["min.compaction.lag.ms"])
         cleanable: list[_LogEntry] = []
         for entry in self._entries[: self._find_entry_index(self.last_stable_offset)]:

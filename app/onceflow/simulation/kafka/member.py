@@ -10,13 +10,13 @@ from typing import Any, Final
 from confluent_kafka import KafkaError
 
 from onceflow.ids import Partition
-from onceflow.simulation.kafka.classic_group import ClassicGroup, JoinGroupResponse
+from onceflow.simulation.kafka.classic_group import ClassicConsumerGroup, JoinGroupResponse
 from onceflow.simulation.kafka.client import SimulatedClientCore
-from onceflow.simulation.kafka.group import GroupMetadata, Subscription
+from onceflow.simulation.kafka.group import GroupMetadata, MemberSubscription
 from onceflow.simulation.kafka.incremental_group import (
     HEARTBEAT_INTERVAL_S,
     SESSION_TIMEOUT_S,
-    IncrementalGroup,
+    IncrementalConsumerGroup,
     MemberAssignment,
 )
 from onceflow.simulation.kafka.network import ReplyHandle, Request, create_immediate_reply_handler
@@ -27,19 +27,22 @@ _JOIN_RETRY_S: Final = 2.0
 """The backoff after the group has rejected a member with a retriable error."""
 
 
-class RebalanceEvent(Enum):
-    """The kinds of rebalance callback; the values are argument names of ``subscribe``."""
+class RebalanceCallbackKind(Enum):
+    """The kinds of rebalance callback.
+
+    Each value is the name of the ``subscribe`` argument that takes the callback.
+    """
 
     ASSIGN = "on_assign"
     REVOKE = "on_revoke"
     LOSE = "on_lost"
 
 
-class GroupMember(ABC):
+class ClientSideMembership(ABC):
     """A consumer's membership in its group.
 
-    Event handlers only update the membership state. ``_advance`` then takes the next step,
-    unless a rebalance callback is outstanding; the end of that callback calls it again.
+    Event handlers only update the membership state. ``_advance_state_machine`` then takes the next
+    step. While a rebalance callback is outstanding, that step is postponed until the callback ends.
 
     Args:
         client: the consumer's client.
@@ -55,7 +58,7 @@ class GroupMember(ABC):
     def __init__(
         self,
         client: SimulatedClientCore,
-        on_change: Callable[[RebalanceEvent, list[Partition]], None],
+        on_change: Callable[[RebalanceCallbackKind, list[Partition]], None],
         on_error: Callable[[KafkaError], None],
     ) -> None:
         self.member_id = ""
@@ -73,7 +76,7 @@ class GroupMember(ABC):
         self._session_s, self._heartbeat_s = self._get_session_timing()
         self._topics: tuple[str, ...] = ()
         self._request: Request[Any] | None = None
-        self._must_revoke: RebalanceEvent | None = None
+        self._must_revoke: RebalanceCallbackKind | None = None
         self._must_leave = False
         self._is_stalled = False
         self._is_ticking = False
@@ -89,47 +92,52 @@ class GroupMember(ABC):
         if not self._is_ticking:
             self._is_ticking = True
             self._client.process.call_later(self._heartbeat_s, self._on_heartbeat_timer)
-        self._on_subscription()
-        self._advance()
+        self._on_subscription_change()
+        self._advance_state_machine()
 
     def unsubscribe(self) -> None:
         """Revoke all partitions, and leave the group."""
         self._topics, self._must_leave = (), True
-        self._revoke_all(RebalanceEvent.REVOKE)
+        self._revoke_all_partitions(RebalanceCallbackKind.REVOKE)
 
     def close(self) -> None:
         """Revoke all partitions before the consumer is closed."""
         self.unsubscribe()
 
     def record_poll(self) -> None:
-        """Record that the application is polling, and join again if it had stalled."""
+        """Record that the application is polling.
+
+        If the member had exceeded ``max.poll.interval.ms``, it now joins the group again.
+        """
         self.polled_s = None
         if self._is_stalled:
             self._is_stalled = False
-            self._advance()
+            self._advance_state_machine()
 
     def finish_rebalance_callback(
-        self, change: RebalanceEvent, partitions: Iterable[Partition]
+        self, change: RebalanceCallbackKind, partitions: Iterable[Partition]
     ) -> None:
         """Continue after a rebalance callback."""
         self.is_changing = False
-        self._update_owned(change, frozenset(partitions))
-        self._advance()
+        self._update_owned_partitions(change, frozenset(partitions))
+        self._advance_state_machine()
 
     @abstractmethod
     def _get_session_timing(self) -> tuple[float, float]:
         """Return the session timeout and the heartbeat interval."""
 
     @abstractmethod
-    def _on_subscription(self) -> None:
+    def _on_subscription_change(self) -> None:
         """React to a new subscription."""
 
     @abstractmethod
-    def _update_owned(self, change: RebalanceEvent, partitions: frozenset[Partition]) -> None:
+    def _update_owned_partitions(
+        self, change: RebalanceCallbackKind, partitions: frozenset[Partition]
+    ) -> None:
         """Update the owned partitions after a rebalance callback."""
 
     @abstractmethod
-    def _advance_membership(self) -> None:
+    def _take_next_protocol_step(self) -> None:
         """Take the next protocol step for a subscribed member."""
 
     @abstractmethod
@@ -137,19 +145,21 @@ class GroupMember(ABC):
         """Send a heartbeat if the member's state requires one."""
 
     @abstractmethod
-    def _on_stall(self) -> None:
+    def _on_max_poll_interval_exceeded(self) -> None:
         """React to an application that has exceeded ``max.poll.interval.ms``."""
 
     @abstractmethod
-    def _leave(self) -> None:
+    def _leave_group(self) -> None:
         """Notify the coordinator that the member is leaving."""
 
     @property
-    def _subscription(self) -> Subscription:
+    def _subscription(self) -> MemberSubscription:
         client_id, interval_s = self._client.client_id, self._poll_interval_s
-        return Subscription(client_id, self._instance_id, self._topics, self._session_s, interval_s)
+        return MemberSubscription(
+            client_id, self._instance_id, self._topics, self._session_s, interval_s
+        )
 
-    def _advance(self) -> None:
+    def _advance_state_machine(self) -> None:
         if self.is_changing or self.has_failed:
             return
         change, self._must_revoke = self._must_revoke, None
@@ -159,22 +169,22 @@ class GroupMember(ABC):
         if self._must_leave:
             self._must_leave = False
             self._cancel_request()
-            self._leave()
+            self._leave_group()
         if self._topics and not self._is_stalled:
-            self._advance_membership()
+            self._take_next_protocol_step()
 
     def _start_rebalance_callback(
-        self, change: RebalanceEvent, partitions: Iterable[Partition]
+        self, change: RebalanceCallbackKind, partitions: Iterable[Partition]
     ) -> None:
         self.is_changing = True
-        if change is RebalanceEvent.LOSE:
+        if change is RebalanceCallbackKind.LOSE:
             self._client.scheduler.count_path("kafka.assignment_lost")
         self._on_change(change, sorted(partitions))
 
-    def _revoke_all(self, change: RebalanceEvent) -> None:
-        if self._must_revoke is not RebalanceEvent.LOSE:
+    def _revoke_all_partitions(self, change: RebalanceCallbackKind) -> None:
+        if self._must_revoke is not RebalanceCallbackKind.LOSE:
             self._must_revoke = change
-        self._advance()
+        self._advance_state_machine()
 
     def _send(
         self,
@@ -183,13 +193,16 @@ class GroupMember(ABC):
         on_response: Callable[[Any], None],
         on_error: Callable[[int], None],
     ) -> None:
-        """Send a request, and cancel the member's previous one if it is still pending."""
+        """Send a request to the group coordinator.
 
-        def succeed(response: object) -> None:
+        If the member's previous request is still pending, that request is cancelled.
+        """
+
+        def handle_response(response: object) -> None:
             self._request = None
             on_response(response)
 
-        def fail(code: int) -> None:
+        def handle_error(code: int) -> None:
             self._request = None
             if code in _FATAL:
                 self.has_failed = True
@@ -199,17 +212,26 @@ class GroupMember(ABC):
                 on_error(code)
 
         self._cancel_request()
-        self._request = self._client.coordinator.send(Request(name, handle, succeed, fail))
+        self._request = self._client.coordinator.send(
+            Request(name, handle, handle_response, handle_error)
+        )
 
-    def _send_leave(self, leave: Callable[[], None]) -> None:
-        """Send a leave request without waiting; like librdkafka, skip it if disconnected."""
+    def _send_leave_request(self, leave: Callable[[], None]) -> None:
+        """Send a request to leave the group, without waiting for the response.
+
+        As in librdkafka, nothing is sent if the client is disconnected.
+        """
         if self._client.coordinator.is_up:
 
-            def done(_: object) -> None:
+            def on_leave_response(_: object) -> None:
                 self._client.wake()
 
             request = Request(
-                "LeaveGroup", create_immediate_reply_handler(leave), done, done, is_retriable=False
+                "LeaveGroup",
+                create_immediate_reply_handler(leave),
+                on_leave_response,
+                on_leave_response,
+                is_retriable=False,
             )
             self._client.coordinator.send(request)
 
@@ -234,13 +256,13 @@ class GroupMember(ABC):
             self._on_error(KafkaError(KafkaError._MAX_POLL_EXCEEDED, text))
             self._is_stalled = True
             self._cancel_request()
-            self._on_stall()
-            self._revoke_all(RebalanceEvent.LOSE)
+            self._on_max_poll_interval_exceeded()
+            self._revoke_all_partitions(RebalanceCallbackKind.LOSE)
         else:
             self._send_heartbeat()
 
 
-class ClassicMember(GroupMember):
+class ClassicProtocolMembership(ClientSideMembership):
     """A member under the classic protocol. Each rebalance revokes all of its partitions."""
 
     _is_synced = False
@@ -265,7 +287,7 @@ class ClassicMember(GroupMember):
     def close(self) -> None:
         """Revoke all partitions. A static member stays in the group until its session expires."""
         self._topics, self._must_leave = (), self._must_leave or self._instance_id is None
-        self._on_subscription()
+        self._on_subscription_change()
 
     def _get_session_timing(self) -> tuple[float, float]:
         seconds = self._client.get_setting_seconds
@@ -276,20 +298,22 @@ class ClassicMember(GroupMember):
             text = f"Subscribed topic not available: {topic}"
             self._on_error(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART, text))
 
-    def _get_group(self) -> ClassicGroup:
-        return self._client.broker.get_or_create_group(self._group_id, ClassicGroup)
+    def _get_group(self) -> ClassicConsumerGroup:
+        return self._client.broker.get_or_create_group(self._group_id, ClassicConsumerGroup)
 
-    def _on_subscription(self) -> None:
+    def _on_subscription_change(self) -> None:
         self._cancel_request()
-        self._revoke_all(RebalanceEvent.REVOKE)
+        self._revoke_all_partitions(RebalanceCallbackKind.REVOKE)
 
-    def _update_owned(self, change: RebalanceEvent, partitions: frozenset[Partition]) -> None:
-        self.owned = partitions if change is RebalanceEvent.ASSIGN else None
+    def _update_owned_partitions(
+        self, change: RebalanceCallbackKind, partitions: frozenset[Partition]
+    ) -> None:
+        self.owned = partitions if change is RebalanceCallbackKind.ASSIGN else None
         if self.owned is None:
             self._is_synced = False
             self._cancel_request()
 
-    def _advance_membership(self) -> None:
+    def _take_next_protocol_step(self) -> None:
         if self.owned is None and self._request is None:
             member_id, subscription = self.member_id, self._subscription
             self._send(
@@ -302,7 +326,7 @@ class ClassicMember(GroupMember):
     def _on_joined(self, joined: JoinGroupResponse) -> None:
         self.member_id = joined.member_id
         if joined.generation is None:
-            self._advance()
+            self._advance_state_machine()
             return
         self.generation = joined.generation
         metadata = self.metadata
@@ -315,16 +339,16 @@ class ClassicMember(GroupMember):
 
     def _on_synced(self, partitions: list[Partition]) -> None:
         self._is_synced, self._acknowledged_s = True, self._client.scheduler.now
-        self._start_rebalance_callback(RebalanceEvent.ASSIGN, partitions)
+        self._start_rebalance_callback(RebalanceCallbackKind.ASSIGN, partitions)
 
     def _on_join_error(self, code: int) -> None:
         if code == KafkaError.INCONSISTENT_GROUP_PROTOCOL:
             self._on_error(KafkaError(code, f"JoinGroup failed: {KafkaError(code).str()}"))
-            self._client.process.call_later(_JOIN_RETRY_S, self._advance)
+            self._client.process.call_later(_JOIN_RETRY_S, self._advance_state_machine)
             return
         if code == KafkaError.UNKNOWN_MEMBER_ID:
             self.member_id = ""
-        self._advance()
+        self._advance_state_machine()
 
     def _send_heartbeat(self) -> None:
         if not self._is_synced:
@@ -345,27 +369,27 @@ class ClassicMember(GroupMember):
         if code == KafkaError.REBALANCE_IN_PROGRESS:
             self._on_heartbeat(None)
             if not self.is_changing:
-                self._revoke_all(RebalanceEvent.REVOKE)
+                self._revoke_all_partitions(RebalanceCallbackKind.REVOKE)
             return
         if code == KafkaError.ILLEGAL_GENERATION:
             self.generation = -1
         else:
             self.member_id = ""
         self._is_synced = False
-        self._revoke_all(RebalanceEvent.LOSE)
+        self._revoke_all_partitions(RebalanceCallbackKind.LOSE)
 
-    def _on_stall(self) -> None:
+    def _on_max_poll_interval_exceeded(self) -> None:
         if self._instance_id is None:
-            self._leave()
+            self._leave_group()
         self.member_id, self._is_synced = "", False
 
-    def _leave(self) -> None:
+    def _leave_group(self) -> None:
         member_id, self.member_id, self._is_synced = self.member_id, "", False
         if member_id:
-            self._send_leave(lambda: self._get_group().leave(member_id))
+            self._send_leave_request(lambda: self._get_group().leave(member_id))
 
 
-class IncrementalMember(GroupMember):
+class IncrementalProtocolMembership(ClientSideMembership):
     """A member under KIP-848. A rebalance revokes only the partitions that move."""
 
     _target: frozenset[Partition] = frozenset()
@@ -386,26 +410,28 @@ class IncrementalMember(GroupMember):
     def _get_session_timing(self) -> tuple[float, float]:
         return SESSION_TIMEOUT_S, HEARTBEAT_INTERVAL_S
 
-    def _get_group(self) -> IncrementalGroup:
-        return self._client.broker.get_or_create_group(self._group_id, IncrementalGroup)
+    def _get_group(self) -> IncrementalConsumerGroup:
+        return self._client.broker.get_or_create_group(self._group_id, IncrementalConsumerGroup)
 
-    def _on_subscription(self) -> None:
+    def _on_subscription_change(self) -> None:
         self.member_id = self.member_id or self._client.name
 
-    def _update_owned(self, change: RebalanceEvent, partitions: frozenset[Partition]) -> None:
+    def _update_owned_partitions(
+        self, change: RebalanceCallbackKind, partitions: frozenset[Partition]
+    ) -> None:
         owned = self.owned or frozenset[Partition]()
         self.owned = (
-            owned | partitions if change is RebalanceEvent.ASSIGN else owned - partitions
+            owned | partitions if change is RebalanceCallbackKind.ASSIGN else owned - partitions
         ) or None
 
-    def _advance_membership(self) -> None:
+    def _take_next_protocol_step(self) -> None:
         owned = self.owned or frozenset[Partition]()
         if surplus := owned - self._target:
             self._is_assign_due = True
-            self._start_rebalance_callback(RebalanceEvent.REVOKE, surplus)
+            self._start_rebalance_callback(RebalanceCallbackKind.REVOKE, surplus)
         elif self._is_assign_due or self._target != owned:
             self._is_assign_due = False
-            self._start_rebalance_callback(RebalanceEvent.ASSIGN, self._target - owned)
+            self._start_rebalance_callback(RebalanceCallbackKind.ASSIGN, self._target - owned)
         elif self._reported != (self._topics, owned):
             self._send_heartbeat()
 
@@ -424,16 +450,16 @@ class IncrementalMember(GroupMember):
         self.generation = assignment.member_epoch
         if not self.is_changing:
             self._target = assignment.partitions
-            self._advance()
+            self._advance_state_machine()
 
     def _on_heartbeat_error(self, code: int) -> None:
         if code == KafkaError.INCONSISTENT_GROUP_PROTOCOL:
             self._on_error(KafkaError(code))
             return
         self._reset()
-        self._revoke_all(RebalanceEvent.LOSE)
+        self._revoke_all_partitions(RebalanceCallbackKind.LOSE)
 
-    def _on_stall(self) -> None:
+    def _on_max_poll_interval_exceeded(self) -> None:
         # The member leaves only after the next poll. Until then its session may expire.
         self._must_leave = True
 
@@ -441,8 +467,8 @@ class IncrementalMember(GroupMember):
         self.generation, self._target = 0, frozenset()
         self._is_assign_due, self._reported = False, None
 
-    def _leave(self) -> None:
+    def _leave_group(self) -> None:
         member_id = self.member_id
         if self._reported is not None:
-            self._send_leave(lambda: self._get_group().leave(member_id))
+            self._send_leave_request(lambda: self._get_group().leave(member_id))
         self._reset()

@@ -24,7 +24,10 @@ _RECONNECT_S_MAX: Final = 1.0
 """The maximum reconnect backoff: ``reconnect.backoff.max.ms`` as onceflow sets it."""
 
 _ORDER_S: Final = 1e-6
-"""The minimum gap between two messages of a connection, which keeps them in order."""
+"""The minimum time between the arrivals of two messages on one connection.
+
+This gap keeps the messages in order.
+"""
 
 
 class Fate(Enum):
@@ -97,7 +100,10 @@ class Network:
         self._fates.setdefault((process, request), []).append(fate)
 
     def disturb_all(self, process: SimulatedProcess, request: str, fate: Fate | None) -> None:
-        """Apply a fault to all of a process's requests of this type; None clears it."""
+        """Apply a fault to every request of this type that a process sends.
+
+        Pass None as the fault to stop this.
+        """
         self._permanent_fates[process, request] = fate
 
     def is_reachable(self, process: SimulatedProcess) -> bool:
@@ -141,7 +147,7 @@ class Request(Generic[T]):
 def create_immediate_reply_handler(
     function: Callable[..., T], *arguments: object
 ) -> Callable[[ReplyHandle[T]], None]:
-    """Return a request handler that replies with the result of a call."""
+    """Return a request handler that calls ``function`` and replies with its result."""
     return lambda reply: reply.send(function(*arguments))
 
 
@@ -160,7 +166,7 @@ class ReplyHandle(Generic[T]):
     @property
     def is_awaited(self) -> bool:
         """Whether the client still waits for this response."""
-        return self.connection.is_awaiting(self)
+        return self.connection.is_awaiting_reply(self)
 
     def send(self, response: T) -> None:
         """Respond with a result."""
@@ -172,13 +178,13 @@ class ReplyHandle(Generic[T]):
 
 
 class Connection:
-    """One connection of a client. It is opened by the first request.
+    """A simulated connection from a client to the broker. The first request opens it.
 
-    ``on_failure`` is called when it has broken, and after each failed attempt to connect.
+    ``on_failure`` is called when the connection breaks, and after each failed attempt to connect.
 
     Attributes:
         is_up: whether the client considers the connection established.
-        failed_attempts: attempts to connect that failed since the last successful one.
+        failed_attempts: the number of failed attempts to connect since the last success.
     """
 
     def __init__(
@@ -208,7 +214,7 @@ class Connection:
             return request
         self._pending_requests[request] = None
         if self.is_up:
-            self._transmit(request)
+            self._transmit_request(request)
         elif not self._is_connecting:
             self._is_connecting = True
             self.process.call_later(self._network.draw_latency_s(), self._connect)
@@ -234,15 +240,15 @@ class Connection:
         self._socket += 1
         if self in self._network.connections:
             del self._network.connections[self]
-            self.process.call_later(self._network.draw_latency_s(), self._notice_disconnect)
+            self.process.call_later(self._network.draw_latency_s(), self._handle_disconnect)
 
-    def is_awaiting(self, reply: ReplyHandle[Any]) -> bool:
+    def is_awaiting_reply(self, reply: ReplyHandle[Any]) -> bool:
         """Return whether the client would accept this reply."""
         return reply.socket == self._socket and reply.request in self._pending_requests
 
     def respond(self, reply: ReplyHandle[Any], callback: Callable[[T], object], value: T) -> None:
         """Send the broker's response to the client."""
-        if not self.is_awaiting(reply):
+        if not self.is_awaiting_reply(reply):
             return
         if reply.fate is Fate.RESPONSE_LOST:
             self._scheduler.count_path("kafka.response_lost")
@@ -251,14 +257,16 @@ class Connection:
         now = self._scheduler.now
         arrival_s = max(now + self._network.draw_latency_s(), self._last_response_s + _ORDER_S)
         self._last_response_s = arrival_s
-        self.process.call_later(arrival_s - now, self._receive, reply, callback, value)
+        self.process.call_later(arrival_s - now, self._receive_response, reply, callback, value)
 
-    def _receive(self, reply: ReplyHandle[Any], callback: Callable[[T], object], value: T) -> None:
-        if self.is_awaiting(reply):
+    def _receive_response(
+        self, reply: ReplyHandle[Any], callback: Callable[[T], object], value: T
+    ) -> None:
+        if self.is_awaiting_reply(reply):
             del self._pending_requests[reply.request]
             callback(value)
 
-    def _transmit(self, request: Request[Any]) -> None:
+    def _transmit_request(self, request: Request[Any]) -> None:
         if self not in self._network.connections:
             return  # The connection is broken, and the client has not noticed it yet.
         now = self._scheduler.now
@@ -289,7 +297,7 @@ class Connection:
             self._scheduler.trace("kafka.late_duplicate", self.process.name, reply.request.name)
             _dispatch_request(reply)
 
-    def _notice_disconnect(self) -> None:
+    def _handle_disconnect(self) -> None:
         if self._is_closed:
             return
         self.is_up, self._is_connecting = False, True
@@ -314,7 +322,7 @@ class Connection:
         self.is_up, self._is_connecting, self.failed_attempts = True, False, 0
         self._network.connections[self] = None
         for request in self._pending_requests:
-            self._transmit(request)
+            self._transmit_request(request)
 
 
 def _dispatch_request(reply: ReplyHandle[Any]) -> None:

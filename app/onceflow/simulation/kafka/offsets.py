@@ -19,11 +19,11 @@ METADATA_BYTES_MAX: Final = 4096
 Offsets = dict[Partition, OffsetAndMetadata]
 
 
-class _OffsetWrite(NamedTuple):
-    """A committed offset, and the position at which it was written to the offsets topic.
+class _OffsetCommitRecord(NamedTuple):
+    """A committed offset, and its position in the offsets topic.
 
-    Of two offsets for one partition, the one that was written later wins. The order in which their
-    transactions commit does not matter.
+    If a partition has several committed offsets, the offset with the highest position wins. The
+    order in which the transactions commit does not matter.
     """
 
     position: int
@@ -40,9 +40,9 @@ class GroupOffsets:
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
         self._positions = count()
-        self._visible: dict[Partition, _OffsetWrite] = {}
-        self._decided: dict[Partition, _OffsetWrite] = {}
-        self._pending: dict[int, dict[Partition, _OffsetWrite]] = {}
+        self._visible: dict[Partition, _OffsetCommitRecord] = {}
+        self._decided: dict[Partition, _OffsetCommitRecord] = {}
+        self._pending: dict[int, dict[Partition, _OffsetCommitRecord]] = {}
         self._stable_reads: list[tuple[Sequence[Partition], ReplyHandle[Offsets]]] = []
 
     def get_decided_offsets(self) -> Offsets:
@@ -54,44 +54,48 @@ class GroupOffsets:
 
     def commit_offsets(self, offsets: Mapping[Partition, OffsetAndMetadata]) -> None:
         """Commit offsets outside a transaction."""
-        writes = self._create_writes(offsets)
-        _merge_offset_writes(self._visible, writes)
-        _merge_offset_writes(self._decided, writes)
+        writes = self._create_offset_commit_records(offsets)
+        _merge_offset_commit_records(self._visible, writes)
+        _merge_offset_commit_records(self._decided, writes)
 
     def add_pending_offsets(
         self, producer_id: int, offsets: Mapping[Partition, OffsetAndMetadata]
     ) -> None:
         """Add offsets to the open transaction of a producer."""
-        writes = self._create_writes(offsets)
+        writes = self._create_offset_commit_records(offsets)
         self._pending.setdefault(producer_id, {}).update(writes)
 
     def mark_pending_offsets_committed(self, producer_id: int) -> Offsets:
         """Record that a producer's pending offsets are committed, and return them."""
         writes = self._pending.get(producer_id, {})
-        _merge_offset_writes(self._decided, writes)
+        _merge_offset_commit_records(self._decided, writes)
         return {partition: write.committed for partition, write in writes.items()}
 
     def apply_control_record(self, producer_id: int, *, is_commit: bool) -> None:
         """Apply the control record of a producer's transaction."""
         writes = self._pending.pop(producer_id, {})
         if is_commit:
-            _merge_offset_writes(self._visible, writes)
+            _merge_offset_commit_records(self._visible, writes)
         waiting, self._stable_reads = self._stable_reads, []
         for partitions, reply in waiting:
             if reply.is_awaited:
                 self.read_offsets_when_stable(partitions, reply)
 
     def read_visible_offsets(self, partitions: Sequence[Partition]) -> Offsets:
-        """Return the visible offsets of those partitions that have one (OffsetFetch)."""
+        """Return the committed offsets that clients can see (OffsetFetch).
+
+        Partitions without a committed offset are left out.
+        """
         return {p: self._visible[p].committed for p in partitions if p in self._visible}
 
     def read_offsets_when_stable(
         self, partitions: Sequence[Partition], reply: ReplyHandle[Offsets]
     ) -> None:
-        """Respond with the committed offsets once no open transaction has offsets for them.
+        """Respond with the committed offsets, after waiting for open transactions.
 
-        Kafka responds with ``UNSTABLE_OFFSET_COMMIT``, and librdkafka silently retries every few
-        milliseconds. Holding the response back has the same effect with fewer events.
+        The response is delayed while an open transaction has offsets for these partitions. Real
+        Kafka responds with ``UNSTABLE_OFFSET_COMMIT`` instead, and librdkafka silently retries
+        every few milliseconds. Delaying the response has the same effect with fewer events.
         """
         if any(p in writes for writes in self._pending.values() for p in partitions):
             self._scheduler.count_path("kafka.pending_offsets_read")
@@ -110,18 +114,20 @@ class GroupOffsets:
         for writes in (self._visible, self._decided, *self._pending.values()):
             writes.clear()
 
-    def _create_writes(
+    def _create_offset_commit_records(
         self, offsets: Mapping[Partition, OffsetAndMetadata]
-    ) -> dict[Partition, _OffsetWrite]:
+    ) -> dict[Partition, _OffsetCommitRecord]:
         # confluent_kafka sends the metadata with a terminating zero byte.
         if any(len(each.metadata.encode()) + 1 > METADATA_BYTES_MAX for each in offsets.values()):
             raise BrokerError(KafkaError.OFFSET_METADATA_TOO_LARGE)
         position = next(self._positions)
-        return {partition: _OffsetWrite(position, each) for partition, each in offsets.items()}
+        return {
+            partition: _OffsetCommitRecord(position, each) for partition, each in offsets.items()
+        }
 
 
-def _merge_offset_writes(
-    into: dict[Partition, _OffsetWrite], writes: Mapping[Partition, _OffsetWrite]
+def _merge_offset_commit_records(
+    into: dict[Partition, _OffsetCommitRecord], writes: Mapping[Partition, _OffsetCommitRecord]
 ) -> None:
     for partition, write in writes.items():
         if partition not in into or into[partition].position < write.position:

@@ -82,7 +82,7 @@ class _TransactionManager:
         self._is_known_to_broker = False
         # Grows when the requests in flight become obsolete.
         self._attempt = 0
-        sender.on_new_partition = self._register_soon
+        sender.on_new_partition = self._schedule_add_partition
         sender.on_failure = self._on_delivery_failure
 
     def require_state(self, *states: _TransactionState) -> None:
@@ -100,8 +100,11 @@ class _TransactionManager:
         self.state = state
         self._client.wake()
 
-    def acquire_epoch(self, then: _TransactionState) -> None:
-        """Request a producer epoch in the background, then enter the state ``then``."""
+    def acquire_producer_epoch(self, then: _TransactionState) -> None:
+        """Request a producer epoch in the background.
+
+        When the response arrives, the producer enters the state that is passed as ``then``.
+        """
 
         def on_response(producer: ProducerEpoch) -> None:
             self._sender.start_epoch(producer)
@@ -109,7 +112,7 @@ class _TransactionManager:
 
         timeout_ms = int(self._client.settings.get("transaction.timeout.ms", 60_000))
         init = partial(self._coordinator.init_producer, self._id, timeout_ms, self._sender.producer)
-        self._request("InitProducerId", init, on_response)
+        self._send_coordinator_request("InitProducerId", init, on_response)
 
     def begin(self) -> None:
         """Begin a transaction in the client only.
@@ -133,27 +136,27 @@ class _TransactionManager:
             broker.commit_offsets_in_transaction, self._id, producer, metadata, offsets
         )
 
-        def on_added(_: None) -> None:
+        def on_group_added_to_transaction(_: None) -> None:
             self._is_known_to_broker = True
-            self._request("TxnOffsetCommit", add_offsets, on_done)
+            self._send_coordinator_request("TxnOffsetCommit", add_offsets, on_done)
 
         group = broker.offsets[metadata.group_id]
         add = partial(self._coordinator.add_participants, self._id, producer, [group])
-        self._request("AddOffsetsToTxn", add, on_added)
+        self._send_coordinator_request("AddOffsetsToTxn", add, on_group_added_to_transaction)
 
     def begin_abort(self) -> None:
         """Start an abort by dropping all unsent records."""
         self.state, self.error = _TransactionState.BEGIN_ABORT, None
-        self._drop_unsent()
+        self._drop_unsent_records()
 
     def end_transaction(self, *, is_commit: bool) -> None:
         """Commit or abort in the background."""
 
-        def on_ended(_: None) -> None:
+        def on_transaction_ended(_: None) -> None:
             if is_commit:
                 self.enter_state(_TransactionState.COMMIT_NOT_ACKED)
             elif self._sender.has_sequence_gap:
-                self.acquire_epoch(_TransactionState.ABORT_NOT_ACKED)
+                self.acquire_producer_epoch(_TransactionState.ABORT_NOT_ACKED)
             else:
                 self.enter_state(_TransactionState.ABORT_NOT_ACKED)
 
@@ -162,11 +165,11 @@ class _TransactionManager:
             end = partial(
                 self._coordinator.end_transaction, self._id, self._producer, is_commit=is_commit
             )
-            self._request("EndTxn", end, on_ended)
+            self._send_coordinator_request("EndTxn", end, on_transaction_ended)
         else:
-            on_ended(None)
+            on_transaction_ended(None)
 
-    def fail_abortably(self, code: int) -> None:
+    def fail_with_abortable_error(self, code: int) -> None:
         """Require the application to abort the transaction."""
         if self.state in {
             _TransactionState.IN_TRANSACTION,
@@ -174,68 +177,74 @@ class _TransactionManager:
             _TransactionState.COMMITTING,
         }:
             self.error = KafkaError(code, KafkaError(code).str(), txn_requires_abort=True)
-            self._drop_unsent()
+            self._drop_unsent_records()
             self.enter_state(_TransactionState.ABORTABLE_ERROR)
 
     @property
     def _producer(self) -> ProducerEpoch:
         return self._sender.producer or ProducerEpoch(-1, -1)
 
-    def _request(
+    def _send_coordinator_request(
         self, name: str, handle: Callable[[], T], on_response: Callable[[T], object]
     ) -> None:
         attempt = self._attempt
 
-        def send() -> None:
+        def send_if_attempt_is_current() -> None:
             if attempt == self._attempt:
                 self._client.coordinator.send(
-                    Request(name, create_immediate_reply_handler(handle), succeed, fail)
+                    Request(
+                        name, create_immediate_reply_handler(handle), handle_response, handle_error
+                    )
                 )
 
-        def succeed(response: T) -> None:
+        def handle_response(response: T) -> None:
             if attempt == self._attempt:
                 on_response(response)
 
-        def fail(code: int) -> None:
+        def handle_error(code: int) -> None:
             if code == KafkaError.CONCURRENT_TRANSACTIONS:
-                self._client.process.call_later(_RETRY_S, send)
+                self._client.process.call_later(_RETRY_S, send_if_attempt_is_current)
             elif code in _FENCED or code in _FATAL:
                 self._fail_fatally(code)
             elif attempt == self._attempt:
-                self.fail_abortably(code)
+                self.fail_with_abortable_error(code)
 
-        send()
+        send_if_attempt_is_current()
 
-    def _register_soon(self, partition: Partition) -> None:
+    def _schedule_add_partition(self, partition: Partition) -> None:
         self._new_partitions[partition] = None
         if not self._is_registering:
             self._is_registering = True
-            self._client.process.call_later(_REGISTER_S, self._register_partitions, self._attempt)
+            self._client.process.call_later(
+                _REGISTER_S, self._add_partitions_to_transaction, self._attempt
+            )
 
-    def _register_partitions(self, attempt: int) -> None:
+    def _add_partitions_to_transaction(self, attempt: int) -> None:
         if attempt != self._attempt:
             return
         partitions, producer = list(self._new_partitions), self._producer
 
-        def add() -> None:
+        def add_partitions_on_broker() -> None:
             self._coordinator.add_participants(
                 self._id, producer, [*map(self._client.broker.get_log, partitions)]
             )
 
-        def on_added(_: None) -> None:
+        def on_partitions_added(_: None) -> None:
             self._sender.registered.update(partitions)
             for partition in partitions:
                 del self._new_partitions[partition]
             self._is_registering = bool(self._new_partitions)
             if self._is_registering:
-                self._register_partitions(attempt)
-            self._sender.send_ready()
+                self._add_partitions_to_transaction(attempt)
+            self._sender.send_ready_records()
 
         # From here on an abort sends EndTxn, even if this request is rejected (librdkafka #4849).
         self._is_known_to_broker = True
-        self._request("AddPartitionsToTxn", add, on_added)
+        self._send_coordinator_request(
+            "AddPartitionsToTxn", add_partitions_on_broker, on_partitions_added
+        )
 
-    def _drop_unsent(self) -> None:
+    def _drop_unsent_records(self) -> None:
         self._attempt += 1
         self._new_partitions, self._is_registering = {}, False
         self._sender.purge_queued(KafkaError._PURGE_QUEUE)
@@ -244,9 +253,9 @@ class _TransactionManager:
         if code in _FENCED:
             self._fail_fatally(code)
         elif code == KafkaError._MSG_TIMED_OUT:
-            self.fail_abortably(KafkaError._TIMED_OUT)
+            self.fail_with_abortable_error(KafkaError._TIMED_OUT)
         else:
-            self.fail_abortably(code)
+            self.fail_with_abortable_error(code)
 
     def _fail_fatally(self, code: int) -> None:
         if self.state is _TransactionState.FATAL_ERROR:
@@ -255,7 +264,7 @@ class _TransactionManager:
         self.error = KafkaError(code, KafkaError(code).str(), fatal=True)
         # confluent_kafka raises a fatal error once, from the call that serves it.
         self._client.queue_callback(_raise_kafka_error, self.error)
-        self._drop_unsent()
+        self._drop_unsent_records()
         self.enter_state(_TransactionState.FATAL_ERROR)
 
 
@@ -304,12 +313,12 @@ class Producer:
         manager, sender = self._manager, self._sender
         if manager is not None and manager.state is not _TransactionState.IN_TRANSACTION:
             is_fatal = manager.state is _TransactionState.FATAL_ERROR
-            raise _produce_error(KafkaError._FATAL if is_fatal else KafkaError._STATE)
+            raise _build_produce_error(KafkaError._FATAL if is_fatal else KafkaError._STATE)
         timestamp = timestamp or int(self._client.process.time() * 1000)
         record = Record(_to_bytes(key), _to_bytes(value), timestamp, _to_headers(headers))
         size_bytes = estimate_record_bytes(record)
         if size_bytes + _FRAMING_BYTES > self._record_bytes_max:
-            raise _produce_error(KafkaError.MSG_SIZE_TOO_LARGE)
+            raise _build_produce_error(KafkaError.MSG_SIZE_TOO_LARGE)
         if (
             sender.record_count >= self._records_max
             or sender.size_bytes + len(record.value or b"") > self._queue_bytes_max
@@ -317,25 +326,30 @@ class Producer:
             self._client.scheduler.count_path("kafka.producer_queue_full")
             raise BufferError("Local: Queue full")
         if partition >= sender.partition_counts.get(topic, partition + 1):
-            raise _produce_error(KafkaError._UNKNOWN_PARTITION)
+            raise _build_produce_error(KafkaError._UNKNOWN_PARTITION)
         now = self._client.scheduler.now
         sender.enqueue(
             topic, QueuedRecord(record, partition, size_bytes, now, callback or on_delivery)
         )
 
     def poll(self, timeout: float | None = None) -> int:
-        """Serve callbacks; return how many events there were."""
+        """Run the queued callbacks, and return their number."""
         return self._client.poll(timeout)
 
     def flush(self, timeout: float | None = None) -> int:
-        """Send all records and serve their reports; return the number still undelivered."""
+        """Send all queued records, and run their delivery callbacks.
+
+        Return the number of records that are still undelivered.
+        """
         client, sender = self._client, self._sender
         deadline_s = client.compute_deadline(timeout)
         sender.flushes += 1
         try:
-            sender.send_ready()
+            sender.send_ready_records()
             client.serve_callbacks()
-            while sender.record_count and client.wait(self._has_flush_work, deadline_s):
+            while sender.record_count and client.wait(
+                self._has_callbacks_or_is_flushed, deadline_s
+            ):
                 client.serve_callbacks()
         finally:
             sender.flushes -= 1
@@ -347,18 +361,18 @@ class Producer:
         self._sender.purge_queued(KafkaError._PURGE_QUEUE)
         self._sender.purge_in_flight(KafkaError._PURGE_INFLIGHT)
         if has_records and self._manager is not None:
-            self._manager.fail_abortably(KafkaError._PURGE_QUEUE)
+            self._manager.fail_with_abortable_error(KafkaError._PURGE_QUEUE)
 
     def init_transactions(self, timeout: float | None = None) -> None:
         """Fence earlier producers with this transactional id, and abort their transaction."""
-        manager = self._transactions
+        manager = self._transaction_manager
         manager.require_state(
             _TransactionState.INIT, _TransactionState.WAIT_PID, _TransactionState.READY_NOT_ACKED
         )
         if manager.state is _TransactionState.INIT:
             manager.enter_state(_TransactionState.WAIT_PID)
-            manager.acquire_epoch(_TransactionState.READY_NOT_ACKED)
-        self._wait_for_transition(
+            manager.acquire_producer_epoch(_TransactionState.READY_NOT_ACKED)
+        self._wait_for_transaction_state(
             _TransactionState.WAIT_PID,
             _TransactionState.READY_NOT_ACKED,
             self._client.compute_deadline(timeout),
@@ -366,8 +380,8 @@ class Producer:
 
     def begin_transaction(self) -> None:
         """Begin a transaction."""
-        self._transactions.require_state(_TransactionState.READY)
-        self._transactions.begin()
+        self._transaction_manager.require_state(_TransactionState.READY)
+        self._transaction_manager.begin()
 
     def send_offsets_to_transaction(
         self,
@@ -376,7 +390,7 @@ class Producer:
         timeout: float | None = None,
     ) -> None:
         """Add consumer offsets to the transaction. Negative offsets are silently dropped."""
-        manager = self._transactions
+        manager = self._transaction_manager
         manager.require_state(_TransactionState.IN_TRANSACTION)
         offsets = to_committed_offsets(positions)
         if not offsets:
@@ -392,28 +406,28 @@ class Producer:
             lambda: responses or manager.state is not _TransactionState.IN_TRANSACTION,
             self._client.compute_deadline(timeout),
         ):
-            raise _timeout_error()
+            raise _build_timeout_error()
         manager.require_state(_TransactionState.IN_TRANSACTION)
 
     def commit_transaction(self, timeout: float | None = None) -> None:
         """Flush, and commit the transaction."""
-        manager, deadline_s = self._transactions, self._client.compute_deadline(timeout)
+        manager, deadline_s = self._transaction_manager, self._client.compute_deadline(timeout)
         if manager.state not in {_TransactionState.COMMITTING, _TransactionState.COMMIT_NOT_ACKED}:
             manager.require_state(_TransactionState.IN_TRANSACTION, _TransactionState.BEGIN_COMMIT)
             manager.enter_state(_TransactionState.BEGIN_COMMIT)
             if self.flush(timeout):
-                raise _timeout_error()
+                raise _build_timeout_error()
             if self._sender.has_unrouted_records:
-                manager.fail_abortably(KafkaError._INCONSISTENT)
+                manager.fail_with_abortable_error(KafkaError._INCONSISTENT)
             manager.require_state(_TransactionState.BEGIN_COMMIT)
             manager.end_transaction(is_commit=True)
-        self._wait_for_transition(
+        self._wait_for_transaction_state(
             _TransactionState.COMMITTING, _TransactionState.COMMIT_NOT_ACKED, deadline_s
         )
 
     def abort_transaction(self, timeout: float | None = None) -> None:
         """Drop the queued records, wait for those in flight, and abort the transaction."""
-        manager, deadline_s = self._transactions, self._client.compute_deadline(timeout)
+        manager, deadline_s = self._transaction_manager, self._client.compute_deadline(timeout)
         if manager.state not in {_TransactionState.ABORTING, _TransactionState.ABORT_NOT_ACKED}:
             manager.require_state(
                 _TransactionState.IN_TRANSACTION,
@@ -422,30 +436,34 @@ class Producer:
             )
             manager.begin_abort()
             if self.flush(timeout):
-                raise _timeout_error()
+                raise _build_timeout_error()
             manager.require_state(_TransactionState.BEGIN_ABORT)
             manager.end_transaction(is_commit=False)
-        self._wait_for_transition(
+        self._wait_for_transaction_state(
             _TransactionState.ABORTING, _TransactionState.ABORT_NOT_ACKED, deadline_s
         )
 
     @property
-    def _transactions(self) -> _TransactionManager:
+    def _transaction_manager(self) -> _TransactionManager:
         if self._manager is None:
             text = "The Transactional API requires transactional.id to be configured"
             raise KafkaException(KafkaError(KafkaError._NOT_CONFIGURED, text))
         return self._manager
 
-    def _has_flush_work(self) -> bool:
+    def _has_callbacks_or_is_flushed(self) -> bool:
         return bool(self._client.events) or not self._sender.record_count
 
-    def _wait_for_transition(
+    def _wait_for_transaction_state(
         self, during: _TransactionState, after: _TransactionState, deadline_s: float
     ) -> None:
-        """Wait for the background part of a transactional call, and acknowledge its result."""
-        manager = self._transactions
+        """Wait until a commit, an abort or an initialization has finished in the background.
+
+        Raise if the operation failed or timed out. Otherwise the producer becomes ready for the
+        next transaction.
+        """
+        manager = self._transaction_manager
         if not self._client.wait(lambda: manager.state is not during, deadline_s):
-            raise _timeout_error()
+            raise _build_timeout_error()
         manager.require_state(after)
         manager.enter_state(_TransactionState.READY)
 
@@ -469,9 +487,10 @@ class Producer:
 
 
 class AutoClosingProducerProxy:
-    """The application's reference to a producer. Dropping it stops the background work.
+    """A proxy for a producer, which closes the producer when it is garbage collected.
 
-    Timers and tracebacks refer to the producer itself, so they do not keep the handle alive.
+    Only the application holds the proxy. Timers and tracebacks refer to the producer itself, so
+    they do not keep the proxy alive.
     """
 
     def __init__(self, producer: Producer, client: SimulatedClientCore) -> None:
@@ -492,7 +511,10 @@ class AutoClosingProducerProxy:
 
 
 def to_committed_offsets(positions: Iterable[TopicPartition]) -> Offsets:
-    """Return the offsets to commit for these positions, without negative ones."""
+    """Convert consumer positions to the offsets to commit.
+
+    Positions with a negative offset are skipped.
+    """
     return {
         Partition(each.topic, each.partition): OffsetAndMetadata(each.offset, each.metadata or "")
         for each in positions
@@ -513,10 +535,10 @@ def _to_headers(headers: Any) -> list[tuple[str, bytes | None]] | None:
     return [(name, _to_bytes(value)) for name, value in pairs]
 
 
-def _produce_error(code: int) -> KafkaException:
+def _build_produce_error(code: int) -> KafkaException:
     return KafkaException(KafkaError(code, f"Unable to produce message: {KafkaError(code).str()}"))
 
 
-def _timeout_error() -> KafkaException:
+def _build_timeout_error() -> KafkaException:
     text = "Timed out waiting for operation to finish, retry call to resume"
     return KafkaException(KafkaError(KafkaError._TIMED_OUT, text, retriable=True))

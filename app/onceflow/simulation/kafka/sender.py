@@ -30,7 +30,10 @@ _METADATA_RETRY_S: Final = 1.0
 
 
 class QueuedRecord(NamedTuple):
-    """A record that is not delivered yet. Its partition is -1 if the application chose none."""
+    """A produced record that has not been delivered yet.
+
+    ``partition`` is -1 if the application did not choose a partition.
+    """
 
     record: Record
     partition: int
@@ -102,7 +105,7 @@ class RecordSender:
         self.producer, self.has_sequence_gap = producer, False
         for queue in self._queues.values():
             queue.next_sequence = 0
-        self.send_ready()
+        self.send_ready_records()
 
     def enqueue(self, topic: str, queued: QueuedRecord) -> None:
         """Queue a record."""
@@ -119,8 +122,11 @@ class RecordSender:
             self._is_watching_timeouts = True
             self._client.process.call_later(self._timeout_s, self._expire_records)
 
-    def send_ready(self) -> None:
-        """Send all records that may be sent, unless they still linger."""
+    def send_ready_records(self) -> None:
+        """Send the queued records that are ready to be sent.
+
+        Nothing is sent before ``linger.ms`` has passed, unless a thread is flushing.
+        """
         if self.flushes or not self._is_lingering:
             for queue in self._queues.values():
                 if queue.waiting:
@@ -132,12 +138,12 @@ class RecordSender:
         for topic, records in unpartitioned.items():
             self._queue_delivery_report(Partition(topic, -1), records, code)
         for queue in self._queues.values():
-            self._fail_waiting(queue, code)
+            self._fail_unsent_records(queue, code)
 
     def purge_in_flight(self, code: int) -> None:
         """Fail the records that are not acknowledged. The broker may still append them."""
         for queue in self._queues.values():
-            self._fail_in_flight(queue, code)
+            self._fail_in_flight_records(queue, code)
 
     def _request_metadata(self, topic: str) -> None:
         handle = create_immediate_reply_handler(self._client.broker.partition_count, topic)
@@ -151,19 +157,21 @@ class RecordSender:
             self.partition_counts[topic] = partition_count
             for queued in self._unpartitioned.pop(topic):
                 self._route_to_partition(topic, queued)
-            self.send_ready()
+            self.send_ready_records()
             return
         waited_s = self._client.scheduler.now - self._unpartitioned[topic][0].queued_s
         if waited_s < self._client.get_setting_seconds("topic.metadata.propagation.max.ms", 30_000):
             self._client.process.call_later(_METADATA_RETRY_S, self._request_metadata, topic)
             return
-        self._fail_unrouted(topic, self._unpartitioned.pop(topic), KafkaError.UNKNOWN_TOPIC_OR_PART)
+        self._fail_unroutable_records(
+            topic, self._unpartitioned.pop(topic), KafkaError.UNKNOWN_TOPIC_OR_PART
+        )
 
     def _route_to_partition(self, topic: str, queued: QueuedRecord) -> None:
         partition_count = self.partition_counts[topic]
         number: int | None = queued.partition
         if queued.partition >= partition_count:
-            self._fail_unrouted(topic, [queued], KafkaError._UNKNOWN_PARTITION)
+            self._fail_unroutable_records(topic, [queued], KafkaError._UNKNOWN_PARTITION)
             return
         if queued.partition < 0:
             number = partition_for(queued.record.key, partition_count)
@@ -177,11 +185,11 @@ class RecordSender:
             self.on_new_partition(queue.partition)
         if not self._is_lingering:
             self._is_lingering = True
-            self._client.process.call_later(self._linger_s, self._end_lingering)
+            self._client.process.call_later(self._linger_s, self._on_linger_timeout)
 
-    def _end_lingering(self) -> None:
+    def _on_linger_timeout(self) -> None:
         self._is_lingering = False
-        self.send_ready()
+        self.send_ready_records()
 
     def _drain_queue(self, queue: _PartitionQueue) -> None:
         is_transactional = self._transactional_id is not None
@@ -235,17 +243,17 @@ class RecordSender:
         if self.on_failure is not None:
             self.on_failure(code)
 
-    def _fail_unrouted(self, topic: str, records: list[QueuedRecord], code: int) -> None:
+    def _fail_unroutable_records(self, topic: str, records: list[QueuedRecord], code: int) -> None:
         self._client.scheduler.count_path("kafka.delivery_failed")
         self.has_unrouted_records = True
         self._queue_delivery_report(Partition(topic, -1), records, code)
 
-    def _fail_waiting(self, queue: _PartitionQueue, code: int) -> None:
+    def _fail_unsent_records(self, queue: _PartitionQueue, code: int) -> None:
         if queue.waiting:
             self._queue_delivery_report(queue.partition, list(queue.waiting), code)
             queue.waiting.clear()
 
-    def _fail_in_flight(self, queue: _PartitionQueue, code: int) -> None:
+    def _fail_in_flight_records(self, queue: _PartitionQueue, code: int) -> None:
         for request, records in queue.in_flight.items():
             self._client.data.cancel(request)
             self._queue_delivery_report(queue.partition, records, code)

@@ -43,7 +43,7 @@ class CommittedTransaction(NamedTuple):
     offsets: dict[Partition, OffsetAndMetadata]
 
 
-class _CoordinatorState(Enum):
+class _BrokerTransactionState(Enum):
     IDLE = "idle"
     ONGOING = "ongoing"
     ENDING = "ending"
@@ -62,7 +62,7 @@ class TransactionalIdState:
     transactional_id: str
     producer: ProducerEpoch
     timeout_s: float = 0.0
-    state: _CoordinatorState = _CoordinatorState.IDLE
+    state: _BrokerTransactionState = _BrokerTransactionState.IDLE
     was_commit: bool | None = None
     participants: dict[PartitionLog | GroupOffsets, None] = field(
         default_factory=dict["PartitionLog | GroupOffsets", None]
@@ -86,7 +86,9 @@ class TransactionCoordinator:
 
     def has_open_transactions(self) -> bool:
         """Return whether any transaction is ongoing, or still lacks a control record."""
-        return any(each.state is not _CoordinatorState.IDLE for each in self._transactions.values())
+        return any(
+            each.state is not _BrokerTransactionState.IDLE for each in self._transactions.values()
+        )
 
     def producer_epoch(self, transactional_id: str) -> int:
         """Return the current epoch of a transactional id that has been initialized."""
@@ -112,10 +114,10 @@ class TransactionCoordinator:
             if current == transaction.bumped_from:
                 return transaction.producer
             self._require_current_epoch(transactional_id, current)
-        if transaction.state is _CoordinatorState.ONGOING:
+        if transaction.state is _BrokerTransactionState.ONGOING:
             self._scheduler.count_path("kafka.transaction_aborted_by_fencing")
             self._fence_and_abort(transaction)
-        if transaction.state is _CoordinatorState.ENDING:
+        if transaction.state is _BrokerTransactionState.ENDING:
             raise BrokerError(KafkaError.CONCURRENT_TRANSACTIONS)
         _bump_producer_epoch(transaction)
         transaction.bumped_from, transaction.was_commit = current, None
@@ -128,16 +130,18 @@ class TransactionCoordinator:
         producer: ProducerEpoch,
         participants: Iterable[PartitionLog | GroupOffsets],
     ) -> None:
-        """Add partitions or a group, and begin a transaction if none is ongoing.
+        """Add partitions or a consumer group to a producer's transaction.
+
+        If the producer has no ongoing transaction, a new transaction begins.
 
         This is AddPartitionsToTxn and AddOffsetsToTxn.
         """
         transaction = self._require_current_epoch(transactional_id, producer)
-        if transaction.state is _CoordinatorState.ENDING:
+        if transaction.state is _BrokerTransactionState.ENDING:
             self._scheduler.count_path("kafka.concurrent_transactions")
             raise BrokerError(KafkaError.CONCURRENT_TRANSACTIONS)
-        if transaction.state is _CoordinatorState.IDLE:
-            transaction.state = _CoordinatorState.ONGOING
+        if transaction.state is _BrokerTransactionState.IDLE:
+            transaction.state = _BrokerTransactionState.ONGOING
             timeout_s = transaction.timeout_s + self._random.random() * _TIMEOUT_CHECK_S
             transaction.timer = self._scheduler.call_later(
                 timeout_s, self._abort_on_timeout, transaction
@@ -153,7 +157,7 @@ class TransactionCoordinator:
         """Return the ongoing transaction that a write belongs to, or reject the write."""
         transaction = self._require_current_epoch(transactional_id, producer)
         if (
-            transaction.state is not _CoordinatorState.ONGOING
+            transaction.state is not _BrokerTransactionState.ONGOING
             or participant not in transaction.participants
         ):
             self._scheduler.count_path("kafka.write_outside_transaction")
@@ -165,11 +169,11 @@ class TransactionCoordinator:
     ) -> None:
         """Commit or abort the ongoing transaction (EndTxn). A retry succeeds too."""
         transaction = self._require_current_epoch(transactional_id, producer)
-        if transaction.state is _CoordinatorState.ONGOING:
+        if transaction.state is _BrokerTransactionState.ONGOING:
             self._commit_or_abort(transaction, is_commit=is_commit)
         elif transaction.was_commit is not is_commit:
             raise BrokerError(KafkaError.INVALID_TXN_STATE)
-        elif transaction.state is _CoordinatorState.ENDING:
+        elif transaction.state is _BrokerTransactionState.ENDING:
             raise BrokerError(KafkaError.CONCURRENT_TRANSACTIONS)
         else:
             self._scheduler.count_path("kafka.end_repeated")
@@ -194,7 +198,7 @@ class TransactionCoordinator:
     def _commit_or_abort(self, transaction: TransactionalIdState, *, is_commit: bool) -> None:
         if transaction.timer is not None:
             transaction.timer.cancel()
-        transaction.state, transaction.was_commit = _CoordinatorState.ENDING, is_commit
+        transaction.state, transaction.was_commit = _BrokerTransactionState.ENDING, is_commit
         writes, transaction.writes = transaction.writes, []
         for participant in transaction.participants:
             delay_s = self._random.choice(_CONTROL_RECORD_DELAYS_S)
@@ -230,7 +234,7 @@ def _write_control_record(
     producer_id, is_commit = transaction.producer.producer_id, bool(transaction.was_commit)
     del transaction.participants[participant]
     if not transaction.participants:
-        transaction.state = _CoordinatorState.IDLE
+        transaction.state = _BrokerTransactionState.IDLE
     if isinstance(participant, PartitionLog):
         participant.append_control_record(producer_id, is_commit=is_commit)
     else:

@@ -1,4 +1,8 @@
-"""Stores the file sink's branches and marker rows as file names in the sink's directory.
+"""Stores the file sink's two-phase commit state as files.
+
+In this module, a *branch* is a prepared sink transaction, and a *segment* is the buffer file that
+holds its rows. An *incarnation* is one start of a worker process, and its *marker row* records its
+last commit.
 
 ::
 
@@ -110,7 +114,7 @@ def remove_file(path: Path) -> None:
 _MACHINE_ID: Final = Path("/etc/machine-id")
 
 
-class Location(StrEnum):
+class DirectoryVisibility(StrEnum):
     """Declares whether a sink's directory is visible to all hosts or to only one."""
 
     SHARED = "shared"
@@ -119,11 +123,14 @@ class Location(StrEnum):
     """Visible on one host only; workers on other hosts are rejected."""
 
 
-class SinkDirectory(msgspec.Struct, frozen=True):
-    """The description of a sink's directory, as stored in a file inside it."""
+class SinkDirectoryInfo(msgspec.Struct, frozen=True):
+    """The identity, visibility and host of a file sink's directory.
+
+    This information is stored in a file inside the directory.
+    """
 
     identity: str
-    location: Location
+    location: DirectoryVisibility
     host: str
 
 
@@ -135,7 +142,9 @@ def read_host_identity() -> str:
         return env.hostname()
 
 
-def verify_sink_directory(directory: Path, location: Location, host: str) -> SinkDirectory:
+def verify_sink_directory(
+    directory: Path, location: DirectoryVisibility, host: str
+) -> SinkDirectoryInfo:
     """Check that a sink's directory can be used as declared: shared or local.
 
     A directory that is used for the first time records this host as its owner.
@@ -145,7 +154,7 @@ def verify_sink_directory(directory: Path, location: Location, host: str) -> Sin
         create_directory_durably(hidden)
         _probe_file_system(hidden)
         stored = _load_or_create_directory_info(
-            hidden / "place.json", SinkDirectory(token_hex(8), location, host)
+            hidden / "place.json", SinkDirectoryInfo(token_hex(8), location, host)
         )
     except (PermissionError, NotADirectoryError, FileExistsError) as error:
         raise ConfigError(
@@ -157,8 +166,8 @@ def verify_sink_directory(directory: Path, location: Location, host: str) -> Sin
             f"the file system of {directory} reported an error: {error}. No records were "
             "processed or written. Fix the file system, then start again."
         ) from error
-    if stored.location is Location.LOCAL and location is Location.SHARED:
-        shared = msgspec.structs.replace(stored, location=Location.SHARED)
+    if stored.location is DirectoryVisibility.LOCAL and location is DirectoryVisibility.SHARED:
+        shared = msgspec.structs.replace(stored, location=DirectoryVisibility.SHARED)
         replace_durably(hidden / "place.json", msgspec.json.encode(shared))
         return shared
     if stored.location is not location:
@@ -167,7 +176,7 @@ def verify_sink_directory(directory: Path, location: Location, host: str) -> Sin
             'location="shared". No records were processed or written. Set location="shared", or, '
             f"if all workers will always run on this host, remove {hidden / 'place.json'}"
         )
-    if location is Location.LOCAL and stored.host != host:
+    if location is DirectoryVisibility.LOCAL and stored.host != host:
         raise ConfigError(
             f"the directory {directory} is declared local and belongs to the host {stored.host}, "
             f"but this worker runs on {host}. No records were processed or written, and the rows "
@@ -199,7 +208,7 @@ def _probe_file_system(hidden: Path) -> None:
                 directory.rmdir()
 
 
-def _load_or_create_directory_info(path: Path, ours: SinkDirectory) -> SinkDirectory:
+def _load_or_create_directory_info(path: Path, ours: SinkDirectoryInfo) -> SinkDirectoryInfo:
     """Return the description that is stored in a sink's directory.
 
     If the directory has no description yet, ``ours`` is stored first.
@@ -214,17 +223,17 @@ def _load_or_create_directory_info(path: Path, ours: SinkDirectory) -> SinkDirec
         pass
     finally:
         remove_file(temporary)
-    return msgspec.json.decode(path.read_bytes(), type=SinkDirectory)
+    return msgspec.json.decode(path.read_bytes(), type=SinkDirectoryInfo)
 
 
 _STAGED: Final = ".staging"
 _WAITING: Final = re.compile(r"([A-Za-z0-9_-]+)\.([0-9]+)")
 
 
-def parse_segment_name(name: str) -> BranchId | None:
-    """Return the id of the sink transaction that a file of committed rows is named after.
+def parse_buffer_file_name(name: str) -> BranchId | None:
+    """Parse the name of a buffer file into the id of the sink transaction that wrote it.
 
-    Return None if the name does not have that form.
+    Return None if the name is not the name of a buffer file.
     """
     found = _WAITING.fullmatch(name)
     if found is None:
@@ -291,9 +300,9 @@ class PreparedTransactionFiles:
         directory of rows that wait to be written to output files.
         """
         committed = self.waiting / f"{branch.incarnation}.{branch.commit_epoch}"
-        for path in self._iter_branch_paths(branch):
+        for path in self._iter_prepared_file_paths(branch):
             if (self._read_marker_epoch(branch.incarnation) or 0) < branch.commit_epoch:
-                self._write_marker(branch)
+                self._record_committed_epoch(branch)
             try:
                 with open_directory(path.parent) as descriptor:
                     if path.stat().st_size == 0:
@@ -311,7 +320,7 @@ class PreparedTransactionFiles:
 
     def roll_back(self, branch: BranchId) -> None:
         """Delete a prepared sink transaction, if it exists."""
-        for path in self._iter_branch_paths(branch):
+        for path in self._iter_prepared_file_paths(branch):
             try:
                 with open_directory(path.parent) as descriptor:
                     path.unlink()
@@ -319,7 +328,7 @@ class PreparedTransactionFiles:
             except (FileNotFoundError, NotADirectoryError):
                 continue
 
-    def list_branches(self) -> list[BranchId]:
+    def list_prepared_transactions(self) -> list[BranchId]:
         """Return the ids of all prepared sink transactions, sorted."""
         found: set[BranchId] = set()
         # Read ``prepared`` completely before ``raised``, because branches move that way.
@@ -346,7 +355,7 @@ class PreparedTransactionFiles:
         return MarkerRow(CommitEpoch(commit_epoch), Standing.ACTIVE)
 
     def is_fenced(self, incarnation: Incarnation) -> bool:
-        """Return whether an incarnation is fenced, so that it can no longer prepare."""
+        """Return whether a worker instance is fenced, that is, may not prepare transactions."""
         return (self._prepared / incarnation).is_file()
 
     def fence(self, incarnation: Incarnation) -> None:
@@ -373,9 +382,9 @@ class PreparedTransactionFiles:
             )
         sync_directory(self._fenced)
         sync_directory(self._prepared)
-        self._remove_staged_segments(incarnation)
+        self._remove_unprepared_buffer_files(incarnation)
 
-    def _remove_staged_segments(self, incarnation: Incarnation) -> None:
+    def _remove_unprepared_buffer_files(self, incarnation: Incarnation) -> None:
         """Delete the files of rows that a fenced worker began to write but never prepared."""
         for directory in self._fenced.glob(f"{incarnation}.*"):
             for entry in _list_entries(directory):
@@ -386,7 +395,7 @@ class PreparedTransactionFiles:
             except OSError:
                 continue  # branches are left in it
 
-    def _iter_branch_paths(self, branch: BranchId) -> Iterator[Path]:
+    def _iter_prepared_file_paths(self, branch: BranchId) -> Iterator[Path]:
         """Yield the current path of a prepared sink transaction's file.
 
         Another process may move the file at any time. So the path is looked up again after each
@@ -406,7 +415,7 @@ class PreparedTransactionFiles:
             "keep moving it"
         )
 
-    def _write_marker(self, branch: BranchId) -> None:
+    def _record_committed_epoch(self, branch: BranchId) -> None:
         """Record that a worker instance has committed this epoch.
 
         If a later epoch is already recorded, that later epoch stays in effect.

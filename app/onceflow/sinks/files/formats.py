@@ -1,12 +1,13 @@
-"""The formats of the file sink: JSON Lines or Parquet for readers, and segments for buffered rows.
+"""The file formats of the file sink.
 
-A row's partition column selects its directory. The value is stored in the directory name (Hive's
-``column=value`` layout), not in the file.
+Output files are JSON Lines or Parquet. A row's partition column selects its output directory. The
+column's value is stored in the directory name (Hive's ``column=value`` layout), not in the file.
 
-A *segment* is a hidden file with the rows of one branch, grouped by the directory they belong to.
-It consists of the sections, a JSON footer (`SegmentFooter`), and a 16-byte trailer with the
-footer's length, its checksum and a magic number. There is one file per branch, however many
-directories it has rows for, so that a prepare costs one ``fsync`` of data.
+Rows wait in a buffer file until they are written to an output file. A buffer file, also called a
+*segment*, is a hidden file with the rows of one sink transaction. It has one section per output
+directory, then a JSON footer (`BufferFileFooter`), and then a 16-byte trailer. The trailer holds
+the footer's length, its checksum and a magic number. Each transaction has only one buffer file, so
+that preparing it costs one ``fsync`` of data.
 
 Must never import Faust or Kafka; Arrow comes through ``onceflow.columns``.
 """
@@ -31,13 +32,13 @@ from onceflow.columns.external_form import json_default
 from onceflow.columns.parquet_encoding import ParquetRowEncoder, RowValues, write_parquet
 from onceflow.errors import DataAtRisk, SerializationError
 from onceflow.limits import FILES_DIRECTORY_BYTES_MAX
-from onceflow.sinks.rows import Delete, Row, reject_non_finite_floats, to_row_items
+from onceflow.sinks.rows import Delete, Row, reject_non_finite_floats, to_rows_or_deletions
 
 _MAGIC: Final = b"ofseg001"
 _TAIL: Final = struct.Struct("<II8s")
 
 
-class SegmentSection(msgspec.Struct, frozen=True, array_like=True):
+class BufferFileSection(msgspec.Struct, frozen=True, array_like=True):
     """Describes the part of a buffer file that holds the rows for one output directory."""
 
     directory: str
@@ -47,8 +48,8 @@ class SegmentSection(msgspec.Struct, frozen=True, array_like=True):
     checksum: int
 
 
-class SegmentFooter(msgspec.Struct, frozen=True):
-    """The table of contents of a segment, the file that buffers one transaction's rows.
+class BufferFileFooter(msgspec.Struct, frozen=True):
+    """The table of contents of a buffer file, which holds the rows of one transaction.
 
     Attributes:
         kind: the row format: ``json``, or ``parquet`` and a checksum of the schema. Only
@@ -57,28 +58,28 @@ class SegmentFooter(msgspec.Struct, frozen=True):
     """
 
     kind: str
-    sections: tuple[SegmentSection, ...]
+    sections: tuple[BufferFileSection, ...]
 
 
-class SectionLocation(NamedTuple):
+class BufferFileSectionLocation(NamedTuple):
     """The position of one output directory's rows within a file of buffered rows.
 
     It is a tuple because many of them are created whenever output files are written.
     """
 
-    section: SegmentSection
+    section: BufferFileSection
     start_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
-class PackedRows:
+class SerializedDirectoryRows:
     """The serialized rows for one output directory, ready to be written to a buffer file."""
 
     rows: int
     packed: bytes
 
 
-def encode_segment(kind: str, parts: Mapping[str, PackedRows]) -> Sequence[bytes]:
+def encode_buffer_file(kind: str, parts: Mapping[str, SerializedDirectoryRows]) -> Sequence[bytes]:
     """Encode the rows of one sink transaction as the contents of a buffer file (segment).
 
     The result is a list of byte chunks. The list is empty if there are no rows.
@@ -86,10 +87,10 @@ def encode_segment(kind: str, parts: Mapping[str, PackedRows]) -> Sequence[bytes
     if not parts:
         return []
     footer = msgspec.json.encode(
-        SegmentFooter(
+        BufferFileFooter(
             kind,
             tuple(
-                SegmentSection(directory, part.rows, len(part.packed), zlib.crc32(part.packed))
+                BufferFileSection(directory, part.rows, len(part.packed), zlib.crc32(part.packed))
                 for directory, part in parts.items()
             ),
         )
@@ -98,49 +99,49 @@ def encode_segment(kind: str, parts: Mapping[str, PackedRows]) -> Sequence[bytes
     return [*(part.packed for part in parts.values()), footer, tail]
 
 
-def read_footer(path: Path) -> SegmentFooter:
+def read_footer(path: Path) -> BufferFileFooter:
     with path.open("rb") as file:
         size_bytes = file.seek(0, 2)
         file.seek(max(0, size_bytes - _TAIL.size))
         tail = file.read()
         if len(tail) != _TAIL.size:
-            raise _corrupt_segment_error(path, "the file is too short")
+            raise _build_corrupt_buffer_file_error(path, "the file is too short")
         length, checksum, magic = _TAIL.unpack(tail)
         if magic != _MAGIC or length > size_bytes - _TAIL.size:
-            raise _corrupt_segment_error(path, "it does not end with a valid footer")
+            raise _build_corrupt_buffer_file_error(path, "it does not end with a valid footer")
         file.seek(size_bytes - _TAIL.size - length)
         encoded = file.read(length)
     if zlib.crc32(encoded) != checksum:
-        raise _corrupt_segment_error(path, "the footer checksum does not match")
-    footer = msgspec.json.decode(encoded, type=SegmentFooter)
+        raise _build_corrupt_buffer_file_error(path, "the footer checksum does not match")
+    footer = msgspec.json.decode(encoded, type=BufferFileFooter)
     whole_bytes = sum(section.size_bytes for section in footer.sections)
     if whole_bytes + length + _TAIL.size != size_bytes:
-        raise _corrupt_segment_error(path, "its length does not match its footer")
+        raise _build_corrupt_buffer_file_error(path, "its length does not match its footer")
     return footer
 
 
-def locate_segment_sections(footer: SegmentFooter) -> Iterator[SectionLocation]:
-    """Yield the sections of a segment with their byte offsets."""
+def locate_buffer_file_sections(footer: BufferFileFooter) -> Iterator[BufferFileSectionLocation]:
+    """Yield each section of a buffer file, together with its byte offset in the file."""
     start_bytes = 0
     for section in footer.sections:
-        yield SectionLocation(section, start_bytes)
+        yield BufferFileSectionLocation(section, start_bytes)
         start_bytes += section.size_bytes
 
 
-def read_section(path: Path, location: SectionLocation) -> bytes:
-    """Read the packed rows of one directory."""
+def read_section(path: Path, location: BufferFileSectionLocation) -> bytes:
+    """Read the serialized rows of one output directory from a buffer file."""
     section = location.section
     with path.open("rb") as file:
         file.seek(location.start_bytes)
         packed = file.read(section.size_bytes)
     if zlib.crc32(packed) != section.checksum:
-        raise _corrupt_segment_error(
+        raise _build_corrupt_buffer_file_error(
             path, f"the checksum of the rows for {section.directory!r} does not match"
         )
     return packed
 
 
-def _corrupt_segment_error(path: Path, what: str) -> DataAtRisk:
+def _build_corrupt_buffer_file_error(path: Path, what: str) -> DataAtRisk:
     return DataAtRisk(
         f"the file {path} holds committed rows and is damaged: {what}. It was synced to disk "
         "before it was renamed, so the disk or the file system corrupted it later. Its rows are "
@@ -154,7 +155,7 @@ NULL_DIRECTORY: Final = "__HIVE_DEFAULT_PARTITION__"
 
 
 class OutputDirectoryRows:
-    """The encoded, not yet packed rows of one output directory."""
+    """Collects the encoded rows for one output directory until they are serialized."""
 
     __slots__ = ("pieces", "rows", "size_bytes")
 
@@ -189,7 +190,7 @@ class RowFormat(ABC):
         """Encode the rows of one yielded value, grouped by output directory."""
 
     @abstractmethod
-    def pack(self, part: OutputDirectoryRows) -> PackedRows:
+    def pack(self, part: OutputDirectoryRows) -> SerializedDirectoryRows:
         """Serialize the rows for one output directory, so that they can be buffered on disk."""
 
     def choose_output_directory(self, row: Row) -> str:
@@ -225,8 +226,8 @@ class JsonFormat(RowFormat):
             part.add(1, len(line), [line])
         return parts
 
-    def pack(self, part: OutputDirectoryRows) -> PackedRows:
-        return PackedRows(part.rows, b"".join(part.pieces))
+    def pack(self, part: OutputDirectoryRows) -> SerializedDirectoryRows:
+        return SerializedDirectoryRows(part.rows, b"".join(part.pieces))
 
 
 class ParquetFormat(RowFormat):
@@ -256,9 +257,9 @@ class ParquetFormat(RowFormat):
             part.add(1, _estimate_row_bytes(values), [values])
         return parts
 
-    def pack(self, part: OutputDirectoryRows) -> PackedRows:
-        """Pack the rows as an Arrow stream."""
-        return PackedRows(part.rows, self._encoder.pack(part.pieces))
+    def pack(self, part: OutputDirectoryRows) -> SerializedDirectoryRows:
+        """Serialize the rows as an Arrow stream."""
+        return SerializedDirectoryRows(part.rows, self._encoder.pack(part.pieces))
 
 
 def _estimate_row_bytes(values: RowValues) -> int:
@@ -267,8 +268,11 @@ def _estimate_row_bytes(values: RowValues) -> int:
 
 
 def extract_rows(value: object) -> Sequence[Row]:
-    """Return the rows in a yielded mapping, record or list; reject `Delete`."""
-    items = to_row_items(value)
+    """Return the rows in a yielded mapping, record or list.
+
+    A `Delete` is rejected, because files do not support deletions.
+    """
+    items = to_rows_or_deletions(value)
     rows = [item for item in items if not isinstance(item, Delete)]
     if len(rows) < len(items):
         raise SerializationError("the file sink is append-only and does not support Delete")
@@ -311,12 +315,12 @@ def format_partition_directory(column: str, value: object) -> str:
 
 
 def get_file_suffix(kind: str) -> str:
-    """Return the suffix of files with rows of this kind."""
+    """Return the file name suffix for a row format: ``.jsonl`` or ``.parquet``."""
     return ".jsonl" if kind == JsonFormat.kind else ".parquet"
 
 
 def get_file_writer(kind: str) -> Callable[[Iterable[bytes], BinaryIO], None]:
-    """Return the function that writes packed rows of this kind into one file."""
+    """Return the function that writes serialized rows to an output file in this format."""
     if kind == JsonFormat.kind:
         return lambda sections, file: file.writelines(sections)
     return write_parquet

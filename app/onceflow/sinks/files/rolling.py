@@ -1,4 +1,6 @@
-"""Rolls committed segments into the output files that readers see.
+"""Writes committed rows from buffer files to the output files that readers see.
+
+One such operation is called a *roll*. A buffer file is also called a *segment*.
 
 ::
 
@@ -41,17 +43,17 @@ from onceflow.sinks.files.branches import (
     PreparedTransactionFiles,
     create_directory_durably,
     open_directory,
-    parse_segment_name,
+    parse_buffer_file_name,
     remove_file,
     replace_durably,
     sync_directory,
 )
 from onceflow.sinks.files.formats import (
-    SectionLocation,
-    SegmentFooter,
+    BufferFileFooter,
+    BufferFileSectionLocation,
     get_file_suffix,
     get_file_writer,
-    locate_segment_sections,
+    locate_buffer_file_sections,
     read_footer,
     read_section,
 )
@@ -59,7 +61,7 @@ from onceflow.sinks.files.formats import (
 _MANIFEST: Final = "manifest"
 
 
-class _RolledFile(msgspec.Struct, frozen=True, array_like=True):
+class _NewOutputFile(msgspec.Struct, frozen=True, array_like=True):
     """Describes one newly written output file.
 
     It has the file's temporary name, its target directory and its final name.
@@ -70,16 +72,19 @@ class _RolledFile(msgspec.Struct, frozen=True, array_like=True):
     name: str
 
 
-class _RollManifest(msgspec.Struct, frozen=True):
-    """Lists the buffer files that one roll has read, and the output files that it wrote."""
+class _OutputFileManifest(msgspec.Struct, frozen=True):
+    """Lists a set of new output files, and the buffer files that they were written from."""
 
     segments: list[str]
-    files: list[_RolledFile]
+    files: list[_NewOutputFile]
 
 
 @dataclass(frozen=True, slots=True)
-class RollLimits:
-    """The limits at which buffered rows are written to files; the first one reached applies."""
+class FileRolloverLimits:
+    """The limits that trigger writing buffered rows to output files.
+
+    The rows are written as soon as any one limit is reached.
+    """
 
     rows: int
     """The maximum number of buffered rows per output directory."""
@@ -99,7 +104,7 @@ class FileRoller:
         self,
         directory: Path,
         root: Path,
-        limits: RollLimits,
+        limits: FileRolloverLimits,
         token: str,
         branches: PreparedTransactionFiles,
         name: str,
@@ -117,13 +122,13 @@ class FileRoller:
         self._since_s: dict[str, float] = {}
         self._touched_ns: dict[str, int] = {}
         self._last_touch_s = 0.0
-        self._footers: dict[str, SegmentFooter] = {}
+        self._footers: dict[str, BufferFileFooter] = {}
         self._lock = env.lock()
 
     def create_directory(self) -> None:
         create_directory_durably(self._rolling)
 
-    def adopt_incarnation(self, incarnation: Incarnation) -> None:
+    def adopt_rows_of_worker_instance(self, incarnation: Incarnation) -> None:
         """Make this worker responsible for writing a worker instance's rows to output files.
 
         The rows of fenced instances are adopted automatically.
@@ -131,37 +136,39 @@ class FileRoller:
         # Without the lock: a roll may take seconds, and a prepare must not wait for it.
         self._own_incarnations |= {incarnation}
 
-    def roll_due_segments(self, now_s: float) -> None:
+    def write_due_rows_to_files(self, now_s: float) -> None:
         """Write the buffered rows that have reached a limit to output files.
 
         Rows and unfinished output files that other workers have abandoned are taken over too.
         """
         with self._lock:
-            self._resume_interrupted_rolls()
+            self._resume_interrupted_output_files()
             rolls = {entry.name for entry in self._rolling.iterdir()}
-            segments = _list_segments(self._waiting)
-            self._update_roll_and_segment_ages(rolls, segments, now_s)
+            segments = _list_buffer_files(self._waiting)
+            self._update_buffer_and_work_dir_ages(rolls, segments, now_s)
             late_s = now_s - FILES_ADOPT_S
             for name in sorted(rolls):
                 if self._since_s[name] <= late_s:
                     self._take_over_roll(name)
-            own = self._select_own_segments(segments)
+            own = self._select_own_buffer_files(segments)
             aged = {
                 name
                 for name in segments - own
                 if self._since_s[name] <= late_s - self._limits.interval_s
             }
             if self._is_due(own, now_s):
-                self._roll_segments(own)
-            self._roll_segments(aged)
+                self._write_buffer_files_to_output(own)
+            self._write_buffer_files_to_output(aged)
 
-    def roll_own_segments(self) -> None:
+    def write_own_rows_to_files(self) -> None:
         """Write all of this worker's buffered rows to output files, regardless of the limits."""
         with self._lock:
-            self._resume_interrupted_rolls()
-            self._roll_segments(self._select_own_segments(_list_segments(self._waiting)))
+            self._resume_interrupted_output_files()
+            self._write_buffer_files_to_output(
+                self._select_own_buffer_files(_list_buffer_files(self._waiting))
+            )
 
-    def roll_on_shutdown(self, now_s: float) -> None:
+    def write_rows_on_shutdown(self, now_s: float) -> None:
         """Write this worker's buffered rows to output files before the worker exits.
 
         Overdue rows of other workers are written too, because this may be the last worker. A worker
@@ -169,56 +176,56 @@ class FileRoller:
         rows.
         """
         with self._lock:
-            self._resume_interrupted_rolls()
-            segments = _list_segments(self._waiting)
-            self._update_roll_and_segment_ages(set(), segments, now_s)
+            self._resume_interrupted_output_files()
+            segments = _list_buffer_files(self._waiting)
+            self._update_buffer_and_work_dir_ages(set(), segments, now_s)
             due_s = now_s - self._limits.interval_s
-            self._roll_segments(
-                self._select_own_segments(segments)
+            self._write_buffer_files_to_output(
+                self._select_own_buffer_files(segments)
                 | {n for n in segments if self._since_s[n] <= due_s}
             )
 
-    def roll_all_segments(self) -> bool:
+    def write_all_rows_to_files(self) -> bool:
         """Write the buffered rows of all workers to output files.
 
         All other workers must have exited. Return True if no buffered rows are left.
         """
         with self._lock:
-            self._resume_interrupted_rolls()
+            self._resume_interrupted_output_files()
             for name in sorted(entry.name for entry in self._rolling.iterdir()):
                 self._take_over_roll(name)
-            self._roll_segments(_list_segments(self._waiting))
-            return not (_list_segments(self._waiting) or any(self._rolling.iterdir()))
+            self._write_buffer_files_to_output(_list_buffer_files(self._waiting))
+            return not (_list_buffer_files(self._waiting) or any(self._rolling.iterdir()))
 
-    def _resume_interrupted_rolls(self) -> None:
-        """Finish the rolls of this worker that an error interrupted."""
+    def _resume_interrupted_output_files(self) -> None:
+        """Finish writing the output files that this worker began before an error occurred."""
         for name in sorted(self._unfinished_rolls):
-            self._finish_roll(self._rolling / name)
+            self._finish_output_files(self._rolling / name)
 
-    def _select_own_segments(self, segments: set[str]) -> set[str]:
+    def _select_own_buffer_files(self, segments: set[str]) -> set[str]:
         """Return the buffer files that this worker must write to output files.
 
         These are the files of its own worker instances, and those of fenced instances.
         """
         ended = {
-            _parse_segment_name_or_raise(name).incarnation for name in segments
+            _parse_buffer_file_name_or_raise(name).incarnation for name in segments
         } - self._own_incarnations
         self._own_incarnations |= {each for each in ended if self._branches.is_fenced(each)}
         return {
             name
             for name in segments
-            if _parse_segment_name_or_raise(name).incarnation in self._own_incarnations
+            if _parse_buffer_file_name_or_raise(name).incarnation in self._own_incarnations
         }
 
-    def _update_roll_and_segment_ages(
+    def _update_buffer_and_work_dir_ages(
         self, rolls: set[str], segments: set[str], now_s: float
     ) -> None:
-        """Update the ages of the buffer files and of the rolls in progress.
+        """Update the ages of the buffer files and of the work directories.
 
-        A buffer file's age counts from when it was written. A roll's age counts from when its
-        directory was last seen to change.
+        A work directory holds output files that are being written. Its age counts from when it was
+        last seen to change. A buffer file's age counts from when the file was written.
         """
-        touched_ns = self._read_roll_mtimes(rolls)
+        touched_ns = self._read_work_directory_mtimes(rolls)
         rolls.intersection_update(touched_ns)
         since_s = {
             name: self._since_s[name] if self._touched_ns.get(name) == at_ns else now_s
@@ -237,10 +244,11 @@ class FileRoller:
         self._since_s = since_s
         self._footers = {name: foot for name, foot in self._footers.items() if name in segments}
 
-    def _read_roll_mtimes(self, rolls: set[str]) -> dict[str, int]:
-        """Return the modification time of the directory of each roll in progress.
+    def _read_work_directory_mtimes(self, rolls: set[str]) -> dict[str, int]:
+        """Return the modification time of each work directory.
 
-        Each time is compared only with earlier times of the same directory.
+        A work directory holds output files that are being written. Each time is compared only with
+        earlier times of the same directory.
         """
         touched_ns: dict[str, int] = {}
         for name in rolls:
@@ -271,22 +279,22 @@ class FileRoller:
             size >= self._limits.size_bytes for size in size_bytes.values()
         )
 
-    def _allocate_roll_path(self) -> Path:
+    def _allocate_work_directory_path(self) -> Path:
         self._roll_count += 1
         roll_dir = self._rolling / f"{self._token}.{self._roll_count}"
         self._unfinished_rolls.add(roll_dir.name)
         return roll_dir
 
-    def _roll_segments(self, names: Iterable[str]) -> None:
+    def _write_buffer_files_to_output(self, names: Iterable[str]) -> None:
         """Write the rows of these buffer files to output files.
 
         Each buffer file is first moved to this worker's directory. A file that another worker has
         already moved is skipped.
         """
-        ordered = sorted(names, key=_parse_segment_name_or_raise)
+        ordered = sorted(names, key=_parse_buffer_file_name_or_raise)
         if not ordered:
             return
-        roll_dir = self._allocate_roll_path()
+        roll_dir = self._allocate_work_directory_path()
         roll_dir.mkdir()
         sync_directory(self._rolling)
         for name in ordered:
@@ -294,60 +302,63 @@ class FileRoller:
                 (self._waiting / name).rename(roll_dir / name)
             except FileNotFoundError:
                 continue  # another roller has it
-        self._finish_roll(roll_dir)
+        self._finish_output_files(roll_dir)
 
     def _take_over_roll(self, name: str) -> None:
-        roll_dir = self._allocate_roll_path()
+        roll_dir = self._allocate_work_directory_path()
         try:
             (self._rolling / name).rename(roll_dir)
         except FileNotFoundError:
             self._unfinished_rolls.discard(roll_dir.name)
             return  # finished, or taken by another one
         sync_directory(self._rolling)
-        self._finish_roll(roll_dir)
+        self._finish_output_files(roll_dir)
 
-    def _finish_roll(self, roll_dir: Path) -> None:
+    def _finish_output_files(self, roll_dir: Path) -> None:
         """Run the remaining steps of writing and publishing a set of output files.
 
         Stop without an error if another worker has taken over the work.
         """
         try:
-            self._run_roll_steps(roll_dir)
+            self._write_publish_and_clean_up(roll_dir)
         except FileNotFoundError:
             if roll_dir.exists():
                 raise
         self._unfinished_rolls.discard(roll_dir.name)
 
-    def _run_roll_steps(self, roll_dir: Path) -> None:
+    def _write_publish_and_clean_up(self, roll_dir: Path) -> None:
         manifest = roll_dir / _MANIFEST
-        names = sorted(_list_segments(roll_dir), key=_parse_segment_name_or_raise)
+        names = sorted(_list_buffer_files(roll_dir), key=_parse_buffer_file_name_or_raise)
         # No segment that is published from here may be found in ``waiting`` after a power failure.
         sync_directory(roll_dir)
         sync_directory(self._waiting)
         if not manifest.exists():
             self._write_files_and_manifest(roll_dir, names)
-        roll = msgspec.json.decode(manifest.read_bytes(), type=_RollManifest)
+        roll = msgspec.json.decode(manifest.read_bytes(), type=_OutputFileManifest)
         for rolled in roll.files:
             self._publish_file(roll_dir, rolled)
         for name in roll.segments:
             remove_file(roll_dir / name)
         sync_directory(roll_dir)
-        for name in _list_segments(roll_dir):
+        for name in _list_buffer_files(roll_dir):
             (roll_dir / name).rename(self._waiting / name)
             sync_directory(self._waiting)
             sync_directory(roll_dir)
         # Remove the manifest after the segments: without it they would be rolled again. A
         # segment that arrives from here on keeps the directory, and is rolled by the next
-        # `roll_due_segments`.
+        # `write_due_rows_to_files`.
         for leftover in list(roll_dir.iterdir()):
-            if leftover != manifest and parse_segment_name(leftover.name) is None:
+            if leftover != manifest and parse_buffer_file_name(leftover.name) is None:
                 remove_file(leftover)
         manifest.unlink()
         roll_dir.rmdir()
         sync_directory(self._rolling)
 
     def _write_files_and_manifest(self, roll_dir: Path, names: list[str]) -> None:
-        """Write the files of a roll and its manifest, unless the manifest exists."""
+        """Write the output files, and then the manifest that lists them.
+
+        Nothing is written if the manifest already exists.
+        """
         # The roll's last worker may have been about to rename its temporary manifest. With that
         # file removed it cannot, and without a manifest its output files are not needed.
         for leftover in roll_dir.glob(f".{_MANIFEST}.*"):
@@ -357,41 +368,44 @@ class FileRoller:
         # Workers that die during a roll leave such files, which would fill the disk with time.
         for leftover in roll_dir.glob("*.out"):
             remove_file(leftover)
-        manifest = _RollManifest(names, self._write_output_files(roll_dir, names))
+        manifest = _OutputFileManifest(names, self._write_output_files(roll_dir, names))
         replace_durably(roll_dir / _MANIFEST, msgspec.json.encode(manifest))
 
-    def _write_output_files(self, roll_dir: Path, names: list[str]) -> list[_RolledFile]:
-        """Write the files of a roll; on return they are complete and on disk."""
+    def _write_output_files(self, roll_dir: Path, names: list[str]) -> list[_NewOutputFile]:
+        """Write the rows of these buffer files to output files in the work directory.
+
+        On return, the output files are complete and synced to disk.
+        """
         # Each footer is read once: with many directories, footers are most of the data.
-        files: dict[tuple[str, str], list[tuple[str, SectionLocation]]] = {}
+        files: dict[tuple[str, str], list[tuple[str, BufferFileSectionLocation]]] = {}
         for name in names:
-            self._renew_roll_ownership(roll_dir)
+            self._renew_work_directory_lease(roll_dir)
             footer = read_footer(roll_dir / name)
-            for location in locate_segment_sections(footer):
+            for location in locate_buffer_file_sections(footer):
                 files.setdefault((location.section.directory, footer.kind), []).append(
                     (name, location)
                 )
-        rolled: list[_RolledFile] = []
+        rolled: list[_NewOutputFile] = []
         for number, ((directory, kind), members) in enumerate(files.items()):
             output = f"{number}.{roll_dir.name}.out"
-            first = _parse_segment_name_or_raise(members[0][0])
+            first = _parse_buffer_file_name_or_raise(members[0][0])
             with (roll_dir / output).open("wb") as file:
-                get_file_writer(kind)(self._read_sections(roll_dir, members), file)
+                get_file_writer(kind)(self._read_buffer_file_sections(roll_dir, members), file)
                 file.flush()
                 os.fsync(file.fileno())
             rows_from = f"{first.incarnation}-{first.commit_epoch:012d}"
             public = f"{self._name}-{rows_from}-{number}{get_file_suffix(kind)}"
-            rolled.append(_RolledFile(output, directory, public))
+            rolled.append(_NewOutputFile(output, directory, public))
         return rolled
 
-    def _read_sections(
-        self, roll_dir: Path, members: Iterable[tuple[str, SectionLocation]]
+    def _read_buffer_file_sections(
+        self, roll_dir: Path, members: Iterable[tuple[str, BufferFileSectionLocation]]
     ) -> Iterator[bytes]:
         for name, location in members:
-            self._renew_roll_ownership(roll_dir)
+            self._renew_work_directory_lease(roll_dir)
             yield read_section(roll_dir / name, location)
 
-    def _renew_roll_ownership(self, roll_dir: Path) -> None:
+    def _renew_work_directory_lease(self, roll_dir: Path) -> None:
         """Show other workers that this worker is still writing a set of output files.
 
         The modification time of the work directory is updated periodically. This raises if another
@@ -402,7 +416,7 @@ class FileRoller:
             os.utime(roll_dir)
             self._last_touch_s = at_s
 
-    def _publish_file(self, roll_dir: Path, rolled: _RolledFile) -> None:
+    def _publish_file(self, roll_dir: Path, rolled: _NewOutputFile) -> None:
         target = self._directory / rolled.directory
         output = roll_dir / rolled.output
         if not output.exists():
@@ -412,13 +426,13 @@ class FileRoller:
         sync_directory(target)
 
 
-def _list_segments(directory: Path) -> set[str]:
+def _list_buffer_files(directory: Path) -> set[str]:
     names = {entry.name for entry in directory.iterdir()}
-    return {name for name in names if parse_segment_name(name) is not None}
+    return {name for name in names if parse_buffer_file_name(name) is not None}
 
 
-def _parse_segment_name_or_raise(name: str) -> BranchId:
-    branch = parse_segment_name(name)
+def _parse_buffer_file_name_or_raise(name: str) -> BranchId:
+    branch = parse_buffer_file_name(name)
     if branch is None:
         raise DataAtRisk(f"{name!r} is not a valid name for a buffer file of the file sink")
     return branch

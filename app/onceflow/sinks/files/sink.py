@@ -1,10 +1,13 @@
-"""Rows in files: JSON lines or Parquet, exactly once, also through crashes and takeovers.
+"""The file sink: writes rows to JSON Lines or Parquet files exactly once.
 
-This module has the sink's settings, and maps the participant protocol to operations on branches
-(``branches``) and rolls (``rolling``). A committed row is durable immediately and becomes visible
-when its file is rolled; a file, once visible, is complete and never changes. Hidden files are
-stored under ``.onceflow`` in the same directory, because only moves within one file system are
-atomic.
+The guarantee also holds across crashes and failovers. A committed row is durable immediately. It
+becomes visible later, when its output file is written. A visible file is complete and never
+changes.
+
+This module has the sink's settings, and implements the two-phase commit protocol (`Participant`).
+The module ``branches`` stores the prepared transactions, and the module ``rolling`` writes the
+output files. Hidden files are stored under ``.onceflow`` in the output directory, because only
+moves within one file system are atomic.
 """
 
 from __future__ import annotations
@@ -23,9 +26,9 @@ from onceflow.ids import BranchId, Incarnation
 from onceflow.limits import FILES_ROLL_CHECK_S
 from onceflow.name_suffix import add_name_suffix
 from onceflow.sinks.files.branches import (
-    Location,
+    DirectoryVisibility,
     PreparedTransactionFiles,
-    SinkDirectory,
+    SinkDirectoryInfo,
     read_host_identity,
     verify_sink_directory,
 )
@@ -34,12 +37,12 @@ from onceflow.sinks.files.formats import (
     OutputDirectoryRows,
     ParquetFormat,
     RowFormat,
-    encode_segment,
+    encode_buffer_file,
 )
-from onceflow.sinks.files.rolling import FileRoller, RollLimits
+from onceflow.sinks.files.rolling import FileRoller, FileRolloverLimits
 from onceflow.sinks.gid import Scope, derive_sink_name, validate_sink_name
 from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Participant
-from onceflow.sinks.rows import sink_not_open_error
+from onceflow.sinks.rows import build_sink_not_open_error
 
 _FORMATS: Final = ("json", "parquet")
 
@@ -91,7 +94,7 @@ class Files(Participant):
         roll_rows: int = 1_000_000,
         roll_bytes: int = 128 * 1024 * 1024,
         roll_interval_s: float = 60.0,
-        location: str = Location.SHARED,
+        location: str = DirectoryVisibility.SHARED,
         name: str | None = None,
     ) -> None:
         self._directory = Path(add_name_suffix(str(Path(directory).absolute())))
@@ -102,10 +105,10 @@ class Files(Participant):
                 f"negative; got roll_rows={roll_rows}, roll_bytes={roll_bytes}, "
                 f"roll_interval_s={roll_interval_s}"
             )
-        if location not in set(Location):
+        if location not in set(DirectoryVisibility):
             raise ConfigError(f'location must be "shared" or "local"; got {location!r}')
-        self._limits = RollLimits(roll_rows, roll_bytes, roll_interval_s)
-        self._location = Location(location)
+        self._limits = FileRolloverLimits(roll_rows, roll_bytes, roll_interval_s)
+        self._location = DirectoryVisibility(location)
         default = derive_sink_name("files", self._directory.name, format)
         self.name = default if name is None else validate_sink_name(name)
         self.label = self._directory.name
@@ -117,8 +120,11 @@ class Files(Participant):
         self._opened: _OpenFileSink | None = None
 
     @property
-    def place(self) -> SinkDirectory:
-        """The description that ``open`` found in the directory; equal for the same directory."""
+    def place(self) -> SinkDirectoryInfo:
+        """The identity, visibility and host that are stored in the sink's directory.
+
+        ``open`` reads this information. Two sinks that use the same directory have equal values.
+        """
         return self._require_open().description
 
     def encode(self, value: object) -> EncodedRows:
@@ -167,8 +173,8 @@ class Files(Participant):
             rows: The results of `encode`.
         """
         opened = self._require_open()
-        opened.raise_if_last_roll_failed()
-        opened.roller.adopt_incarnation(branch.incarnation)
+        opened.raise_if_last_file_write_failed()
+        opened.roller.adopt_rows_of_worker_instance(branch.incarnation)
         merged: dict[str, OutputDirectoryRows] = {}
         for encoded in rows:
             for directory, part in encoded.payload.items():
@@ -176,7 +182,7 @@ class Files(Participant):
                 whole.add(part.rows, part.size_bytes, part.pieces)
         packed = {directory: self._format.pack(part) for directory, part in merged.items()}
         with self._translate_os_errors("prepared"):
-            opened.branches.prepare(branch, encode_segment(self._format.kind, packed))
+            opened.branches.prepare(branch, encode_buffer_file(self._format.kind, packed))
 
     def commit(self, branch: BranchId) -> FinishOutcome:
         """Commit prepared rows. With `roll_interval_s=0`, their files are visible on return.
@@ -188,8 +194,8 @@ class Files(Participant):
         with self._translate_os_errors("committed"):
             outcome = opened.branches.commit_branch(branch)
             if self._limits.interval_s == 0:
-                opened.roller.adopt_incarnation(branch.incarnation)
-                opened.roller.roll_own_segments()
+                opened.roller.adopt_rows_of_worker_instance(branch.incarnation)
+                opened.roller.write_own_rows_to_files()
         return outcome
 
     def roll_back(self, branch: BranchId) -> None:
@@ -198,7 +204,7 @@ class Files(Participant):
 
     def branches(self) -> list[BranchId]:
         with self._translate_os_errors("listed"):
-            return self._require_open().branches.list_branches()
+            return self._require_open().branches.list_prepared_transactions()
 
     def marker_row(self, incarnation: Incarnation) -> MarkerRow | None:
         """Return the marker row of a worker instance, or None if it has none.
@@ -223,7 +229,10 @@ class Files(Participant):
         opened = self._require_open()
         opened.stop()
         with self._translate_os_errors("cleaned up"):
-            if opened.branches.list_branches() or not opened.roller.roll_all_segments():
+            if (
+                opened.branches.list_prepared_transactions()
+                or not opened.roller.write_all_rows_to_files()
+            ):
                 raise OSError(EBUSY, "another process is using it")
             rmtree(root := opened.branches.waiting.parent)
         self._opened = None
@@ -238,12 +247,15 @@ class Files(Participant):
 
     def _require_open(self) -> _OpenFileSink:
         if self._opened is None:
-            raise sink_not_open_error(f"file sink {self.name}")
+            raise build_sink_not_open_error(f"file sink {self.name}")
         return self._opened
 
     @contextmanager
     def _translate_os_errors(self, action: str) -> Generator[None]:
-        """Raise `ParticipantUnavailable` for an OSError; ``action`` goes into the message."""
+        """Convert an OSError in the ``with`` block to `ParticipantUnavailable`.
+
+        ``action`` names the failed operation in the error message, for example ``"fenced"``.
+        """
         try:
             yield
         except OSError as error:
@@ -258,7 +270,7 @@ class _OpenFileSink:
     """The state of an open file sink, including its background roller thread."""
 
     def __init__(
-        self, description: SinkDirectory, branches: PreparedTransactionFiles, roller: FileRoller
+        self, description: SinkDirectoryInfo, branches: PreparedTransactionFiles, roller: FileRoller
     ) -> None:
         self.description = description
         self.branches = branches
@@ -268,27 +280,31 @@ class _OpenFileSink:
         self._roll_error: Exception | None = None
 
     def start(self) -> None:
-        """Start the thread that periodically rolls files, unless it is running."""
+        """Start the thread that periodically writes buffered rows to output files.
+
+        Do nothing if the thread is already running.
+        """
         if self._thread is None:
             self._stopping.clear()
-            self._thread = env.start_thread(self._roll_periodically, "onceflow-files")
+            self._thread = env.start_thread(self._write_output_files_periodically, "onceflow-files")
 
-    def _roll_periodically(self) -> None:
+    def _write_output_files_periodically(self) -> None:
         while not self._stopping.wait(FILES_ROLL_CHECK_S):
             try:
-                self.roller.roll_due_segments(env.time())
+                self.roller.write_due_rows_to_files(env.time())
             except Exception as error:  # noqa: BLE001 - the next prepare raises it
                 self._roll_error = error
             else:
                 self._roll_error = None
 
-    def raise_if_last_roll_failed(self) -> None:
+    def raise_if_last_file_write_failed(self) -> None:
         """Raise an error if the last attempt to write output files failed.
 
         This stops the sink from accepting rows until it can write files again.
 
         Raises:
-            DataAtRisk: a segment is damaged. Any other error is a bug; both stop the worker.
+            DataAtRisk: a buffer file is damaged. This error stops the worker, and so does an error
+                that is caused by a bug.
         """
         roll_error = self._roll_error
         if isinstance(roll_error, OSError):
@@ -310,7 +326,7 @@ class _OpenFileSink:
         self._thread.join()
         self._thread = None
         try:
-            self.roller.roll_on_shutdown(env.time())
+            self.roller.write_rows_on_shutdown(env.time())
         except (OSError, DataAtRisk):
             return  # the rows are committed and wait; the next worker finds them
 

@@ -1,4 +1,7 @@
-"""Encodes the rows of a MySQL sink: as literals when they are yielded, as statements when written.
+"""Encodes the rows of a MySQL sink.
+
+A row is converted to SQL literals when an agent yields it. The statements are built later, when the
+rows are written.
 
 This module defines which Python types a column accepts. Even in strict mode MySQL silently rounds
 values that do not fit a column exactly (1.5 into an integer, 0.125 into two decimals, microseconds
@@ -40,8 +43,8 @@ from onceflow.sinks.rows import (
     Row,
     RowValidator,
     needs_json_storage,
-    to_checked_json,
-    to_row_items,
+    to_json_text_rejecting_nan,
+    to_rows_or_deletions,
 )
 
 _TEXT_ESCAPES: Final = str.maketrans({"\0": "\\0", "'": "\\'", "\\": "\\\\", "\x1a": "\\Z"})
@@ -50,7 +53,7 @@ _TEXT_ESCAPES: Final = str.maketrans({"\0": "\\0", "'": "\\'", "\\": "\\\\", "\x
 _FLOAT32: Final = struct.Struct("<f")
 
 _ENUM_INDEX: Final = re.compile(r"\s*[+-]?\d+\s*")
-"""Strings that the server interprets as the index of an ENUM or SET member."""
+"""Matches strings that MySQL would interpret as the index of an ENUM or SET member."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,11 +75,17 @@ class MySQLColumn:
 
 
 LiteralFormatter: TypeAlias = Callable[[MySQLColumn, Any], str | None]
-"""Formats a value as an SQL literal; returns None if the column cannot hold it exactly."""
+"""A function that formats a value as an SQL literal for a column.
+
+It returns None if the column cannot hold the value exactly.
+"""
 
 
 def format_literal(column: MySQLColumn, value: object) -> str:
-    """Return a value as an SQL literal; raise if the column does not accept it exactly."""
+    """Format a value as an SQL literal for a column.
+
+    Raise `SerializationError` if the column cannot hold the value exactly.
+    """
     if value is None:
         return "NULL"
     value = to_builtin_scalar(value)
@@ -165,7 +174,7 @@ def _format_json(column: MySQLColumn, value: object) -> str | None:
         return None
     try:
         text = orjson.dumps(value, json_default, orjson.OPT_PASSTHROUGH_DATACLASS)
-        return quote_string(to_checked_json(value, text))
+        return quote_string(to_json_text_rejecting_nan(value, text))
     except TypeError:
         return None
     except SerializationError as error:
@@ -180,7 +189,7 @@ def _format_datetime(column: MySQLColumn, value: object) -> str | None:
             value = value.astimezone(UTC).replace(tzinfo=None)
         except OverflowError:
             return None
-    return _quote_if_precision_fits(column, value.isoformat(" "), value.microsecond)
+    return _quote_time_if_precision_fits(column, value.isoformat(" "), value.microsecond)
 
 
 def _format_date(_: MySQLColumn, value: object) -> str | None:
@@ -196,13 +205,13 @@ def _format_time(column: MySQLColumn, value: object) -> str | None:
         text = f"{sign}{seconds // 3600:02d}:{seconds // 60 % 60:02d}:{seconds % 60:02d}"
         if microsecond:
             text += f".{microsecond:06d}"
-        return _quote_if_precision_fits(column, text, microsecond)
+        return _quote_time_if_precision_fits(column, text, microsecond)
     if isinstance(value, time) and value.tzinfo is None:
-        return _quote_if_precision_fits(column, value.isoformat(), value.microsecond)
+        return _quote_time_if_precision_fits(column, value.isoformat(), value.microsecond)
     return None
 
 
-def _quote_if_precision_fits(column: MySQLColumn, text: str, microsecond: int) -> str | None:
+def _quote_time_if_precision_fits(column: MySQLColumn, text: str, microsecond: int) -> str | None:
     return None if microsecond % 10 ** (6 - column.decimals) else f"'{text}'"
 
 
@@ -226,25 +235,34 @@ _FORMATTERS: Final[dict[str, LiteralFormatter]] = {
 
 
 def get_literal_formatter(data_type: str) -> LiteralFormatter | None:
-    """Return the formatter for an ``information_schema`` type; None if the type is unsupported."""
+    """Return the function that formats values for a column type.
+
+    The type is named as in ``information_schema``. Return None if the type is not supported.
+    """
     return _FORMATTERS.get(data_type.lower())
 
 
 @dataclass(frozen=True, slots=True)
-class StatementShape:
-    """The column list of a row. Consecutive rows with the same shape share one statement."""
+class StatementColumns:
+    """The names of the columns that a row has values for.
+
+    Consecutive rows with the same columns are written by one statement.
+    """
 
     columns: tuple[str, ...]
 
 
-DELETION = StatementShape(())
+DELETION = StatementColumns(())
 """Marks an encoded row as a deletion.
 
 The SQL text of such a row is the condition that finds the row to delete.
 """
 
-EncodedRow: TypeAlias = tuple[StatementShape, str]
-"""A row's shape and its SQL: ``(value, value)``, or ``key = value`` for a deletion."""
+EncodedRow: TypeAlias = tuple[StatementColumns, str]
+"""A row that is ready to be written: a pair of its columns and its SQL text.
+
+The text is ``(value, value)`` for an insert, and ``key = value`` for a deletion.
+"""
 
 
 def quote_identifier(name: str) -> str:
@@ -270,13 +288,13 @@ class MySQLRowEncoder:
         )
         self._columns = {column.name: column for column in columns}
         self._row_bytes_max = row_bytes_max
-        self._shapes: dict[tuple[str, ...], StatementShape] = {}
+        self._shapes: dict[tuple[str, ...], StatementColumns] = {}
 
     def encode(self, value: object) -> EncodedRows:
         """Convert a yielded value to SQL literals."""
         payload = [
             self._encode_deletion(item) if isinstance(item, Delete) else self._encode_row(item)
-            for item in to_row_items(value)
+            for item in to_rows_or_deletions(value)
         ]
         size_bytes = 0
         for _, text in payload:
@@ -301,7 +319,7 @@ class MySQLRowEncoder:
         shape = self._shapes.get(names)
         if shape is None:
             self._validator.check_column_names(names)
-            shape = self._shapes[names] = StatementShape(names)
+            shape = self._shapes[names] = StatementColumns(names)
         self._validator.check_required_values(row)
         values = [format_literal(self._columns[name], value) for name, value in row.items()]
         return shape, f"({','.join(values)})"
@@ -336,7 +354,7 @@ class MySQLRowEncoder:
                 size_bytes += len(text)
             yield write(texts)
 
-    def _build_insert(self, shape: StatementShape, texts: Sequence[str]) -> str:
+    def _build_insert(self, shape: StatementColumns, texts: Sequence[str]) -> str:
         names = ", ".join(map(quote_identifier, shape.columns))
         table = quote_table_name(self._validator.table)
         statement = f"INSERT INTO {table} ({names}) VALUES {','.join(texts)}"

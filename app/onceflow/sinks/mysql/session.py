@@ -21,7 +21,7 @@ from pymysql.constants import ER
 from onceflow import limits
 from onceflow.environment import env
 from onceflow.errors import ConfigError
-from onceflow.observe.redaction import has_unescaped_login, redact_quotations
+from onceflow.observe.redaction import has_unescaped_url_credentials, redact_quoted_text
 from onceflow.sinks.sql_session import ErrorClassifier, SqlSession
 
 MySQLError = pymysql.MySQLError
@@ -65,7 +65,10 @@ _STATE_DEPENDENT_ERRORS: Final = frozenset(
         *(1086, 1172, 1242, 1329, 1339, 1586, 1644, 1859),
     }
 )
-"""Data errors that depend on other rows, or on data that a trigger reads."""
+"""The codes of errors that depend on the database's contents, not only on the row.
+
+Examples are a duplicate key, a missing foreign key, and an error from a trigger.
+"""
 
 _USER_SQLSTATE_CLASS: Final = "45"
 """The SQLSTATE class of user-defined errors (ISO/IEC 9075-4)."""
@@ -76,7 +79,11 @@ _CERTIFICATE_FAILURE: Final = "CERTIFICATE_VERIFY_FAILED"
 _PERMANENT_CONNECT_ERRORS: Final = frozenset(
     {ER.DBACCESS_DENIED_ERROR, ER.ACCESS_DENIED_ERROR, ER.BAD_DB_ERROR, 1130, 1251, 1698, 3159}
 )
-"""Connection errors that a retry cannot fix: login, database, host, plugin, TLS required."""
+"""The codes of connection errors that a retry cannot fix.
+
+The server has rejected the login, the database, the client's host or the authentication plugin, or
+it requires TLS.
+"""
 
 _SETTINGS: Final = (
     # Strict mode rejects values that do not fit. Our literals rely on backslash escapes.
@@ -89,7 +96,7 @@ _OPTIONS: Final = ("unix_socket", "ssl_ca", "ssl_cert", "ssl_key", "ssl_verify_i
 
 
 def get_error_code(error: MySQLError) -> int:
-    """Return the error number; 0 for a driver error without one."""
+    """Return the MySQL error number, or 0 if the error has no number."""
     found: Any = error.args[0] if error.args else 0
     return found if isinstance(found, int) else 0
 
@@ -115,12 +122,16 @@ def _is_permanent_data_error(error: MySQLError) -> bool:
     return get_error_code(error) in _DATA_ERRORS - _STATE_DEPENDENT_ERRORS
 
 
-def _is_column_error(error: MySQLError) -> bool:
+def _is_unknown_column_error(error: MySQLError) -> bool:
     return get_error_code(error) == ER.BAD_FIELD_ERROR
 
 
 _ERROR_CLASSIFIER: Final = ErrorClassifier(
-    MySQLError, format_error, _is_connection_rejected, _is_permanent_data_error, _is_column_error
+    MySQLError,
+    format_error,
+    _is_connection_rejected,
+    _is_permanent_data_error,
+    _is_unknown_column_error,
 )
 
 
@@ -130,10 +141,12 @@ def parse_dsn(dsn: str) -> dict[str, Any]:
         url = urlsplit(dsn)
         port = url.port or 3306
         reason = (
-            "part of the password would be parsed as the host" if has_unescaped_login(dsn) else ""
+            "part of the password would be parsed as the host"
+            if has_unescaped_url_credentials(dsn)
+            else ""
         )
     except ValueError as error:
-        url, port, reason = urlsplit(""), 0, redact_quotations(str(error))
+        url, port, reason = urlsplit(""), 0, redact_quoted_text(str(error))
     if reason:
         raise ConfigError(
             f"cannot parse the dsn of a MySQL sink: {reason}. Percent-encode spaces and / @ : ? # "
@@ -157,11 +170,11 @@ def parse_dsn(dsn: str) -> dict[str, Any]:
         "password": unquote(url.password) if url.password else "",
         "database": database,
         **options,
-        **_parse_verify_identity(options),
+        **_parse_ssl_verify_identity(options),
     }
 
 
-def _parse_verify_identity(options: dict[str, str]) -> dict[str, bool]:
+def _parse_ssl_verify_identity(options: dict[str, str]) -> dict[str, bool]:
     """Return PyMySQL's ``ssl_verify_identity`` argument, if the dsn sets it."""
     wanted = options.get("ssl_verify_identity")
     if wanted is None:
@@ -181,10 +194,10 @@ def _parse_verify_identity(options: dict[str, str]) -> dict[str, bool]:
 
 
 class _SharedTlsConnection(pymysql.Connection):
-    """A connection that reuses a cached TLS context.
+    """A MySQL connection that reuses a cached TLS context.
 
-    Loading the system's certificates takes up to half a second of processor time, which PyMySQL
-    spends for each connection. Files that were replaced are read again.
+    Without the cache, PyMySQL loads the system's certificates for each connection. That takes up to
+    half a second of CPU time. A new context is created if a certificate or key file has changed.
     """
 
     _contexts: ClassVar[dict[tuple[object, ...], ssl.SSLContext]] = {}
@@ -262,7 +275,10 @@ class MySQLSession(SqlSession[MySQLError]):
                 return  # it was lost already
 
     def acquire_named_lock(self, lock: str) -> None:
-        """Acquire a named lock on this connection, killing any other connection that holds it."""
+        """Acquire a named lock on this connection.
+
+        If another connection holds the lock, that connection is killed.
+        """
         while not self.holds_lock(lock):
             [(taken,)] = self.execute(f"SELECT GET_LOCK('{lock}', 0)")
             if taken == 1:

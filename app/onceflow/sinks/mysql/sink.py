@@ -1,4 +1,7 @@
-"""MySQL and MariaDB as a two-phase sink: rows and marker row in one XA branch per commit epoch.
+"""The two-phase-commit sink for MySQL and MariaDB.
+
+Each epoch uses one XA transaction (branch). That transaction writes the rows, and updates the
+marker row that records the worker's last commit.
 
 These rules map the server's responses to the participant protocol:
 
@@ -39,7 +42,7 @@ from onceflow.sinks.mysql.table_checks import (
     create_sink_table,
 )
 from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Participant, Standing
-from onceflow.sinks.rows import resolve_key_columns, sink_not_open_error
+from onceflow.sinks.rows import build_sink_not_open_error, resolve_key_columns
 
 _T = TypeVar("_T")
 
@@ -50,7 +53,10 @@ Prepared transactions with another format id are never touched.
 """
 
 _PACKET_RESERVE_BYTES: Final = 65_536
-"""The part of ``max_allowed_packet`` that is reserved for the statement around a row."""
+"""The bytes of ``max_allowed_packet`` that are reserved for SQL keywords and names.
+
+A row's values may use the rest of the packet.
+"""
 
 
 class MySQL(Participant):
@@ -109,7 +115,7 @@ class MySQL(Participant):
 
     def open(self, scope: Scope) -> None:
         session = self._control_session
-        with session.connect_for_checks(self._table):
+        with session.connect_for_startup_checks(self._table):
             check_server_supports_xa(session)
             if self._create_table is not None:
                 create_sink_table(session, self._table, self._create_table, self._key)
@@ -133,7 +139,7 @@ class MySQL(Participant):
                 self._write_rows(rows)
                 if session.execute_update(self._build_marker_update(branch)) == 0:
                     self._roll_back_open_xa_transaction(xid)
-                    raise self._superseded_error(branch)
+                    raise self._build_worker_fenced_error(branch)
                 session.execute(f"XA END {xid}")
                 session.execute(f"XA PREPARE {xid}")
             except MySQLError as error:
@@ -142,29 +148,31 @@ class MySQL(Participant):
                     found = session.find_rejected_rows(
                         "START TRANSACTION", rows, self._try_write_rows
                     )
-                    raise session.rejected_error(self._table, found or {None: error}) from error
-                raise session.unavailable_error(error) from error
+                    raise session.build_rows_rejected_error(
+                        self._table, found or {None: error}
+                    ) from error
+                raise session.build_unavailable_error(error) from error
         self._attached_branch = branch
 
     def commit(self, branch: BranchId) -> FinishOutcome:
-        def attempt() -> FinishOutcome:
+        def try_commit() -> FinishOutcome:
             error = self._finish_xa_transaction("COMMIT", branch)
             if error is None:
                 return FinishOutcome.DONE
-            if branch in self._list_prepared():
+            if branch in self._list_prepared_transactions():
                 raise error
             # A locking read waits for a session that is just committing this branch.
-            marker = self._read_marker(branch.incarnation, " LOCK IN SHARE MODE")
+            marker = self._read_commit_marker_row(branch.incarnation, " LOCK IN SHARE MODE")
             if marker is not None and marker.commit_epoch == branch.commit_epoch:
                 return FinishOutcome.DONE
-            if branch in self._list_prepared():
+            if branch in self._list_prepared_transactions():
                 raise error
             return FinishOutcome.MISSING
 
-        return self._call_with_retries(attempt, branch.incarnation)
+        return self._call_with_retries(try_commit, branch.incarnation)
 
     def roll_back(self, branch: BranchId) -> None:
-        def attempt() -> None:
+        def try_roll_back() -> None:
             error = self._finish_xa_transaction("ROLLBACK", branch)
             if error is None:
                 return
@@ -174,21 +182,21 @@ class MySQL(Participant):
             is_coming = not self._write_session.holds_lock(
                 lock
             ) and self._control_session.kill_lock_holder(lock)
-            if is_coming or branch in self._list_prepared():
+            if is_coming or branch in self._list_prepared_transactions():
                 raise error
 
-        self._call_with_retries(attempt, branch.incarnation)
+        self._call_with_retries(try_roll_back, branch.incarnation)
 
     def branches(self) -> list[BranchId]:
-        return self._call_with_retries(self._list_prepared)
+        return self._call_with_retries(self._list_prepared_transactions)
 
     def marker_row(self, incarnation: Incarnation) -> MarkerRow | None:
-        return self._call_with_retries(lambda: self._read_marker(incarnation, ""))
+        return self._call_with_retries(lambda: self._read_commit_marker_row(incarnation, ""))
 
     def raise_marker(self, incarnation: Incarnation) -> None:
         scope, _, markers = self._require_open()
 
-        def attempt() -> None:
+        def try_fence_worker() -> None:
             try:
                 self._control_session.execute_update(
                     f"INSERT INTO {markers} (scope, participant, incarnation, commit_epoch,"
@@ -197,7 +205,7 @@ class MySQL(Participant):
                 )
             except MySQLError as error:
                 held = get_error_code(error) == LOCK_WAIT_TIMEOUT and any(
-                    each.incarnation == incarnation for each in self._list_prepared()
+                    each.incarnation == incarnation for each in self._list_prepared_transactions()
                 )
                 if held:
                     raise ParticipantUnavailable(
@@ -210,7 +218,7 @@ class MySQL(Participant):
             # An open transaction of that incarnation holds locks, and can never be prepared.
             self._control_session.kill_lock_holder(self._format_lock_name(incarnation))
 
-        self._call_with_retries(attempt, incarnation)
+        self._call_with_retries(try_fence_worker, incarnation)
 
     def delete_bookkeeping(self) -> bool:
         scope, _, markers = self._require_open()
@@ -227,7 +235,7 @@ class MySQL(Participant):
 
     def _require_open(self) -> tuple[Scope, MySQLRowEncoder, str]:
         if self._opened is None:
-            raise sink_not_open_error(f"sink of table {self._table}")
+            raise build_sink_not_open_error(f"sink of table {self._table}")
         return self._opened
 
     def _format_xid(self, branch: BranchId) -> str:
@@ -277,7 +285,7 @@ class MySQL(Participant):
             f" commit_epoch = IF({passes}, VALUES(commit_epoch), commit_epoch)"
         )
 
-    def _superseded_error(self, branch: BranchId) -> Superseded:
+    def _build_worker_fenced_error(self, branch: BranchId) -> Superseded:
         return Superseded(
             f"MySQL ({self._write_session.where}) no longer accepts epoch {branch.commit_epoch} "
             "from this worker: another worker has taken over its partitions, or the epoch is out "
@@ -326,7 +334,7 @@ class MySQL(Participant):
             return error
         return None
 
-    def _list_prepared(self) -> list[BranchId]:
+    def _list_prepared_transactions(self) -> list[BranchId]:
         scope = self._require_open()[0]
         found: list[BranchId] = []
         for format_id, length, rest, data in self._control_session.execute("XA RECOVER"):
@@ -336,7 +344,7 @@ class MySQL(Participant):
                 found.append(branch)
         return sorted(found)
 
-    def _read_marker(self, incarnation: Incarnation, locking: str) -> MarkerRow | None:
+    def _read_commit_marker_row(self, incarnation: Incarnation, locking: str) -> MarkerRow | None:
         scope, _, markers = self._require_open()
         found = self._control_session.execute(
             f"SELECT commit_epoch, standing FROM {markers} WHERE scope = '{scope.scope}' AND"
@@ -347,9 +355,10 @@ class MySQL(Participant):
     def _call_with_retries(
         self, attempt: Callable[[], _T], incarnation: Incarnation | None = None
     ) -> _T:
-        """Retry a call until it times out.
+        """Call ``attempt``, and retry it until it succeeds or the timeout expires.
 
-        If ``incarnation`` is given, its connection is killed when it blocks the call.
+        ``incarnation`` optionally names a worker instance. If that instance's connection blocks the
+        call, the connection is killed.
         """
 
         def should_retry(error: MySQLError) -> bool:

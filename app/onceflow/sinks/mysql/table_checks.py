@@ -21,7 +21,10 @@ from onceflow.sinks.mysql.session import MySQLError, MySQLSession, format_error
 from onceflow.sinks.rows import format_column_definitions
 
 MARKERS: Final = "onceflow_markers"
-"""The table of marker rows, in the database of the sink's table."""
+"""The name of the table that records the last commit of each worker instance.
+
+The table is in the same database as the sink's table.
+"""
 
 _MARIADB_MIN: Final = (10, 5)
 """The oldest supported MariaDB version.
@@ -161,14 +164,17 @@ class MySQLTableValidator:
             quote_table_name(f"{database}.{MARKERS}") if dot else quote_table_name(MARKERS)
         )
 
-    def _table_error(self, problem: str) -> ConfigError:
+    def _build_table_config_error(self, problem: str) -> ConfigError:
         return ConfigError(
             f"table {self._table} in MySQL ({self._session.where}) {problem} No records were "
             "processed."
         )
 
     def check_and_get_columns(self, wanted: Mapping[str, str] | None) -> list[MySQLColumn]:
-        """Check the table, privileges and key; return the columns that rows may have."""
+        """Check the table, the privileges on it and its key.
+
+        Return the columns that the sink may write.
+        """
         self._check_table_is_innodb()
         found = self._session.execute(
             "SELECT COLUMN_NAME, DATA_TYPE, COLUMN_TYPE, IS_NULLABLE, COLUMN_DEFAULT, EXTRA,"
@@ -197,7 +203,7 @@ class MySQLTableValidator:
                     )
                 )
             elif is_required:
-                raise self._table_error(
+                raise self._build_table_config_error(
                     f"has a required column {name!r} of type {_to_str(type_name)}, which the sink "
                     "cannot write. Give the column a default, or allow NULL."
                 )
@@ -208,13 +214,13 @@ class MySQLTableValidator:
             f"SELECT TABLE_TYPE, ENGINE FROM information_schema.TABLES WHERE {self._where}"
         )
         if not found:
-            raise self._table_error(
+            raise self._build_table_config_error(
                 "does not exist, or this user has no access to it. Create the table, or let the "
                 "sink create it with create_table={column: type, ...}."
             )
         [(table_type, engine)] = found
         if table_type != "BASE TABLE" or engine != "InnoDB":
-            raise self._table_error(
+            raise self._build_table_config_error(
                 f"is a {table_type} with the engine {engine}, but only ordinary InnoDB tables "
                 f"support two-phase commit. Run ALTER TABLE {quote_table_name(self._table)} "
                 "ENGINE=InnoDB, or use another table."
@@ -236,7 +242,7 @@ class MySQLTableValidator:
                 missing.add("DELETE")
         if missing:
             privileges = ", ".join(sorted(missing))
-            raise self._table_error(
+            raise self._build_table_config_error(
                 f"is not writable by this user. Run GRANT {privileges} ON "
                 f"{quote_table_name(self._table)} TO the sink's user."
             )
@@ -250,7 +256,7 @@ class MySQLTableValidator:
             return set()
         absent = sorted(set(self._key) - names)
         if absent:
-            raise self._table_error(
+            raise self._build_table_config_error(
                 f"lacks {', '.join(absent)}, which the sink's key= refers to. Its columns are "
                 f"{', '.join(sorted(names))}."
             )
@@ -263,14 +269,14 @@ class MySQLTableValidator:
             indexes.setdefault(index, set()).add(whole)
         key, listed = set(self._key), ", ".join(map(quote_identifier, self._key))
         if key not in indexes.values():
-            raise self._table_error(
+            raise self._build_table_config_error(
                 f"has no primary key or unique index on exactly ({listed}), which upserts "
                 f"require. Run ALTER TABLE {quote_table_name(self._table)} ADD PRIMARY KEY "
                 f"({listed})."
             )
         for index, columns in indexes.items():
             if columns != key and not columns & auto_increment:
-                raise self._table_error(
+                raise self._build_table_config_error(
                     f"has another unique index, {index}. A MySQL upsert updates the row that "
                     "conflicts in any unique index, so it could overwrite a row with a different "
                     "key. Drop the index, or use a table without it."
@@ -282,20 +288,26 @@ class MySQLTableValidator:
     ) -> None:
         for name, definition in wanted.items():
             if name not in have:
-                raise self._table_error(
+                raise self._build_table_config_error(
                     f"exists, but lacks the column {name!r} that create_table declares. Add the "
                     "column, or change create_table."
                 )
             word = definition.replace("(", " ").split()[0].lower()
             data_type, type_name = have[name]
-            if _SYNONYMS.get(word, word) not in {data_type.lower(), _longtext_as_json(data_type)}:
-                raise self._table_error(
+            if _SYNONYMS.get(word, word) not in {
+                data_type.lower(),
+                _normalize_longtext_to_json(data_type),
+            }:
+                raise self._build_table_config_error(
                     f"exists, but its column {name!r} is {_to_str(type_name)}, whereas "
                     f"create_table declares {definition}. Alter the table, or change create_table."
                 )
 
     def ensure_marker_table(self) -> None:
-        """Create the marker table if it does not exist, and check it."""
+        """Create and check the table that records the last commit of each worker instance.
+
+        The table is created only if it does not exist.
+        """
         where = f"{self._where.partition(' AND ')[0]} AND TABLE_NAME = '{MARKERS}'"
         engine_query = f"SELECT ENGINE FROM information_schema.TABLES WHERE {where}"
         if not self._session.execute(engine_query):
@@ -320,7 +332,7 @@ class MySQLTableValidator:
             )
 
 
-def _longtext_as_json(data_type: str) -> str:
+def _normalize_longtext_to_json(data_type: str) -> str:
     return "json" if data_type == "longtext" else data_type
 
 

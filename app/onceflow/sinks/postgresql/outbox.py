@@ -20,9 +20,9 @@ from onceflow.sinks.gid import Scope
 from onceflow.sinks.outbox import OnRefused, OutboxRun
 from onceflow.sinks.participant import EncodedRows
 from onceflow.sinks.postgresql.rows import (
-    ArrowRows,
     PostgreSQLRowEncoder,
     ShapedRow,
+    ValidatedArrowTable,
     arrow_to_text_rows,
     build_text_row,
 )
@@ -30,7 +30,7 @@ from onceflow.sinks.postgresql.session import PostgreSQLSession, format_error, i
 from onceflow.sinks.postgresql.table_checks import ensure_internal_table, validate_sink_table
 from onceflow.sinks.postgresql.type_encoding import PostgreSQLColumn
 from onceflow.sinks.postgresql.writer import BEGIN, RowDataError, TableWriter
-from onceflow.sinks.rows import sink_not_open_error
+from onceflow.sinks.rows import build_sink_not_open_error
 from onceflow.sinks.sql_outbox import SqlOutbox, decode_outbox_message, encode_outbox_messages
 
 _TABLES: Final = {
@@ -46,7 +46,10 @@ _BEGIN: Final = f"{BEGIN}; SET LOCAL synchronous_commit = on"
 
 
 class PostgreSQLOutbox(SqlOutbox):
-    """The sink that ``PostgreSQL(..., delivery="outbox")`` creates; see there for its arguments."""
+    """A PostgreSQL sink that writes its rows through a transactional outbox in Kafka.
+
+    ``PostgreSQL(..., delivery="outbox")`` creates it. The arguments are described in `PostgreSQL`.
+    """
 
     def __init__(
         self,
@@ -78,9 +81,9 @@ class PostgreSQLOutbox(SqlOutbox):
     def encode(self, value: object) -> EncodedRows:
         encoder = self._encoder
         if encoder is None:
-            raise sink_not_open_error(f"outbox sink of table {self._table}")
+            raise build_sink_not_open_error(f"outbox sink of table {self._table}")
         payload = encoder.encode(value).payload
-        if isinstance(payload, ArrowRows):
+        if isinstance(payload, ValidatedArrowTable):
             payload = arrow_to_text_rows(payload.columns, payload.table)
         return encode_outbox_messages(_to_text_rows(cast("list[ShapedRow]", payload)))
 
@@ -105,7 +108,7 @@ class PostgreSQLOutbox(SqlOutbox):
 
     def open(self, scope: Scope) -> str:
         session = self._session
-        with session.connect_for_checks(self._table):
+        with session.connect_for_startup_checks(self._table):
             columns, identity = self._check_and_create_tables(), self._get_or_create_database_id()
         self._encoder = PostgreSQLRowEncoder(self._table, columns, self._key)
         self._writer = TableWriter(session, self._table, columns, self._key)
@@ -133,18 +136,18 @@ class PostgreSQLOutbox(SqlOutbox):
 
     # -- applying --
 
-    def _execute_standalone(
+    def _execute_in_own_transaction(
         self, statement: str, values: Sequence[object]
     ) -> list[tuple[Any, ...]]:
         with self._session.time_limit(FINISH_S_MAX):
             self._roll_back_write()
             return self._session.call_with_retries(
-                lambda: self._session.execute(_convert_placeholders(statement), values),
+                lambda: self._session.execute(_to_psycopg_placeholders(statement), values),
                 lambda _: False,
             )
 
     def _execute_update(self, statement: str, values: Sequence[object]) -> int:
-        return self._session.execute_update(_convert_placeholders(statement), values)
+        return self._session.execute_update(_to_psycopg_placeholders(statement), values)
 
     def write(self, runs: Sequence[OutboxRun]) -> None:
         with self._session.time_limit(PREPARE_S_MAX):
@@ -152,7 +155,7 @@ class PostgreSQLOutbox(SqlOutbox):
                 self._roll_back_write()
                 self._is_writing = True
                 self._session.execute(_BEGIN)
-                self._write_runs(runs)
+                self._write_batches_and_offsets(runs)
                 self._session.execute("SET CONSTRAINTS ALL IMMEDIATE")
             except LaterVersion:
                 self._roll_back_write()
@@ -164,16 +167,16 @@ class PostgreSQLOutbox(SqlOutbox):
             except psycopg.Error as error:
                 raise self._roll_back_and_translate_error(error) from error
 
-    def _apply_run(self, run: OutboxRun) -> None:
+    def _write_message_batch(self, run: OutboxRun) -> None:
         if self._writer is None:
-            raise sink_not_open_error(f"outbox sink of table {self._table}")
+            raise build_sink_not_open_error(f"outbox sink of table {self._table}")
         self._writer.write([self._decode_message(*each) for each in enumerate(run.messages)])
 
     def commit(self) -> None:
         with self._session.time_limit(PREPARE_S_MAX):
             try:
                 if self._session.is_lost():
-                    raise self._unavailable_error("the connection was lost before the commit")
+                    raise self._build_unavailable_error("the connection was lost before the commit")
                 self._session.execute("COMMIT")
             except psycopg.Error as error:
                 raise self._roll_back_and_translate_error(error) from error
@@ -185,14 +188,14 @@ class PostgreSQLOutbox(SqlOutbox):
         if is_data_error(error) and not self._session.is_lost():
             return self._roll_back_and_reject_rows(error, None)
         self._roll_back_write()
-        return self._unavailable_error(format_error(error))
+        return self._build_unavailable_error(format_error(error))
 
     def _roll_back_and_reject_rows(
         self, error: psycopg.Error | SerializationError, culprit: int | None
     ) -> RowsRefused:
         self._roll_back_write()
         reason = format_error(error) if isinstance(error, psycopg.Error) else str(error)
-        return self._rejected_error(reason, culprit)
+        return self._build_rows_rejected_error(reason, culprit)
 
     def _roll_back_write(self) -> None:
         if self._is_writing:
@@ -204,7 +207,7 @@ class PostgreSQLOutbox(SqlOutbox):
         self._session.disconnect()
 
 
-def _convert_placeholders(statement: str) -> str:
+def _to_psycopg_placeholders(statement: str) -> str:
     """Replace our ``?`` placeholders with psycopg's ``%s``."""
     return statement.replace("?", "%s")
 

@@ -1,8 +1,10 @@
-"""Encodes rows for PostgreSQL: validated when yielded, formatted when the epoch is sealed.
+"""Encodes rows for PostgreSQL.
 
-A yielded dict is checked through its *shape*, the names and types of its values, which is computed
-once; after that a row costs two lookups. Formatting is deferred to the seal, where one pass over
-the joined text shows whether anything in it needs escaping.
+A row is validated when an agent yields it. The check depends on the row's *shape*, that is, the
+names and types of its values. Each shape is checked only once. After that, a row costs two lookups.
+
+The rows are formatted later, when the epoch is about to commit. One pass over the joined text then
+shows whether anything needs escaping.
 
 Must never import psycopg, and does no I/O.
 """
@@ -24,15 +26,15 @@ from onceflow.limits import COLUMNAR_ROWS_MIN, ROW_SHAPES_MAX
 from onceflow.sinks.participant import EncodedRows
 from onceflow.sinks.postgresql.type_encoding import (
     UNQUOTED_KINDS,
-    ColumnKind,
+    ColumnTypeCategory,
     PostgreSQLColumn,
+    can_format_with_str,
     find_text_converter,
     format_array,
     format_column_value,
-    is_str_formatted,
     quote_array_element,
 )
-from onceflow.sinks.rows import Delete, Row, RowValidator, to_row_items
+from onceflow.sinks.rows import Delete, Row, RowValidator, to_rows_or_deletions
 
 BATCH_COLUMNS: Final = frozenset({KEY_COLUMN, OFFSET_COLUMN, TIMESTAMP_COLUMN})
 """The metadata columns that ``RecordBatch.to_arrow`` adds.
@@ -41,7 +43,7 @@ They are written only if the sink's table has columns with these names.
 """
 
 _FORMATTED_BY_ARROW: Final = frozenset(
-    {(ColumnKind.LOCAL_TIMESTAMP, datetime), (ColumnKind.TIME, time)}
+    {(ColumnTypeCategory.LOCAL_TIMESTAMP, datetime), (ColumnTypeCategory.TIME, time)}
 )
 
 _ESCAPES: Final = str.maketrans(
@@ -61,10 +63,11 @@ class RowEncodingPlan:
     nulls: int
     """The number of None values in the row.
 
-    Each is written with one backslash, so any further backslash in a line needs escaping.
+    COPY's text format writes each None with one backslash. If a line has more backslashes than
+    that, a value needs escaping.
     """
     conversions: tuple[tuple[int, Callable[[Any], str]], ...]
-    """(index, converter) for each value that ``str()`` cannot format."""
+    """The values that ``str()`` cannot format, as pairs of their index and a converter."""
     string_indexes: tuple[int, ...]
     """The indexes of the string values, whose lengths count towards the row's size."""
 
@@ -73,7 +76,10 @@ class RowEncodingPlan:
         return 8 * len(values) + sum([len(values[index]) for index in self.string_indexes])
 
     def convert_values(self, values: tuple[Any, ...]) -> tuple[Any, ...]:
-        """Apply the conversions, so that all values are immutable and ``str()`` formats them."""
+        """Convert the values of a row that ``str()`` cannot format.
+
+        All values in the result are immutable, and can be formatted with ``str()``.
+        """
         changed = list(values)
         for index, convert in self.conversions:
             changed[index] = convert(changed[index])
@@ -84,8 +90,8 @@ ShapedRow: TypeAlias = tuple[RowEncodingPlan, tuple[Any, ...]]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class ArrowRows:
-    """An Arrow table whose columns fit those of the sink's table."""
+class ValidatedArrowTable:
+    """An Arrow table whose columns are compatible with the sink's PostgreSQL table."""
 
     columns: tuple[str, ...]
     table: ArrowTable
@@ -112,12 +118,12 @@ class PostgreSQLRowEncoder:
 
     def encode(self, value: object) -> EncodedRows:
         if type(value) is dict:
-            shape, row = shaped = self._encode_item(cast("Row", value))
+            shape, row = shaped = self._encode_row_or_deletion(cast("Row", value))
             return EncodedRows(1, shape.estimate_bytes(row), [shaped])
         table = csv_encoding.as_arrow_table(value)
         if table is not None:
             return self._encode_arrow(table)
-        items = to_row_items(value)
+        items = to_rows_or_deletions(value)
         if len(items) >= COLUMNAR_ROWS_MIN:
             table = csv_encoding.try_rows_to_table(items)
             if table is not None and self._accepts_columns(table):
@@ -126,10 +132,10 @@ class PostgreSQLRowEncoder:
 
     def encode_rows(self, items: Sequence[Row | Delete]) -> EncodedRows:
         """Encode rows and deletions one by one, without the columnar fast path."""
-        rows = list(map(self._encode_item, items))
+        rows = list(map(self._encode_row_or_deletion, items))
         return EncodedRows(len(rows), sum([shape.estimate_bytes(row) for shape, row in rows]), rows)
 
-    def _encode_item(self, item: Row | Delete) -> ShapedRow:
+    def _encode_row_or_deletion(self, item: Row | Delete) -> ShapedRow:
         if isinstance(item, Delete):
             shape, values = self._encode_deletion(item)
         else:
@@ -141,9 +147,9 @@ class PostgreSQLRowEncoder:
         try:
             return shape, shape.convert_values(values)
         except (ValueError, TypeError, OverflowError, SerializationError) as error:
-            raise self._unwritable_error(error) from error
+            raise self._build_unwritable_value_error(error) from error
 
-    def _unwritable_error(self, error: Exception) -> SerializationError:
+    def _build_unwritable_value_error(self, error: Exception) -> SerializationError:
         return SerializationError(
             f"a row for table {self._validator.table} contains a value that cannot be written: "
             f"{error}"
@@ -155,7 +161,7 @@ class PostgreSQLRowEncoder:
             name in self._columns
             and (
                 python is type(None)
-                or is_str_formatted(self._columns[name].kind, python)
+                or can_format_with_str(self._columns[name].kind, python)
                 or find_text_converter(self._columns[name].kind, python) is not None
             )
             for name, python in csv_encoding.get_column_types(table).items()
@@ -165,7 +171,7 @@ class PostgreSQLRowEncoder:
         """Return whether Arrow formats values of this type as the column expects."""
         kind = self._columns[name].kind
         # Arrow's instants are in UTC already, and its times have no zone.
-        return is_str_formatted(kind, python) or (kind, python) in _FORMATTED_BY_ARROW
+        return can_format_with_str(kind, python) or (kind, python) in _FORMATTED_BY_ARROW
 
     def _encode_deletion(self, delete: Delete) -> tuple[RowEncodingPlan, tuple[Any, ...]]:
         values = self._validator.extract_delete_key(delete)
@@ -197,8 +203,8 @@ class PostgreSQLRowEncoder:
                 continue
             kind = self._columns[name].kind
             python = cast("type[object]", type(value))
-            if not is_str_formatted(kind, python):
-                conversions.append((index, self._require_converter(name, python)))
+            if not can_format_with_str(kind, python):
+                conversions.append((index, self._get_converter_or_raise(name, python)))
                 texts.append(index)
             elif python is str:
                 texts.append(index)
@@ -211,7 +217,7 @@ class PostgreSQLRowEncoder:
             tuple(texts),
         )
 
-    def _require_converter(self, name: str, python: type) -> Callable[[Any], str]:
+    def _get_converter_or_raise(self, name: str, python: type) -> Callable[[Any], str]:
         column = self._columns[name]
         convert = (
             partial(format_column_value, column.kind)
@@ -237,15 +243,15 @@ class PostgreSQLRowEncoder:
         absent = csv_encoding.find_columns_with_nulls(table)
         self._validator.check_required_values({name: name for name in names if name not in absent})
         converters = {
-            name: self._require_converter(name, python)
+            name: self._get_converter_or_raise(name, python)
             for name, python in types.items()
             if python is not type(None) and not self._is_formatted_by_arrow(name, python)
         }
         try:
             fitted = csv_encoding.convert_columns_to_text(table, converters)
         except (ValueError, TypeError, OverflowError, SerializationError) as error:
-            raise self._unwritable_error(error) from error
-        return EncodedRows(len(table), int(fitted.nbytes), ArrowRows(names, fitted))
+            raise self._build_unwritable_value_error(error) from error
+        return EncodedRows(len(table), int(fitted.nbytes), ValidatedArrowTable(names, fitted))
 
 
 def build_text_row(
@@ -301,7 +307,7 @@ def format_copy_text(rows: Sequence[ShapedRow]) -> str:
     )
 
 
-def format_array_literal(kind: ColumnKind, values: Sequence[Any]) -> str:
+def format_array_literal(kind: ColumnTypeCategory, values: Sequence[Any]) -> str:
     """Format the values of one column as an array literal."""
     if None in values:
         texts = [
@@ -323,20 +329,29 @@ def format_array_literal(kind: ColumnKind, values: Sequence[Any]) -> str:
 
 @dataclass(slots=True, eq=False)
 class StatementBatch:
-    """Rows of one epoch that one statement can write."""
+    """A batch of rows that a single SQL statement can write.
+
+    All rows in the batch belong to the same epoch.
+    """
 
     columns: tuple[str, ...]
     """The names of the columns; empty while the batch has only deletions."""
     rows: list[ShapedRow]
     tables: list[ArrowTable]
-    """One Arrow table per yield; a batch has either these or ``rows``."""
-    starts: list[int]
-    """The 0-based number of the first row of each yielded value in the batch."""
-    yields: list[int]
-    """The index of each yielded value in the batch, among all values of the transaction."""
+    """The Arrow tables that the agent yielded.
 
-    def find_yield_of_row(self, row: int) -> int:
-        """Return the index of the yield that produced the row with this 0-based number."""
+    A batch uses either ``tables`` or ``rows``, never both.
+    """
+    starts: list[int]
+    """For each yielded value, the index of its first row within this batch."""
+    yields: list[int]
+    """For each yielded value in this batch, its index within the whole transaction."""
+
+    def find_yielded_value_for_row(self, row: int) -> int:
+        """Return the index of the yielded value that a row came from.
+
+        ``row`` is the 0-based position of the row in this batch.
+        """
         return self.yields[bisect_right(self.starts, row) - 1]
 
 
@@ -348,7 +363,7 @@ def split_into_statements(yields: Sequence[EncodedRows]) -> list[StatementBatch]
     batches: list[StatementBatch] = []
     batch: StatementBatch | None = None
     for index, encoded in enumerate(yields):
-        if isinstance(encoded.payload, ArrowRows):
+        if isinstance(encoded.payload, ValidatedArrowTable):
             arrow = encoded.payload
             if batch is None or not batch.tables or batch.columns != arrow.columns:
                 batch = StatementBatch(arrow.columns, [], [], [], [])

@@ -18,17 +18,20 @@ from psycopg import conninfo, pq
 from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.limits import CONNECT_S_MAX
-from onceflow.observe.redaction import has_unescaped_login, redact_quotations
+from onceflow.observe.redaction import has_unescaped_url_credentials, redact_quoted_text
 from onceflow.sinks.sql_session import ErrorClassifier, SqlSession
 
 _T = TypeVar("_T")
 _ResultRows: TypeAlias = "list[tuple[Any, ...]]"
 
 _DATA_CLASSES: Final = ("20", "21", "22", "23", "38", "44", "45", "54", "P0")
-"""SQLSTATE classes that are caused by the rows: cardinality, data, constraints, WITH CHECK, sizes,
-errors that triggers raise, and cases that triggers do not provide for.
+"""The SQLSTATE classes of errors that are caused by the rows being written.
 
-Source: https://www.postgresql.org/docs/current/errcodes-appendix.html"""
+They cover cardinality violations, invalid data, constraint violations, WITH CHECK violations and
+size limits. They also cover errors that a trigger raises, and cases that a trigger does not handle.
+
+Source: https://www.postgresql.org/docs/current/errcodes-appendix.html
+"""
 
 _COLUMN_ERRORS: Final = ("42703", "42804", "428C9")
 """The SQLSTATEs for a column that is missing, has another type or is generated. They mean that the
@@ -43,8 +46,10 @@ change. Errors from triggers are not included, because a trigger may read anythi
 """
 
 _SYNTAX_ERROR: Final = "42601"
-"""The SQLSTATE for a syntax error. Our statements are valid, so it means a malformed value of a
-type with its own syntax, such as tsquery.
+"""The SQLSTATE for a syntax error.
+
+The sink's statements are valid, so this error means that a value is malformed. This happens with
+types that have their own syntax, such as tsquery.
 """
 
 _SEQUENCE_EXHAUSTED: Final = "2200H"
@@ -68,9 +73,10 @@ _CONNECT_REJECTIONS: Final = (
     "permission denied",
     "pg_hba.conf",
 )
-"""Messages of a server that rejects a connection permanently. libpq reports no SQLSTATE for them.
-If its messages are in another language, the server counts as unreachable; only the exit code
-differs.
+"""Fragments of the messages with which a server permanently rejects a connection.
+
+The text is matched because libpq reports no SQLSTATE for these errors. A server that sends its
+messages in another language is treated as unreachable. That changes only the worker's exit code.
 """
 
 _PORTS: Final = re.compile(r"[\d,\s]*")
@@ -96,9 +102,9 @@ class _DeadlineConnection(psycopg.Connection[tuple[Any, ...]]):
         timeout: float | None = None,
     ) -> _T:
         del interval, timeout  # psycopg's own timeouts are for each wait, not for a whole call
-        return super().wait(self._until_deadline(gen), _WAIT_S)
+        return super().wait(self._run_until_deadline(gen), _WAIT_S)
 
-    def _until_deadline(self, gen: Generator[Any, Any, _T]) -> Generator[Any, Any, _T]:
+    def _run_until_deadline(self, gen: Generator[Any, Any, _T]) -> Generator[Any, Any, _T]:
         try:
             wanted = next(gen)
             while True:
@@ -116,10 +122,12 @@ def parse_dsn(dsn: str) -> dict[str, Any]:
     try:
         params = conninfo.conninfo_to_dict(dsn)
         host, port = str(params.get("host", "")), str(params.get("port", ""))
-        is_misparsed = has_unescaped_login(dsn) or "@" in host[1:] or _PORTS.fullmatch(port) is None
+        is_misparsed = (
+            has_unescaped_url_credentials(dsn) or "@" in host[1:] or _PORTS.fullmatch(port) is None
+        )
         reason = "part of the password would be parsed as the host or port" if is_misparsed else ""
     except psycopg.ProgrammingError as error:
-        params, reason = {}, redact_quotations(format_error(error))
+        params, reason = {}, redact_quoted_text(format_error(error))
     if reason:
         raise ConfigError(
             f"cannot parse the dsn of a PostgreSQL sink: {reason}. Use the form 'host=... "
@@ -176,7 +184,10 @@ class PostgreSQLSession(SqlSession[psycopg.Error]):
         return self._connection
 
     def execute(self, statement: str, values: Sequence[object] = ()) -> _ResultRows:
-        """Run a statement and return its rows; with ``values``, write ``%`` as ``%%``."""
+        """Run a statement, and return its rows.
+
+        If ``values`` is given, a literal ``%`` in the statement must be written as ``%%``.
+        """
         cursor = self.get_connection().execute(statement.encode(), values or None)
         return cursor.fetchall() if cursor.description else []
 
@@ -235,7 +246,7 @@ def _is_permanent_data_error(error: psycopg.Error) -> bool:
     return error.sqlstate is None or error.sqlstate.startswith(_PERMANENT_DATA_STATES)
 
 
-def _is_column_error(error: psycopg.Error) -> bool:
+def _is_column_mismatch_error(error: psycopg.Error) -> bool:
     # An error with a context comes from a trigger, so it may depend on the values.
     return error.sqlstate in _COLUMN_ERRORS and not error.diag.context
 
@@ -247,5 +258,9 @@ def format_error(error: psycopg.Error) -> str:
 
 
 ERROR_CLASSIFIER: Final = ErrorClassifier(
-    psycopg.Error, format_error, _is_connection_rejected, _is_permanent_data_error, _is_column_error
+    psycopg.Error,
+    format_error,
+    _is_connection_rejected,
+    _is_permanent_data_error,
+    _is_column_mismatch_error,
 )

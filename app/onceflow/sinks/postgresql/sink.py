@@ -1,9 +1,13 @@
-"""PostgreSQL as a two-phase sink: rows and marker row in one prepared transaction per commit epoch.
+"""The two-phase-commit sink for PostgreSQL.
 
-The marker row's compare-and-set is the last statement before PREPARE, so
-that a process whose incarnation was fenced meanwhile can prepare nothing, however late it comes.
-Every transaction carries its branch's name as ``application_name``: ``pg_stat_activity`` shows it,
-so other workers can find and terminate the transaction. All settings are local to the transaction.
+Each epoch uses one prepared transaction. That transaction writes the rows, and updates the marker
+row that records the worker's last commit.
+
+The marker row is updated with a compare-and-set, in the last statement before PREPARE. So a worker
+instance that has been fenced cannot prepare anything, however late its request arrives.
+
+Every transaction sets ``application_name`` to its global id. Other workers can then find the
+transaction in ``pg_stat_activity``, and terminate it. All settings are local to the transaction.
 """
 
 from __future__ import annotations
@@ -31,7 +35,7 @@ from onceflow.sinks.postgresql.table_checks import (
     validate_sink_table,
 )
 from onceflow.sinks.postgresql.writer import BEGIN, RowDataError, TableWriter, find_rejected_rows
-from onceflow.sinks.rows import resolve_key_columns, sink_not_open_error
+from onceflow.sinks.rows import build_sink_not_open_error, resolve_key_columns
 
 _T = TypeVar("_T")
 
@@ -88,7 +92,11 @@ class PostgreSQL(Participant):
         delivery: str = "two_phase",
         on_error: str | None = None,
     ) -> Self:
-        """Create the sink for the kind of delivery, which is an `OutboxSink` for ``"outbox"``."""
+        """Create the sink that implements the requested ``delivery``.
+
+        With ``delivery="outbox"``, the result is an `OutboxSink` instead of an instance of this
+        class.
+        """
         if delivery == "outbox":
             outbox = PostgreSQLOutbox(
                 dsn, table=table, key=key, create_table=create_table, name=name, on_error=on_error
@@ -132,7 +140,7 @@ class PostgreSQL(Participant):
 
     def open(self, scope: Scope) -> None:
         session = self._session
-        with session.connect_for_checks(self._table):
+        with session.connect_for_startup_checks(self._table):
             check_prepared_transaction_slots(session, scope)
             columns, schema = validate_sink_table(
                 session, self._table, self._key, self._create_table
@@ -167,28 +175,28 @@ class PostgreSQL(Participant):
                 if is_data_error(error) and not session.is_lost():
                     raise self._roll_back_and_reject_rows(error, None, rows) from error
                 self._session.roll_back()
-                raise session.unavailable_error(error) from error
+                raise session.build_unavailable_error(error) from error
 
     def commit(self, branch: BranchId) -> FinishOutcome:
         gid = self._format_gid(branch)
 
-        def attempt() -> FinishOutcome:
+        def try_commit() -> FinishOutcome:
             try:
                 self._session.execute(f"COMMIT PREPARED '{gid}'")
             except pg_errors.UndefinedObject:
-                row = self._read_marker(branch.incarnation)
+                row = self._read_commit_marker_row(branch.incarnation)
                 is_recorded = row is not None and row.commit_epoch == branch.commit_epoch
                 return FinishOutcome.DONE if is_recorded else FinishOutcome.MISSING
             return FinishOutcome.DONE
 
         return self._call_with_retries(
-            attempt, lambda error: self._should_retry_busy_transaction(gid, error)
+            try_commit, lambda error: self._should_retry_busy_transaction(gid, error)
         )
 
     def roll_back(self, branch: BranchId) -> None:
         gid = self._format_gid(branch)
 
-        def attempt() -> None:
+        def try_roll_back() -> None:
             # A PREPARE whose connection was lost may still be in flight; terminate its session
             # first.
             self._terminate_sessions("application_name = %s", gid)
@@ -198,19 +206,19 @@ class PostgreSQL(Participant):
                 return
 
         self._call_with_retries(
-            attempt, lambda error: self._should_retry_busy_transaction(gid, error)
+            try_roll_back, lambda error: self._should_retry_busy_transaction(gid, error)
         )
 
     def branches(self) -> list[BranchId]:
-        return self._call_with_retries(self._list_prepared)
+        return self._call_with_retries(self._list_prepared_transactions)
 
     def marker_row(self, incarnation: Incarnation) -> MarkerRow | None:
-        return self._call_with_retries(lambda: self._read_marker(incarnation))
+        return self._call_with_retries(lambda: self._read_commit_marker_row(incarnation))
 
     def raise_marker(self, incarnation: Incarnation) -> None:
         scope = self._require_open()[0]
 
-        def attempt() -> None:
+        def try_fence_worker() -> None:
             self._session.execute(
                 f"BEGIN; SET LOCAL lock_timeout = {round(1000 * FENCE_ROW_LOCK_S)};"
                 " SET LOCAL synchronous_commit = on"
@@ -233,9 +241,11 @@ class PostgreSQL(Participant):
                 "starts_with(application_name, %s)", f"{scope.gid_prefix}{incarnation}."
             )
             # A prepared branch holds the row until the caller has finished the branch.
-            return all(each.incarnation != incarnation for each in self._list_prepared())
+            return all(
+                each.incarnation != incarnation for each in self._list_prepared_transactions()
+            )
 
-        self._call_with_retries(attempt, should_retry)
+        self._call_with_retries(try_fence_worker, should_retry)
 
     def delete_bookkeeping(self) -> bool:
         own = "scope = %s AND participant = %s"
@@ -257,7 +267,7 @@ class PostgreSQL(Participant):
 
     def _require_open(self) -> tuple[Scope, PostgreSQLRowEncoder, TableWriter]:
         if self._opened is None:
-            raise sink_not_open_error(f"sink of table {self._table}")
+            raise build_sink_not_open_error(f"sink of table {self._table}")
         return self._opened
 
     def _format_gid(self, branch: BranchId) -> str:
@@ -315,9 +325,9 @@ class PostgreSQL(Participant):
     ) -> RowsRefused:
         self._session.roll_back()
         found = find_rejected_rows(self._require_open()[2], rows, self._session)
-        return self._session.rejected_error(self._table, found or {culprit: error})
+        return self._session.build_rows_rejected_error(self._table, found or {culprit: error})
 
-    def _list_prepared(self) -> list[BranchId]:
+    def _list_prepared_transactions(self) -> list[BranchId]:
         scope = self._require_open()[0]
         found = self._session.execute(
             "SELECT gid FROM pg_prepared_xacts"
@@ -327,7 +337,7 @@ class PostgreSQL(Participant):
         branches = (parse_gid(gid, scope, self.name) for (gid,) in found)
         return sorted(branch for branch in branches if branch is not None)
 
-    def _read_marker(self, incarnation: Incarnation) -> MarkerRow | None:
+    def _read_commit_marker_row(self, incarnation: Incarnation) -> MarkerRow | None:
         found = self._session.execute(
             f"SELECT commit_epoch, standing FROM {self._markers}"
             " WHERE scope = %s AND participant = %s AND incarnation = %s",
@@ -336,10 +346,10 @@ class PostgreSQL(Participant):
         return MarkerRow(CommitEpoch(found[0][0]), Standing(found[0][1])) if found else None
 
     def _should_retry_busy_transaction(self, gid: str, error: psycopg.Error) -> bool:
-        """Return whether a commit or rollback failed because another session is using the prepared
-        transaction.
+        """Return whether to retry a failed commit or rollback of a prepared transaction.
 
-        After half of the timeout that session is terminated, because its client is probably gone.
+        The call is retried if another session is using the transaction. After half of the timeout,
+        that session is terminated, because its client is probably gone.
         """
         if not isinstance(error, pg_errors.ObjectNotInPrerequisiteState):
             return False

@@ -22,7 +22,10 @@ from onceflow.sinks.postgresql.type_encoding import (
 from onceflow.sinks.rows import format_column_definitions, quote_identifier
 
 MARKERS: Final = "onceflow_markers"
-"""The table of marker rows, in the schema of the sink's table."""
+"""The name of the table that records the last commit of each worker instance.
+
+The table is in the same schema as the sink's table.
+"""
 
 MARKER_COLUMNS: Final = (
     "scope text, participant text, incarnation text, commit_epoch bigint NOT NULL, "
@@ -87,7 +90,10 @@ def _check_server_version_and_role(session: PostgreSQLSession) -> None:
 
 
 def check_prepared_transaction_slots(session: PostgreSQLSession, scope: Scope) -> None:
-    """Check that the server allows prepared transactions and has a usable slot."""
+    """Check that the server allows prepared transactions.
+
+    Also check that other applications have not used up ``max_prepared_transactions``.
+    """
     [(slots,)] = session.execute("SELECT current_setting('max_prepared_transactions')::int")
     if slots == 0:
         raise ConfigError(
@@ -153,7 +159,9 @@ def validate_sink_table(
     key: Sequence[str],
     create_table: Mapping[str, str] | None,
 ) -> tuple[list[PostgreSQLColumn], str]:
-    """Check the server and a sink's table, which is created if ``create_table`` describes it.
+    """Check that the server and the table are suitable for a sink.
+
+    If ``create_table`` is given, a missing table is created first.
 
     Returns:
         The columns that rows may have, and the name of the table's schema.
@@ -173,14 +181,17 @@ class _TableValidator:
         self._table = table
         self._key = tuple(key)
 
-    def _table_error(self, problem: str) -> ConfigError:
+    def _build_table_config_error(self, problem: str) -> ConfigError:
         return ConfigError(
             f"table {self._table} in PostgreSQL ({self._session.where}) {problem} No records were "
             "processed."
         )
 
     def check_and_get_columns(self, wanted: Mapping[str, str] | None) -> list[PostgreSQLColumn]:
-        """Check the table, privileges and key; return the columns that rows may have."""
+        """Check the table, the privileges on it and its key.
+
+        Return the columns that the sink may write.
+        """
         oid = self._fetch_oid()
         self._check_table_kind(oid)
         found = self._session.execute(_COLUMNS, [oid])
@@ -190,7 +201,7 @@ class _TableValidator:
                 {name: type_name for name, type_name, *_ in found}, wanted
             )
         if self._key:
-            found = self._drop_identity_columns(found)
+            found = self._exclude_identity_columns(found)
         columns = [
             PostgreSQLColumn(
                 name=name,
@@ -233,7 +244,7 @@ class _TableValidator:
             "SELECT to_regclass(%s)::oid", [quote_table_name(self._table)]
         )
         if oid is None:
-            raise self._table_error(
+            raise self._build_table_config_error(
                 "does not exist, or this user has no access to its schema. Create the table, or "
                 "let the sink create it with create_table={column: type, ...}."
             )
@@ -246,17 +257,17 @@ class _TableValidator:
             [oid],
         )
         if kind not in {"r", "p"}:
-            raise self._table_error(
+            raise self._build_table_config_error(
                 "is not an ordinary or partitioned table, so it cannot be written with COPY in a "
                 "prepared transaction. Use an ordinary or partitioned table."
             )
         if persistence == "u":
-            raise self._table_error(
+            raise self._build_table_config_error(
                 "is unlogged: PostgreSQL empties it after a crash, and committed rows would be "
                 "lost. Run ALTER TABLE ... SET LOGGED."
             )
         if is_secured:
-            raise self._table_error(
+            raise self._build_table_config_error(
                 "has row-level security enabled for this user, which COPY does not support. "
                 "Connect as a user with BYPASSRLS, or as the table's owner."
             )
@@ -277,17 +288,20 @@ class _TableValidator:
         if self._key and not all(column[9] for column in columns):
             missing.append("UPDATE")
         if missing:
-            raise self._table_error(
+            raise self._build_table_config_error(
                 f"is not writable by this user. Run GRANT {', '.join(sorted(missing))} ON "
                 f"{quote_table_name(self._table)} TO the sink's user."
             )
 
-    def _drop_identity_columns(self, found: Sequence[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
-        """Return the columns without GENERATED ALWAYS identity columns, which only COPY can set."""
+    def _exclude_identity_columns(self, found: Sequence[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
+        """Return the columns, except GENERATED ALWAYS identity columns.
+
+        Only COPY can set such a column. It is an error if the sink's key contains one.
+        """
         generated = {column[0] for column in found if column[10]}
         for name in self._key:
             if name in generated:
-                raise self._table_error(
+                raise self._build_table_config_error(
                     f"generates the values of {name!r} itself (GENERATED ALWAYS AS IDENTITY), so "
                     "that column cannot be the sink's key. Run ALTER TABLE "
                     f"{quote_table_name(self._table)} ALTER COLUMN {quote_identifier(name)} SET "
@@ -300,14 +314,14 @@ class _TableValidator:
             return
         unknown = [name for name in self._key if name not in names]
         if unknown:
-            raise self._table_error(
+            raise self._build_table_config_error(
                 f"has no column {unknown[0]!r}, which the sink's key= refers to. Its columns are "
                 f"{sorted(names)}."
             )
         keys = [set(found) for (found,) in self._session.execute(_UNIQUE_KEYS, [oid])]
         if set(self._key) not in keys:
             listed = ", ".join(map(quote_identifier, self._key))
-            raise self._table_error(
+            raise self._build_table_config_error(
                 f"has no primary key or unique constraint on exactly ({listed}), which upserts "
                 f"require. Run ALTER TABLE {quote_table_name(self._table)} ADD PRIMARY KEY "
                 f"({listed}). A partial, deferrable or expression index is not sufficient."
@@ -318,14 +332,14 @@ class _TableValidator:
     ) -> None:
         absent = [name for name in wanted if name not in have]
         if absent:
-            raise self._table_error(
+            raise self._build_table_config_error(
                 f"exists, but lacks columns that create_table declares: {absent}. Add them, or "
                 "change create_table."
             )
         for name, definition in wanted.items():
             # The definition may continue with NOT NULL or DEFAULT; the server knows all spellings.
             if not self._is_same_type(definition, have[name]):
-                raise self._table_error(
+                raise self._build_table_config_error(
                     f"exists, but its column {name!r} is {have[name]}, whereas create_table "
                     f"declares {definition}. Alter the table, or change create_table."
                 )

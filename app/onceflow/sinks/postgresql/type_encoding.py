@@ -32,7 +32,7 @@ import msgspec
 from onceflow.columns.external_form import json_default
 from onceflow.columns.scalar_conversion import may_convert_to_builtin_scalar, to_builtin_scalar
 from onceflow.errors import SerializationError
-from onceflow.sinks.rows import prepare_for_msgspec, to_checked_json
+from onceflow.sinks.rows import prepare_for_msgspec, to_json_text_rejecting_nan
 
 _DAY: Final = r"\d{4}-\d\d-\d\d"
 _CLOCK: Final = r"\d\d:\d\d(?::\d\d(?:\.\d+)?)?"
@@ -50,18 +50,24 @@ _MIDNIGHT: Final = re.compile(
 _DATED: Final = re.compile(r"\s*\d+[-/.]\d+[-/.]\d+[\sT]", re.ASCII | re.IGNORECASE)
 
 _SPECIAL_TIME_WORDS: Final = frozenset({"now", "allballs"})
-"""PostgreSQL's special time values, which are invalid with an appended suffix."""
+"""The words that PostgreSQL accepts as special time values, such as ``now``.
+
+No time zone or time of day may be appended to these words.
+"""
 
 
 def format_local_timestamp(value: Any) -> str:
-    """Format a string for a ``timestamp`` column, converting a zoned time to UTC."""
+    """Format a string for a ``timestamp`` column, which has no time zone.
+
+    If the string has a time zone, the time is converted to UTC.
+    """
     text = str.__str__(value)
     in_utc = text.removesuffix("Z").removesuffix("+00:00")
     if _LOCAL.fullmatch(in_utc):
         return in_utc
     found = _INSTANT.fullmatch(text)
     if found is None:
-        return _append_zone_or_time_guard(text, " UTC")
+        return _append_suffix_to_prevent_truncation(text, " UTC")
     day, clock, fraction, sign, *parts = found.groups(default="")
     hours, minutes, seconds = [int(part or 0) for part in parts]
     utc_offset = timedelta(hours=hours, minutes=minutes, seconds=seconds)
@@ -81,13 +87,13 @@ def format_date_string(value: Any) -> str:
         return midnight[1]
     if _LOCAL.fullmatch(text) or _INSTANT.fullmatch(text):
         raise SerializationError(f"{text!r} includes a time, which a date column would discard")
-    return _append_zone_or_time_guard(text, " 00:00")
+    return _append_suffix_to_prevent_truncation(text, " 00:00")
 
 
 def format_time_string(value: Any) -> str:
     """Format a string for a ``time`` column, which stores no zone."""
     text = format_zoned_time_string(value)
-    return text if _TIME.fullmatch(text) else _append_zone_or_time_guard(text, " UTC")
+    return text if _TIME.fullmatch(text) else _append_suffix_to_prevent_truncation(text, " UTC")
 
 
 def format_zoned_time_string(value: Any) -> str:
@@ -104,7 +110,7 @@ def format_naive_time(value: Any) -> str:
     return value.isoformat()
 
 
-def _append_zone_or_time_guard(text: str, suffix: str) -> str:
+def _append_suffix_to_prevent_truncation(text: str, suffix: str) -> str:
     """Append a time zone or a time of day to a string that the server will parse.
 
     If the string already has that part, the server then rejects it instead of silently dropping the
@@ -113,7 +119,7 @@ def _append_zone_or_time_guard(text: str, suffix: str) -> str:
     return text if text.strip().lower() in _SPECIAL_TIME_WORDS else text + suffix
 
 
-class ColumnKind(StrEnum):
+class ColumnTypeCategory(StrEnum):
     """The category of a column's type, which determines how values are written."""
 
     INTEGER = "integer"
@@ -140,31 +146,31 @@ class ColumnKind(StrEnum):
 
 UNQUOTED_KINDS: Final = frozenset(
     {
-        ColumnKind.INTEGER,
-        ColumnKind.FLOAT,
-        ColumnKind.SINGLE,
-        ColumnKind.NUMERIC,
-        ColumnKind.BOOLEAN,
+        ColumnTypeCategory.INTEGER,
+        ColumnTypeCategory.FLOAT,
+        ColumnTypeCategory.SINGLE,
+        ColumnTypeCategory.NUMERIC,
+        ColumnTypeCategory.BOOLEAN,
     }
 )
 """The column kinds whose values need no quotes inside an array literal."""
 
 _KINDS: Final = {
-    **dict.fromkeys(("int2", "int4", "int8", "oid"), ColumnKind.INTEGER),
-    "float4": ColumnKind.SINGLE,
-    "float8": ColumnKind.FLOAT,
-    "numeric": ColumnKind.NUMERIC,
-    "bool": ColumnKind.BOOLEAN,
-    **dict.fromkeys(("text", "varchar", "bpchar", "name", "citext"), ColumnKind.TEXT),
-    "bytea": ColumnKind.BYTES,
-    "timestamp": ColumnKind.LOCAL_TIMESTAMP,
-    "timestamptz": ColumnKind.TIMESTAMP,
-    "date": ColumnKind.DATE,
-    "time": ColumnKind.TIME,
-    "timetz": ColumnKind.ZONED_TIME,
-    "interval": ColumnKind.INTERVAL,
-    "uuid": ColumnKind.UUID,
-    **dict.fromkeys(("json", "jsonb"), ColumnKind.JSON),
+    **dict.fromkeys(("int2", "int4", "int8", "oid"), ColumnTypeCategory.INTEGER),
+    "float4": ColumnTypeCategory.SINGLE,
+    "float8": ColumnTypeCategory.FLOAT,
+    "numeric": ColumnTypeCategory.NUMERIC,
+    "bool": ColumnTypeCategory.BOOLEAN,
+    **dict.fromkeys(("text", "varchar", "bpchar", "name", "citext"), ColumnTypeCategory.TEXT),
+    "bytea": ColumnTypeCategory.BYTES,
+    "timestamp": ColumnTypeCategory.LOCAL_TIMESTAMP,
+    "timestamptz": ColumnTypeCategory.TIMESTAMP,
+    "date": ColumnTypeCategory.DATE,
+    "time": ColumnTypeCategory.TIME,
+    "timetz": ColumnTypeCategory.ZONED_TIME,
+    "interval": ColumnTypeCategory.INTERVAL,
+    "uuid": ColumnTypeCategory.UUID,
+    **dict.fromkeys(("json", "jsonb"), ColumnTypeCategory.JSON),
 }
 
 
@@ -181,39 +187,46 @@ class PostgreSQLColumn:
     It is never a domain type. It rounds values as the column does, so keys are compared in their
     stored form. It never truncates a value.
     """
-    kind: ColumnKind
+    kind: ColumnTypeCategory
     is_required: bool
     """Whether rows must provide the column, because it is NOT NULL without a default."""
     collation: str = ""
     """The SQL name of the column's collation; empty for the database's default."""
-    element: ColumnKind = ColumnKind.OTHER
+    element: ColumnTypeCategory = ColumnTypeCategory.OTHER
     """The kind of the elements of an array column."""
 
 
 ROUNDING_KINDS: Final = frozenset(
     {
-        *(ColumnKind.NUMERIC, ColumnKind.TIMESTAMP, ColumnKind.LOCAL_TIMESTAMP),
-        *(ColumnKind.TIME, ColumnKind.ZONED_TIME, ColumnKind.INTERVAL),
+        *(
+            ColumnTypeCategory.NUMERIC,
+            ColumnTypeCategory.TIMESTAMP,
+            ColumnTypeCategory.LOCAL_TIMESTAMP,
+        ),
+        *(ColumnTypeCategory.TIME, ColumnTypeCategory.ZONED_TIME, ColumnTypeCategory.INTERVAL),
     }
 )
 """The column kinds that round values to their precision instead of rejecting them."""
 
 
-def classify_column_type(base_type: str, category: str) -> ColumnKind:
-    """Return the kind of a type.
+def classify_column_type(base_type: str, category: str) -> ColumnTypeCategory:
+    """Return the category of a PostgreSQL type.
 
     Args:
-        base_type: ``pg_type.typname``; for a domain, that of its base type.
-        category: ``pg_type.typcategory``; ``A`` means an array.
+        base_type: the type's ``pg_type.typname``. For a domain, pass the name of its base type.
+        category: the type's ``pg_type.typcategory``. ``A`` means an array.
     """
     if category == "A":
-        return ColumnKind.ARRAY
-    return _KINDS.get(base_type, ColumnKind.OTHER)
+        return ColumnTypeCategory.ARRAY
+    return _KINDS.get(base_type, ColumnTypeCategory.OTHER)
 
 
 _DOUBLE_MAX: Final = 2**53
 _SINGLE_MAX: Final = 2**24
-"""The largest magnitudes up to which 64-bit and 32-bit floats hold every integer."""
+"""A 32-bit float represents every integer up to this magnitude exactly.
+
+``_DOUBLE_MAX`` is the corresponding limit for a 64-bit float.
+"""
 
 _DOUBLE: Final = struct.Struct("<d")
 _SINGLE: Final = struct.Struct("<f")
@@ -230,13 +243,13 @@ def _format_interval(value: Any) -> str:
 
 def _format_json(value: Any) -> str:
     value = prepare_for_msgspec(value)
-    return to_checked_json(value, _JSON(value))
+    return to_json_text_rejecting_nan(value, _JSON(value))
 
 
 _JSON: Final = msgspec.json.Encoder(enc_hook=json_default).encode
 
 
-def _format_iso(value: Any) -> str:
+def _format_iso_8601(value: Any) -> str:
     return value.isoformat()
 
 
@@ -269,26 +282,27 @@ def _format_int_if_exact(number: int, form: struct.Struct) -> str:
     )
 
 
-def format_array(value: Any, element: ColumnKind = ColumnKind.OTHER) -> str:
-    """Format a list as an array literal; its elements follow the rules for a column of their kind.
+def format_array(value: Any, element: ColumnTypeCategory = ColumnTypeCategory.OTHER) -> str:
+    """Format a list as a PostgreSQL array literal.
 
-    Nested lists become further dimensions, unless the elements are JSON.
+    Each element is formatted like a value in a column of the kind ``element``. Nested lists become
+    further dimensions, unless the elements are JSON.
     """
     parts: list[str] = []
     for each in cast("list[Any]", value):
         if each is None:
             parts.append("NULL")
-        elif isinstance(each, list | tuple) and element is not ColumnKind.JSON:
+        elif isinstance(each, list | tuple) and element is not ColumnTypeCategory.JSON:
             parts.append(format_array(each, element))
         else:
             parts.append(quote_array_element(format_column_value(element, each)))
     return "{" + ",".join(parts) + "}"
 
 
-def format_column_value(kind: ColumnKind, value: Any) -> str:
+def format_column_value(kind: ColumnTypeCategory, value: Any) -> str:
     """Format a value for a column of this kind; raise if the column does not accept its type."""
     python = cast("type[object]", type(value))
-    convert = str if is_str_formatted(kind, python) else find_text_converter(kind, python)
+    convert = str if can_format_with_str(kind, python) else find_text_converter(kind, python)
     if convert is None:
         raise SerializationError(f"{kind} columns do not accept {python.__name__} values")
     return convert(value)
@@ -299,49 +313,58 @@ def quote_array_element(text: str) -> str:
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
-_STR_FORMATTED_TYPES: Final[dict[ColumnKind, set[type]]] = {
-    ColumnKind.INTEGER: {int},
-    ColumnKind.FLOAT: {float},
-    ColumnKind.SINGLE: {float},
-    ColumnKind.NUMERIC: {Decimal, int, float},
-    ColumnKind.BOOLEAN: {bool},
-    ColumnKind.TEXT: {str},
-    ColumnKind.TIMESTAMP: {datetime, str},
-    ColumnKind.DATE: {date},
-    ColumnKind.ZONED_TIME: {time},
-    ColumnKind.INTERVAL: {str},
-    ColumnKind.UUID: {uuid.UUID, str},
-    ColumnKind.OTHER: {str},
+_STR_FORMATTED_TYPES: Final[dict[ColumnTypeCategory, set[type]]] = {
+    ColumnTypeCategory.INTEGER: {int},
+    ColumnTypeCategory.FLOAT: {float},
+    ColumnTypeCategory.SINGLE: {float},
+    ColumnTypeCategory.NUMERIC: {Decimal, int, float},
+    ColumnTypeCategory.BOOLEAN: {bool},
+    ColumnTypeCategory.TEXT: {str},
+    ColumnTypeCategory.TIMESTAMP: {datetime, str},
+    ColumnTypeCategory.DATE: {date},
+    ColumnTypeCategory.ZONED_TIME: {time},
+    ColumnTypeCategory.INTERVAL: {str},
+    ColumnTypeCategory.UUID: {uuid.UUID, str},
+    ColumnTypeCategory.OTHER: {str},
 }
-"""For each column kind, the types whose ``str()`` PostgreSQL reads as the same value."""
+"""Maps each column kind to the Python types that can be written with ``str()``.
 
-_CONVERTERS: Final[dict[ColumnKind, tuple[tuple[type, Callable[[Any], str]], ...]]] = {
-    ColumnKind.FLOAT: ((int, _format_int_as_float64),),
-    ColumnKind.SINGLE: ((int, _format_int_as_float32),),
-    ColumnKind.NUMERIC: ((Decimal, str),),
-    ColumnKind.BYTES: ((bytes, _format_bytes),),
-    ColumnKind.TIMESTAMP: ((datetime, _format_iso),),
-    ColumnKind.LOCAL_TIMESTAMP: ((datetime, _format_as_utc), (str, format_local_timestamp)),
-    ColumnKind.DATE: ((str, format_date_string),),
-    ColumnKind.TIME: ((time, format_naive_time), (str, format_time_string)),
-    ColumnKind.ZONED_TIME: ((time, _format_iso), (str, format_zoned_time_string)),
-    ColumnKind.INTERVAL: ((timedelta, _format_interval),),
-    ColumnKind.JSON: ((object, _format_json),),
-    ColumnKind.ARRAY: ((list, format_array), (tuple, format_array)),
+For these types, PostgreSQL parses the result of ``str()`` back to the same value.
+"""
+
+_CONVERTERS: Final[dict[ColumnTypeCategory, tuple[tuple[type, Callable[[Any], str]], ...]]] = {
+    ColumnTypeCategory.FLOAT: ((int, _format_int_as_float64),),
+    ColumnTypeCategory.SINGLE: ((int, _format_int_as_float32),),
+    ColumnTypeCategory.NUMERIC: ((Decimal, str),),
+    ColumnTypeCategory.BYTES: ((bytes, _format_bytes),),
+    ColumnTypeCategory.TIMESTAMP: ((datetime, _format_iso_8601),),
+    ColumnTypeCategory.LOCAL_TIMESTAMP: ((datetime, _format_as_utc), (str, format_local_timestamp)),
+    ColumnTypeCategory.DATE: ((str, format_date_string),),
+    ColumnTypeCategory.TIME: ((time, format_naive_time), (str, format_time_string)),
+    ColumnTypeCategory.ZONED_TIME: ((time, _format_iso_8601), (str, format_zoned_time_string)),
+    ColumnTypeCategory.INTERVAL: ((timedelta, _format_interval),),
+    ColumnTypeCategory.JSON: ((object, _format_json),),
+    ColumnTypeCategory.ARRAY: ((list, format_array), (tuple, format_array)),
 }
-"""For each column kind, the converters for other types and their subclasses, in order."""
+"""Maps each column kind to converters for the types that ``str()`` cannot format.
+
+A converter also applies to subclasses of its type. The first converter that matches is used.
+"""
 
 
-def is_str_formatted(kind: ColumnKind, python: type) -> bool:
-    """Whether values of exactly this type are written by ``str()``."""
+def can_format_with_str(kind: ColumnTypeCategory, python: type) -> bool:
+    """Return whether ``str()`` can format this Python type for a column of this kind.
+
+    The type must match exactly; subclasses do not count.
+    """
     return python in _STR_FORMATTED_TYPES.get(kind, ())
 
 
-def find_text_converter(kind: ColumnKind, python: type) -> Callable[[Any], str] | None:
+def find_text_converter(kind: ColumnTypeCategory, python: type) -> Callable[[Any], str] | None:
     """Return the converter for a Python type, or None if the column does not accept it."""
     if may_convert_to_builtin_scalar(python):
-        return partial(_format_as_builtin, kind)
-    if python is bool and kind is not ColumnKind.JSON:
+        return partial(_format_as_builtin_scalar, kind)
+    if python is bool and kind is not ColumnTypeCategory.JSON:
         return None
     for accepted, convert in _CONVERTERS.get(kind, ()):
         if issubclass(python, accepted):
@@ -349,7 +372,7 @@ def find_text_converter(kind: ColumnKind, python: type) -> Callable[[Any], str] 
     return None
 
 
-def _format_as_builtin(kind: ColumnKind, value: Any) -> str:
+def _format_as_builtin_scalar(kind: ColumnTypeCategory, value: Any) -> str:
     plain = to_builtin_scalar(value)
     if plain is value:
         raise SerializationError(f"{kind} columns do not accept {type(value).__name__} values")

@@ -31,7 +31,11 @@ from onceflow.sinks.postgresql.rows import (
 )
 from onceflow.sinks.postgresql.session import PostgreSQLSession, is_data_error
 from onceflow.sinks.postgresql.table_checks import quote_table_name
-from onceflow.sinks.postgresql.type_encoding import UNQUOTED_KINDS, ColumnKind, PostgreSQLColumn
+from onceflow.sinks.postgresql.type_encoding import (
+    UNQUOTED_KINDS,
+    ColumnTypeCategory,
+    PostgreSQLColumn,
+)
 from onceflow.sinks.rows import quote_identifier
 
 BEGIN: Final = (
@@ -43,11 +47,13 @@ BEGIN: Final = (
     " SET LOCAL TimeZone = 'UTC'; SET LOCAL DateStyle = 'ISO, YMD';"
     " SET LOCAL IntervalStyle = 'postgres'; SET LOCAL array_nulls = on"
 )
-"""Begins a transaction that writes rows: every lock wait has a timeout, and values are parsed the
-same way whatever the server's settings are.
+"""The SQL that begins a transaction for writing rows.
+
+It sets a timeout for every lock wait. It also sets the time zone and the date formats, so that the
+server's settings do not affect how values are parsed.
 """
 
-_TEXT_ARRAY_KINDS: Final = frozenset({ColumnKind.ARRAY, ColumnKind.OTHER})
+_TEXT_ARRAY_KINDS: Final = frozenset({ColumnTypeCategory.ARRAY, ColumnTypeCategory.OTHER})
 """The kinds of column whose values are sent as a ``text[]`` array.
 
 With their own array type, unnest would split nested arrays and composite values into elements. Some
@@ -55,7 +61,10 @@ types also use a delimiter other than a comma.
 """
 
 _COPY_LINE_NUMBER: Final = re.compile(r"^COPY \S.*?, \w+ (\d+)")
-"""Extracts the COPY line number from an error's context, in any server language."""
+"""Extracts the line number from the context of a COPY error.
+
+The pattern does not depend on the language of the server's messages.
+"""
 
 
 class TableWriter:
@@ -89,15 +98,17 @@ class TableWriter:
             except psycopg.Error as error:
                 if not is_data_error(error):
                     raise
-                raise RowDataError(error, self._find_rejected_yield(batch, error)) from error
+                raise RowDataError(
+                    error, self._find_index_of_rejected_value(batch, error)
+                ) from error
             except UnicodeEncodeError as error:
                 raise RowDataError(
-                    psycopg.DataError(str(error)), _find_unencodable_yield(batch)
+                    psycopg.DataError(str(error)), _find_index_of_unencodable_value(batch)
                 ) from error
 
     def _write_batch(self, batch: StatementBatch) -> None:
         if self._key:
-            self._apply_keyed_rows(batch)
+            self._upsert_and_delete_rows(batch)
         elif batch.tables:
             self._copy_arrow_tables(batch)
         else:
@@ -126,13 +137,13 @@ class TableWriter:
             copy.write(text)
 
     @staticmethod
-    def _find_rejected_yield(batch: StatementBatch, error: psycopg.Error) -> int | None:
+    def _find_index_of_rejected_value(batch: StatementBatch, error: psycopg.Error) -> int | None:
         if len(batch.yields) == 1:
             return batch.yields[0]
         found = _COPY_LINE_NUMBER.match(error.diag.context or "")
-        return batch.find_yield_of_row(int(found[1]) - 1) if found else None
+        return batch.find_yielded_value_for_row(int(found[1]) - 1) if found else None
 
-    def _apply_keyed_rows(self, batch: StatementBatch) -> None:
+    def _upsert_and_delete_rows(self, batch: StatementBatch) -> None:
         deleted_keys = [row for shape, row in batch.rows if shape.is_delete]
         if deleted_keys:
             self._delete_by_keys(deleted_keys)
@@ -148,7 +159,10 @@ class TableWriter:
             )
 
     def _build_array_literals(self, columns: Sequence[str], rows: Sequence[ShapedRow]) -> list[str]:
-        """Return one array per column; a deletion has values only for its key."""
+        """Convert rows to one array literal per column.
+
+        A deletion has values only in the key columns, and NULL in the other columns.
+        """
         kinds = [self._columns[name].kind for name in columns]
         key_indexes = [self._key.index(name) if name in self._key else None for name in columns]
         plain = [
@@ -181,7 +195,10 @@ class TableWriter:
         )
 
     def _upsert(self, columns: Sequence[str], literals: list[str], delete_flags: list[str]) -> None:
-        """Upsert the last row of each key, skipping keys whose last row is a deletion."""
+        """Upsert the last row of each key.
+
+        A key is skipped if its last row is a deletion.
+        """
         names = ", ".join(map(_quote_for_query, columns))
         key = ", ".join(map(_quote_for_query, self._key))
         arrays = [f"%s::{self._get_array_type(name)}" for name in columns]
@@ -250,25 +267,25 @@ def find_rejected_rows(
     else is rejected, because later rows may satisfy them.
     """
 
-    def write(part: Sequence[EncodedRows]) -> psycopg.Error | None:
+    def try_write_rows(part: Sequence[EncodedRows]) -> psycopg.Error | None:
         try:
             writer.write(part)
         except RowDataError as row_error:
             return row_error.error
         return None
 
-    found = session.find_rejected_rows(BEGIN, rows, write)
+    found = session.find_rejected_rows(BEGIN, rows, try_write_rows)
     return found or session.find_rejected_rows(
-        f"{BEGIN}; SET CONSTRAINTS ALL IMMEDIATE", rows, write
+        f"{BEGIN}; SET CONSTRAINTS ALL IMMEDIATE", rows, try_write_rows
     )
 
 
-def _find_unencodable_yield(batch: StatementBatch) -> int | None:
+def _find_index_of_unencodable_value(batch: StatementBatch) -> int | None:
     for number, (_, row) in enumerate(batch.rows):
         try:
             "".join(map(str, row)).encode()
         except UnicodeEncodeError:
-            return batch.find_yield_of_row(number)
+            return batch.find_yielded_value_for_row(number)
     return None
 
 

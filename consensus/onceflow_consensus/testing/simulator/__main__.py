@@ -14,7 +14,7 @@ from pathlib import Path
 from onceflow_consensus.testing.simulator.engines import ENGINES
 from onceflow_consensus.testing.simulator.known_bugs import KNOWN_BUGS
 from onceflow_consensus.testing.simulator.mutations import install_mutation
-from onceflow_consensus.testing.simulator.plan import SimulationPlan, draw_plan
+from onceflow_consensus.testing.simulator.plan import SimulationPlan, generate_plan
 from onceflow_consensus.testing.simulator.runner import (
     SeedSweepResult,
     find_seed_that_detects_bug,
@@ -95,7 +95,7 @@ def _print_line(text: str) -> None:
 
 
 def _run_one_seed(engine: str, seed: int, args: SimulatorArguments) -> int:
-    plan = draw_plan(engine, seed, args.steps)
+    plan = generate_plan(engine, seed, args.steps)
     if args.only is not None:
         plan = plan.select_actions(parse_number_ranges(args.only))
     if args.trace is None:
@@ -134,7 +134,7 @@ def _run_many_seeds(engine: str, args: SimulatorArguments) -> int:
     _print_line(format_sweep_table(engine, result, time.monotonic() - begun))
     for seed, violated in result.failures:
         _print_line(f"FAILED seed {seed}: {violated}")
-        plan = draw_plan(engine, seed, args.steps)
+        plan = generate_plan(engine, seed, args.steps)
         _print_line(f"  {format_repro_command(plan, args.steps, args.mutation)}")
     if result.failures:
         if args.mutation is not None:

@@ -1,8 +1,8 @@
 """Simulated disks, and their content after a crash.
 
-``AtomicWriteDisk`` is fast and writes each request atomically. ``SegmentedDisk`` runs the real log
-code on simulated sectors, which exposes that code to torn tails, lost syncs and corruption. Both
-accept the requests of ``DurableLog`` and provide the log that the engine reads.
+``AtomicWriteDisk`` is fast and writes each request atomically. ``SectorLevelSimulatedDisk`` runs
+the real log code on simulated sectors, which exposes that code to torn tails, lost syncs and
+corruption. Both accept the requests of ``DurableLog`` and provide the log that the engine reads.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from functools import cache
 from random import Random
 
 from onceflow_consensus.errors import StorageFailed
-from onceflow_consensus.raft.confchange import Configuration
+from onceflow_consensus.raft.confchange import MembershipConfiguration
 from onceflow_consensus.raft.log import InMemoryEntries
 from onceflow_consensus.raft.messages import (
     EMPTY_HARD_STATE,
@@ -35,20 +35,24 @@ SECTOR_BYTES = 32
 """The unit of atomic writes. It is smaller than most batches, so that they can be torn."""
 
 _CUTS = (0, 1, 1, 1, 2, 3, 4, 5, 6, 7)
-"""A simulated power cut happens after a number of disk operations drawn from these. Most write
-requests need two operations.
+"""The possible numbers of disk operations before a simulated power cut.
+
+One number is chosen at random. For comparison, most write requests need two operations.
 """
 
 
 class AtomicMemoryLog(InMemoryEntries):
-    """An in-memory log with hard state and newest snapshot. Each request is atomic."""
+    """An in-memory log that applies each write request atomically.
+
+    It also stores the hard state and the newest snapshot.
+    """
 
     def __init__(self) -> None:
         super().__init__(EntryId())
         self.hard_state = EMPTY_HARD_STATE
         self.newest_snapshot = RaftSnapshot()
 
-    def initial_state(self) -> tuple[HardState, Configuration]:
+    def initial_state(self) -> tuple[HardState, MembershipConfiguration]:
         return self.hard_state, self.newest_snapshot.configuration
 
     def latest_snapshot(self) -> RaftSnapshot | None:
@@ -87,7 +91,10 @@ class AtomicWriteDisk:
             self.log.apply_request(request)
 
     def crash(self, requests: Sequence[WriteRequest], rng: Random) -> None:
-        """Simulate a power cut during the requests: a random prefix of them is persisted."""
+        """Simulate a power cut while the requests are being written.
+
+        Only the first few requests are persisted. Their number is random.
+        """
         self.persist(requests[: rng.randint(0, len(requests))])
 
     def fail(self, requests: Sequence[WriteRequest], rng: Random) -> None:
@@ -99,7 +106,7 @@ class AtomicWriteDisk:
         """Do nothing: this disk needs no recovery."""
 
 
-class SegmentedDisk:
+class SectorLevelSimulatedDisk:
     """The real ``DurableLog`` on a simulated disk with sectors."""
 
     def __init__(self, device: MemoryDisk) -> None:
@@ -128,7 +135,7 @@ class SegmentedDisk:
         self.recover()
 
     def fail(self, requests: Sequence[WriteRequest], rng: Random) -> None:
-        """Persist the requests while the disk fails its next sync or write."""
+        """Try to persist the requests, with an error injected into the next sync or write."""
         self.device.fail_next = rng.choice(("sync", "sync", "write"))
         try:
             self.log.persist(requests)
@@ -161,14 +168,14 @@ class SegmentedDisk:
         return f"{name} at byte {offset}"
 
 
-SimulatedDisk = AtomicWriteDisk | SegmentedDisk
+SimulatedDisk = AtomicWriteDisk | SectorLevelSimulatedDisk
 """Either kind of simulated disk."""
 
 
 def create_disk(kind: DiskKind, initial: RaftSnapshot | None) -> SimulatedDisk:
     """Create a disk that is empty or contains the cluster's initial snapshot."""
     if kind is DiskKind.SEGMENTED:
-        return SegmentedDisk(MemoryDisk(_create_initial_files(initial), SECTOR_BYTES))
+        return SectorLevelSimulatedDisk(MemoryDisk(_create_initial_files(initial), SECTOR_BYTES))
     disk = AtomicWriteDisk()
     if initial is not None:
         disk.persist([WriteRequest(raft_snapshot=initial)])
@@ -178,7 +185,7 @@ def create_disk(kind: DiskKind, initial: RaftSnapshot | None) -> SimulatedDisk:
 @cache
 def _create_initial_files(initial: RaftSnapshot | None) -> dict[str, bytes]:
     """Return the files of a log with the initial snapshot. Many runs share the result."""
-    disk = SegmentedDisk(MemoryDisk())
+    disk = SectorLevelSimulatedDisk(MemoryDisk())
     if initial is not None:
         disk.persist([WriteRequest(raft_snapshot=initial)])
     return {name: disk.device.read(name) for name in disk.device.names()}

@@ -15,7 +15,7 @@ from onceflow_consensus.paxos.messages import PaxosKind
 from onceflow_consensus.paxos.node import PaxosNode
 from onceflow_consensus.paxos.state import PaxosState, ProposerPhase
 from onceflow_consensus.quorum.majority import PeerId
-from onceflow_consensus.raft.confchange import Configuration
+from onceflow_consensus.raft.confchange import MembershipConfiguration
 from onceflow_consensus.raft.log import RaftLog, StableLog
 from onceflow_consensus.raft.messages import LogIndex, MessageKind, Term
 from onceflow_consensus.raft.node import RaftNode
@@ -53,7 +53,10 @@ def _contains_entry(log: RaftLog | StableLog, index: LogIndex, term: Term) -> bo
 
 
 def _get_log_rank(log: StableLog) -> tuple[Term, LogIndex]:
-    """Return a log's last term and index, which decide which log is more up to date."""
+    """Return the term and index of a log's last entry.
+
+    Of two logs, the log with the higher pair is more up to date.
+    """
     return log.term_at(log.last_index) or 0, log.last_index
 
 
@@ -73,10 +76,13 @@ def _build_raft_options(peer_id: PeerId, setup: SimulationSetup) -> RaftOptions:
 
 
 class EngineInvariantChecker:
-    """Starts replicas, and checks their logs, terms (ballot numbers) and quorums after each event.
+    """Starts simulated replicas, and checks their invariants after each event.
 
-    ``disks`` holds the disks of all replicas. A lost disk keeps its last content, because that data
-    was durable at the time. ``trace`` optionally receives the replicas' state traces.
+    The checks cover logs, terms (ballot numbers in Paxos) and quorums.
+
+    ``disks`` holds the disks of all replicas. A disk that the simulation has destroyed keeps its
+    last content there, because that data was durable at the time. If ``trace`` is given, it
+    receives the replicas' state traces.
     """
 
     def __init__(
@@ -128,7 +134,7 @@ class EngineInvariantChecker:
             node.forget_leader()
 
     def get_log_adoption_sources(self) -> set[PeerId]:
-        """Return the replicas whose logs a Paxos proposer is currently adopting."""
+        """Return the replicas from which a Paxos proposer is currently copying the log."""
         states = [node.state for node in self._nodes.values() if isinstance(node, PaxosNode)]
         return {state.proposal.source for state in states if state.phase is ProposerPhase.PREPARE}
 
@@ -150,7 +156,7 @@ class EngineInvariantChecker:
         return self.get_state(peer_id).role is Role.LEADER
 
     def get_term_before(self, peer_id: PeerId, index: LogIndex) -> Term | None:
-        """Return the term of the entry below ``index``, None if it is not known any more."""
+        """Return the term of the entry before ``index``, or None if it is no longer known."""
         return self.get_state(peer_id).log.term_at(index - 1)
 
     def check_replica(self, peer_id: PeerId) -> None:
@@ -231,7 +237,7 @@ class EngineInvariantChecker:
                 self._check_cannot_be_elected(peer_id, configuration, index)
 
     def _check_cannot_be_elected(
-        self, peer_id: PeerId, configuration: Configuration, index: LogIndex
+        self, peer_id: PeerId, configuration: MembershipConfiguration, index: LogIndex
     ) -> None:
         """Check that a replica that lacks a committed entry would not be elected."""
         ranks = {
@@ -260,9 +266,9 @@ class EngineInvariantChecker:
             )
 
     def _check_acknowledgement(self, message: PeerMessage, disk: SimulatedDisk) -> None:
-        """Check that the entries that a replica acknowledges are on its disk.
+        """Check that a replica has written the acknowledged entries to its disk.
 
-        The check is skipped if the replica's disk has another term than the acknowledgement.
+        The check is skipped if the term on the disk differs from the acknowledgement's term.
         """
         last_index = disk.log.last_index
         if disk.log.hard_state.term == message.term and last_index < message.index:

@@ -25,7 +25,9 @@ Link = tuple["PeerId", "PeerId"]
 
 
 class SimulatedNetwork:
-    """Decides whether and when each message arrives. ``arrive`` schedules a delivery.
+    """A simulated network that decides whether and when each message arrives.
+
+    It calls ``arrive`` to schedule a delivery.
 
     Attributes:
         loss, duplication, extra_delay_ms: the current fault rates; ``end_lossy_period`` resets
@@ -123,10 +125,10 @@ TICK_MS = 10
 
 @dataclass(slots=True)
 class ProcessEnvironment:
-    """The parts of the simulation that a process can access.
+    """The parts of the simulation that a simulated process can access.
 
-    schedule: schedules a callback with an argument after a delay in milliseconds. The callback
-    returns the replica that then has work, or None.
+    ``schedule`` runs a callback with one argument after a delay in milliseconds. The callback
+    returns the replica that now has work to do, or None.
     """
 
     setup: SimulationSetup

@@ -47,7 +47,7 @@ def _crash_replicas(world: SimulatedCluster) -> None:
         world.schedule(choice.randint(1, 80), replica.restart, replica.incarnation)
 
 
-def _arm_crash_point(world: SimulatedCluster) -> None:
+def _plan_crash_at_random_point(world: SimulatedCluster) -> None:
     replica = world.pick_replica()
     if replica is not None:
         replica.armed = world.choice.choice(list(CrashPoint))
@@ -80,11 +80,13 @@ def _maybe_request_read(world: SimulatedCluster, replica: SimulatedReplica) -> N
         requests.request_read_from_replica(world, replica)
 
 
-def _read_around_fault(world: SimulatedCluster, replica: SimulatedReplica, delay_ms: int) -> None:
-    """Request a read from a replica when a network fault ends, and at random before it.
+def _request_reads_around_network_fault(
+    world: SimulatedCluster, replica: SimulatedReplica, delay_ms: int
+) -> None:
+    """Request a read from a replica at the moment when a network fault ends.
 
-    The confirmation of the earlier read may be delayed until the fault ends. It then arrives before
-    the replica has caught up.
+    At random, a second read is requested right away. The fault may delay that read's confirmation.
+    The confirmation then arrives before the replica has caught up.
     """
     _maybe_request_read(world, replica)
     world.schedule(delay_ms, partial(requests.request_read_from_replica, world), replica)
@@ -111,7 +113,7 @@ def _cut_links_one_way(world: SimulatedCluster) -> None:
         chosen = [pair for pair in pairs if pair[shape - 1] == target.peer_id]
     duration_ms = _draw_fault_duration_ms(world)
     if target is not None:
-        _read_around_fault(world, target, duration_ms)
+        _request_reads_around_network_fault(world, target, duration_ms)
     until_ms = world.now_ms + duration_ms
     world.counts["one-way cuts"] += 1
     world.network.cuts.update(dict.fromkeys(chosen, until_ms))
@@ -128,7 +130,7 @@ def _partition_network(world: SimulatedCluster) -> None:
         side = {target.peer_id}
     duration_ms = _draw_fault_duration_ms(world)
     if target is not None:
-        _read_around_fault(world, target, duration_ms)
+        _request_reads_around_network_fault(world, target, duration_ms)
     until_ms = world.now_ms + duration_ms
     world.counts["partitions"] += 1
     for link in _list_network_links(world):
@@ -141,7 +143,7 @@ def _delay_random_links(world: SimulatedCluster) -> None:
     pairs = _list_network_links(world)
     for link in choice.sample(pairs, choice.randint(1, min(3, len(pairs)))):
         duration_ms = _draw_fault_duration_ms(world)
-        _read_around_fault(world, world.replicas[link[1]], duration_ms - 1)
+        _request_reads_around_network_fault(world, world.replicas[link[1]], duration_ms - 1)
         world.network.clogs[link] = world.now_ms + duration_ms
     world.counts["links clogged"] += 1
 
@@ -176,7 +178,10 @@ def _fail_disk(world: SimulatedCluster) -> None:
 
 
 def _pick_expendable_replica(world: SimulatedCluster) -> SimulatedReplica | None:
-    """Return a running replica whose loss cannot lose a committed entry, or None."""
+    """Pick a running replica whose disk can be destroyed without losing committed data.
+
+    Return None if there is no such replica.
+    """
     members = world.members
     if world.get_lost_members() or members.is_joint:
         return None
@@ -226,14 +231,14 @@ def _jump_clock(world: SimulatedCluster) -> None:
     if replica is not None:
         world.counts["clock jumps"] += 1
         for _ in range(world.choice.randint(2, 2 * world.setup.election_ticks)):
-            replica.tick_once()
+            replica.tick_engine_once()
         replica.run_pending_work()
 
 
 def _send_unneeded_snapshot(world: SimulatedCluster) -> None:
     """Make a leader send a snapshot to a replica that may not need it.
 
-    The leaders of other implementations may do that.
+    Other implementations may send such snapshots, so replicas must tolerate them.
     """
     choice = world.choice
     leaders = world.get_all_leaders()
@@ -252,13 +257,13 @@ _EFFECTS: dict[ActionKind, Callable[[SimulatedCluster], None]] = {
     ActionKind.TIME: lambda world: world.advance_time(world.choice.choice(_PASSES_MS)),
     ActionKind.WRITE: requests.propose_writes,
     ActionKind.READ: requests.request_read,
-    ActionKind.CHANGE_MEMBERS: requests.change_members,
+    ActionKind.CHANGE_MEMBERS: requests.propose_random_member_change,
     ActionKind.COMPACT: requests.compact_log,
     ActionKind.TRANSFER: requests.transfer_leadership,
     ActionKind.FORGET: requests.forget_leader,
     ActionKind.CAMPAIGN: requests.start_campaign,
     ActionKind.CRASH: _crash_replicas,
-    ActionKind.CRASH_AT: _arm_crash_point,
+    ActionKind.CRASH_AT: _plan_crash_at_random_point,
     ActionKind.PAUSE: _pause_replica,
     ActionKind.CUT: _cut_links_one_way,
     ActionKind.PARTITION: _partition_network,

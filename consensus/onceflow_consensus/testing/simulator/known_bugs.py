@@ -1,10 +1,11 @@
-"""Every bug that the simulator must find, by the name that the command line knows it by.
+"""The bugs that the simulator must be able to find, by their command-line names.
 
-Most bugs of Raft and of quorums were shipped by others. The bugs of storage are those of the log on
-disk, and of a program that drives an engine.
+Most of the Raft and quorum bugs have occurred in other implementations. The storage bugs affect the
+log on disk, or the program that drives an engine.
 
-Each bug is written as a diff: its name, its function as ``module:qualified.name``, the text to
-remove (``-``) and its replacement (``+``). Without a replacement, whole lines are removed.
+Each bug is written as a diff. The first line has the bug's name and the affected function as
+``module:qualified.name``. Lines with ``-`` give the text to remove, and lines with ``+`` give its
+replacement. If there is no replacement, whole lines are removed.
 """
 
 from __future__ import annotations
@@ -88,9 +89,9 @@ entries-of-earlier-terms-committed-by-counting: raft.replication:advance_commit
 + if index <= state.log.commit_index:
 
 rejection-counted-as-acknowledgement: raft.replication:handle_append_response
--         _handle_rejection(state, progress, message)
+-         _handle_accept_rejection(state, progress, message)
 -         return
-+         _handle_rejection(state, progress, message)
++         _handle_accept_rejection(state, progress, message)
 
 more-acknowledged-than-proven: raft.follower:handle_append
 - _acknowledge(state, message.sender, proven)

@@ -20,8 +20,11 @@ from onceflow_consensus.errors import ConsensusError
 PACKAGE = "onceflow_consensus"
 
 
-class MutationStale(ConsensusError):  # noqa: N818 - named by what is wrong, as its siblings
-    """A mutation's text does not occur exactly once in its function. Reaction: update the text."""
+class StaleMutationError(ConsensusError):
+    """The text that a mutation replaces does not occur exactly once in its function.
+
+    Update the mutation to match the function's current source code.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +67,7 @@ def _compile_mutation(mutation: Mutation) -> tuple[FunctionType, CodeType]:
     function = _resolve_function(module, qualname)
     text = inspect.getsource(function)
     if text.count(mutation.before) != 1:
-        raise MutationStale(
+        raise StaleMutationError(
             f"{mutation.name}: its text stands {text.count(mutation.before)} times in "
             f"{mutation.function}; nothing was changed, and nothing is proven by it"
         )

@@ -60,7 +60,10 @@ class ActionKind(Enum):
 
 
 ESSENTIAL = frozenset({ActionKind.TIME, ActionKind.WRITE})
-"""The kinds of action that every run includes. Without them nothing would happen."""
+"""The kinds of actions that every simulation run includes.
+
+Without these actions, nothing would happen in a run.
+"""
 
 _EMPHASIS = (0.0, 0.5, 1.0, 1.0, 3.0)
 
@@ -68,7 +71,8 @@ _EMPHASIS = (0.0, 0.5, 1.0, 1.0, 3.0)
 class DiskKind(Enum):
     """The kind of simulated disk.
 
-    PLAIN: batches are whole or absent. SEGMENTED: the real log code on a disk of sectors.
+    PLAIN writes each batch either completely or not at all. SEGMENTED runs the real log code on a
+    simulated disk with sectors.
     """
 
     PLAIN = "plain"
@@ -111,10 +115,11 @@ class SimulationSetup:
 
 @dataclass(frozen=True, slots=True)
 class FaultScenario:
-    """A targeted mix of actions and setup that a fraction of the seeds uses.
+    """A predefined mix of actions and settings, which some of the seeds use.
 
-    weights: action weights that override the randomly drawn weights.
-    arrange: changes the setup that was drawn.
+    Fields:
+        weights: the action weights that override the randomly drawn weights.
+        arrange: a function that adjusts the randomly drawn setup.
     """
 
     weights: dict[ActionKind, float]
@@ -122,7 +127,10 @@ class FaultScenario:
 
 
 def _adjust_setup_for_slow_disks(setup: SimulationSetup) -> SimulationSetup:
-    """Adjust a setup so that messages are faster than writes and carry one entry each."""
+    """Adjust a setup so that network messages are faster than disk writes.
+
+    The adjusted setup also limits each message to one log entry.
+    """
     return replace(
         setup,
         storage=StorageMode.MESSAGES,
@@ -163,7 +171,7 @@ _SCENARIOS = {
         _adjust_setup_for_slow_disks,
     ),
 }
-"""The scenario of a seed, by ``seed % _SCENARIO_PERIOD``."""
+"""The predefined scenarios. A seed selects one with ``seed % _SCENARIO_PERIOD``."""
 
 Action = tuple[ActionKind, int]
 """An action's kind, and the seed for all of its random choices."""
@@ -171,7 +179,10 @@ Action = tuple[ActionKind, int]
 
 @dataclass(frozen=True, slots=True)
 class SimulationPlan:
-    """A repeatable run. ``actions`` are numbered by their position in the full plan."""
+    """The setup and the actions of one repeatable simulation run.
+
+    Each action keeps its number from the full plan, even after other actions are removed.
+    """
 
     engine: str
     seed: int
@@ -179,7 +190,7 @@ class SimulationPlan:
     actions: tuple[tuple[int, Action], ...]
 
     def select_actions(self, kept: list[int]) -> SimulationPlan:
-        """Return a copy of the plan with only the actions of these numbers."""
+        """Return a copy of the plan that has only the actions with the given numbers."""
         wanted = set(kept)
         actions = tuple(item for item in self.actions if item[0] in wanted)
         return replace(self, actions=actions)
@@ -189,14 +200,14 @@ class SimulationPlan:
         return [number for number, _ in self.actions]
 
 
-def draw_plan(engine: str, seed: int, steps: int) -> SimulationPlan:
+def generate_plan(engine: str, seed: int, steps: int) -> SimulationPlan:
     """Generate the simulation plan for a seed.
 
-    The same seed with fewer steps gives a prefix of the same plan.
+    For the same seed, a plan with fewer steps is a prefix of a plan with more steps.
     """
     rng = random.Random(seed)  # noqa: S311 - repeatable on purpose
     scenario = _SCENARIOS.get(seed % _SCENARIO_PERIOD, _DEFAULT_SCENARIO)
-    setup = scenario.arrange(_draw_setup(rng))
+    setup = scenario.arrange(_generate_random_setup(rng))
     weights = {
         kind: kind.weight * (1 if kind in ESSENTIAL else rng.choice(_EMPHASIS))
         for kind in ActionKind
@@ -209,7 +220,7 @@ def draw_plan(engine: str, seed: int, steps: int) -> SimulationPlan:
     return SimulationPlan(engine, seed, setup, tuple(enumerate(actions)))
 
 
-def _draw_setup(rng: random.Random) -> SimulationSetup:
+def _generate_random_setup(rng: random.Random) -> SimulationSetup:
     voters, spares = rng.choice(((3, 1), (3, 1), (3, 1), (3, 2), (2, 1), (5, 0)))
     mean_ms = rng.choice((1.0, 2.0, 4.0))
     return SimulationSetup(

@@ -11,9 +11,9 @@ from enum import Enum
 
 from onceflow_consensus.errors import ConfChangeRefused, ConsensusError, StorageError, StorageFailed
 from onceflow_consensus.quorum.majority import PeerId
-from onceflow_consensus.raft.confchange import Configuration
+from onceflow_consensus.raft.confchange import MembershipConfiguration
 from onceflow_consensus.raft.messages import Entry
-from onceflow_consensus.raft.ready import SendReport
+from onceflow_consensus.raft.ready import PeerSendResult
 from onceflow_consensus.replica import PeerMessage
 from onceflow_consensus.storage.durable_log import WriteRequest
 from onceflow_consensus.testing.simulator.disks import SimulatedDisk
@@ -99,7 +99,7 @@ class SimulatedProcess:
         environment.schedule(self.rng.randint(1, self.tick_ms), self.tick, self.incarnation)
 
     def reset_pending_work(self) -> None:
-        """Discard the pending work of the previous incarnation."""
+        """Discard the work that was pending when the process last crashed."""
 
     def run_pending_work(self) -> None:
         """Process all work that is currently pending."""
@@ -111,10 +111,10 @@ class SimulatedProcess:
         self.environment.schedule(self.tick_ms, self.tick, incarnation)
         if self.life is ProcessState.PAUSED:
             return None
-        self.tick_once()
+        self.tick_engine_once()
         return self
 
-    def tick_once(self) -> None:
+    def tick_engine_once(self) -> None:
         election_ticks = self.environment.setup.election_ticks
         self.node.tick(election_ticks + int(self.rng.random() * election_ticks))
         self.check_invariants()
@@ -185,19 +185,24 @@ class SimulatedProcess:
         self.start()
         return self
 
-    def schedule_snapshot_report(self, message: PeerMessage, report: SendReport) -> None:
-        """If the message carried a snapshot, schedule the report on its delivery."""
+    def schedule_snapshot_report(self, message: PeerMessage, report: PeerSendResult) -> None:
+        """Schedule a report to the engine on whether a snapshot was delivered.
+
+        Do nothing if the message carries no snapshot.
+        """
         environment = self.environment
         if message.raft_snapshot is not None:
             pending = (self.incarnation, message.to, report)
-            environment.schedule(self.rng.randint(2, 20), self.deliver_report, pending)
+            environment.schedule(self.rng.randint(2, 20), self.deliver_send_report, pending)
 
-    def deliver_report(self, pending: tuple[int, PeerId, SendReport]) -> SimulatedProcess | None:
+    def deliver_send_report(
+        self, pending: tuple[int, PeerId, PeerSendResult]
+    ) -> SimulatedProcess | None:
         incarnation, peer_id, report = pending
         if incarnation != self.incarnation:
             return None
         if self.life is ProcessState.PAUSED:
-            self.deferred_callbacks.append((self.deliver_report, pending))
+            self.deferred_callbacks.append((self.deliver_send_report, pending))
             return None
         self.node.report(peer_id, report)
         self.check_invariants()
@@ -218,7 +223,7 @@ class SimulatedProcess:
                 self.rng.randint(1, _MAX_DOWN_MS), self.restart, self.incarnation
             )
 
-    def _apply_conf_change(self, entry: Entry) -> Configuration | None:
+    def _apply_conf_change(self, entry: Entry) -> MembershipConfiguration | None:
         try:
             changed = self.node.apply_conf_change(entry)
         except ConfChangeRefused as refused:

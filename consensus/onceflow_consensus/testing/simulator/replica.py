@@ -26,7 +26,7 @@ from onceflow_consensus.raft.messages import (
     MessageKind,
 )
 from onceflow_consensus.raft.options import StorageMode
-from onceflow_consensus.raft.ready import SendReport
+from onceflow_consensus.raft.ready import PeerSendResult
 from onceflow_consensus.raft.state import RaftState
 from onceflow_consensus.replica import PeerMessage, ReplicaReady
 from onceflow_consensus.storage.durable_log import WriteRequest
@@ -46,8 +46,8 @@ def send_overlapping_append(
 ) -> None:
     """Make a leader send an append that repeats earlier entries.
 
-    The append starts up to ``distance`` entries before ``message``, and has at most ``count``
-    entries.
+    The new append starts up to ``distance`` entries earlier than the append in ``message``. It has
+    at most ``count`` entries.
     """
     log, to = state.log, message.to
     index = max(log.first_index - 1, message.index - distance)
@@ -121,9 +121,9 @@ class SimulatedReplica(SimulatedProcess):
     def run_pending_work(self) -> None:
         if self.life is not ProcessState.RUNNING:
             return
-        self.run_with_crash_handling(self._drain_ready)
+        self.run_with_crash_handling(self._process_all_engine_work)
 
-    def _drain_ready(self) -> None:
+    def _process_all_engine_work(self) -> None:
         node = self.node
         environment = self.environment
         rounds = 0
@@ -164,7 +164,7 @@ class SimulatedReplica(SimulatedProcess):
         if environment.network.below_share:
             ordinary = [item for item in ordinary if not self._maybe_replace_append(item)]
         for message in environment.network.send(ordinary):
-            self.schedule_snapshot_report(message, SendReport.SNAPSHOT_FAILED)
+            self.schedule_snapshot_report(message, PeerSendResult.SNAPSHOT_FAILED)
 
     def _maybe_replace_append(self, message: PeerMessage) -> bool:
         """At random, replace an append with an append that starts at an earlier index.
@@ -181,15 +181,15 @@ class SimulatedReplica(SimulatedProcess):
         return True
 
     def _check_snapshot_includes_receiver(self, message: PeerMessage) -> bool:
-        """Return whether a message may be sent.
+        """Return False if a message carries a snapshot that does not list its receiver.
 
-        It may not if it carries a snapshot from before the receiver joined the cluster. That
+        Such a snapshot was taken before the receiver joined the cluster, and must not be sent. The
         transfer is reported as failed, and a new snapshot is taken.
         """
         received = message.raft_snapshot
         if received is None or message.to in received.configuration.peer_ids:
             return True
-        self.schedule_snapshot_report(message, SendReport.SNAPSHOT_FAILED)
+        self.schedule_snapshot_report(message, PeerSendResult.SNAPSHOT_FAILED)
         self.compact(0)
         return False
 
@@ -200,7 +200,10 @@ class SimulatedReplica(SimulatedProcess):
             raise CrashedError
 
     def _maybe_crash_in_snapshot_install(self, requests: list[WriteRequest]) -> None:
-        """Randomly crash during a snapshot installation, the write with the most steps."""
+        """At random, crash the replica while it installs a snapshot.
+
+        Installing a snapshot is the disk write with the most steps.
+        """
         is_installing = any(request.raft_snapshot is not None for request in requests)
         if is_installing and self.rng.random() < _CRASH_SHARE:
             self.environment.counts["crashes while a snapshot is installed"] += 1
@@ -218,30 +221,30 @@ class SimulatedReplica(SimulatedProcess):
             delay_ms = self._draw_write_delay_ms()
             if delay_ms:
                 self.unsynced, self._waiting = [request], ready
-                self.environment.schedule(delay_ms, self._on_ready_synced, self.incarnation)
+                self.environment.schedule(delay_ms, self._on_log_write_synced, self.incarnation)
                 return
             self.persist([request])
-        self._finish_ready(ready)
+        self._send_and_apply_after_write(ready)
 
     def _draw_write_delay_ms(self) -> int:
         times_ms = self.environment.setup.write_ms
         return times_ms[int(self.rng.random() * len(times_ms))] + self.slow_ms
 
-    def _on_ready_synced(self, incarnation: int) -> SimulatedReplica | None:
+    def _on_log_write_synced(self, incarnation: int) -> SimulatedReplica | None:
         if incarnation != self.incarnation:
             return None
         if self.life is ProcessState.PAUSED:
-            self.deferred_callbacks.append((self._on_ready_synced, incarnation))
+            self.deferred_callbacks.append((self._on_log_write_synced, incarnation))
             return None
         ready, requests = self._waiting, self.unsynced
         self._waiting, self.unsynced = None, []
         if ready is not None:
             self.run_with_crash_handling(
-                lambda: (self.persist(requests), self._finish_ready(ready))
+                lambda: (self.persist(requests), self._send_and_apply_after_write(ready))
             )
         return self
 
-    def _finish_ready(self, ready: ReplicaReady) -> None:
+    def _send_and_apply_after_write(self, ready: ReplicaReady) -> None:
         self._crash_if_armed(CrashPoint.AFTER_SYNC)
         if ready.messages_after_persist:
             self._send(ready.messages_after_persist)
@@ -259,11 +262,11 @@ class SimulatedReplica(SimulatedProcess):
             self._to_write.append(ready.storage_append)
         if ready.storage_apply is not None:
             self._to_apply.append(ready.storage_apply)
-            self._schedule_thread(self._run_apply_thread)
+            self._schedule_storage_thread(self._run_apply_thread)
         if self._to_write and not self._being_written:
             self._begin_write_batch()
 
-    def _schedule_thread(self, thread: Callable[[int], object]) -> None:
+    def _schedule_storage_thread(self, thread: Callable[[int], object]) -> None:
         """Schedule a local thread after a random delay, so that other events may come first."""
         delay_ms = self.rng.choice(_THREAD_DELAYS_MS) + self.slow_ms
         self.environment.schedule(delay_ms, thread, self.incarnation)

@@ -9,12 +9,12 @@ from collections.abc import Callable
 
 from onceflow_consensus.errors import ConsensusError
 from onceflow_consensus.raft.confchange import (
-    ChangeOp,
     ConfChange,
     ConfChangeTransition,
+    MembershipChangeOp,
     SinglePeerChange,
 )
-from onceflow_consensus.raft.ready import SendReport
+from onceflow_consensus.raft.ready import PeerSendResult
 from onceflow_consensus.testing.simulator.process import ProcessState
 from onceflow_consensus.testing.simulator.replica import SimulatedReplica
 from onceflow_consensus.testing.simulator.world import SimulatedCluster
@@ -81,7 +81,7 @@ def _propose_membership_change(world: SimulatedCluster, change: ConfChange) -> N
     replica.run_pending_work()
 
 
-def change_members(world: SimulatedCluster) -> None:
+def propose_random_member_change(world: SimulatedCluster) -> None:
     """Propose a random membership change, which may be invalid."""
     choice = world.choice
     candidates = [
@@ -101,11 +101,11 @@ def change_members(world: SimulatedCluster) -> None:
 
 
 _OPERATIONS = (
-    ChangeOp.ADD_VOTER,
-    ChangeOp.ADD_VOTER,
-    ChangeOp.ADD_LEARNER,
-    ChangeOp.REMOVE,
-    ChangeOp.UPDATE,
+    MembershipChangeOp.ADD_VOTER,
+    MembershipChangeOp.ADD_VOTER,
+    MembershipChangeOp.ADD_LEARNER,
+    MembershipChangeOp.REMOVE,
+    MembershipChangeOp.UPDATE,
 )
 
 
@@ -119,14 +119,14 @@ def replace_lost_replica(world: SimulatedCluster) -> None:
         )
         if spare is None and len(world.replicas) < _MAX_PROCESSES:
             spare = world.add_replica()
-        singles = [SinglePeerChange(ChangeOp.REMOVE, lost[0])]
+        singles = [SinglePeerChange(MembershipChangeOp.REMOVE, lost[0])]
         if spare is not None:
-            singles.append(SinglePeerChange(ChangeOp.ADD_LEARNER, spare))
+            singles.append(SinglePeerChange(MembershipChangeOp.ADD_LEARNER, spare))
         _propose_membership_change(world, ConfChange(tuple(singles)))
     elif members.learners and world.counts["disks lost"]:
         promoted = min(members.learners)
         _propose_membership_change(
-            world, ConfChange((SinglePeerChange(ChangeOp.ADD_VOTER, promoted),))
+            world, ConfChange((SinglePeerChange(MembershipChangeOp.ADD_VOTER, promoted),))
         )
 
 
@@ -167,7 +167,10 @@ def start_campaign(world: SimulatedCluster) -> None:
 
 
 def race_writes_with_campaign(world: SimulatedCluster) -> None:
-    """Start a campaign, and send writes to the current leader before it learns of the campaign."""
+    """Make a replica start an election, and send writes to the current leader.
+
+    The writes arrive before the leader learns of the election.
+    """
     leading = world.get_leader()
     others = [item for item in world.running if item is not leading]
     if leading is None or not others:
@@ -192,6 +195,6 @@ def report_random_send_result(world: SimulatedCluster) -> None:
     replica = world.pick_replica(0.8)
     if replica is not None:
         peer_id = world.choice.choice(sorted(world.replicas))
-        replica.node.report(peer_id, world.choice.choice(list(SendReport)))
+        replica.node.report(peer_id, world.choice.choice(list(PeerSendResult)))
         replica.check_invariants()
         replica.run_pending_work()

@@ -25,7 +25,7 @@ from onceflow_consensus.testing.simulator.environment import TICK_MS
 from onceflow_consensus.testing.simulator.faults import perform_action
 from onceflow_consensus.testing.simulator.known_bugs import KNOWN_BUGS
 from onceflow_consensus.testing.simulator.mutations import install_mutation
-from onceflow_consensus.testing.simulator.plan import SimulationPlan, draw_plan
+from onceflow_consensus.testing.simulator.plan import SimulationPlan, generate_plan
 from onceflow_consensus.testing.simulator.process import ProcessState
 from onceflow_consensus.testing.simulator.replica import SimulatedReplica
 from onceflow_consensus.testing.simulator.safety_checker import (
@@ -42,9 +42,10 @@ _PROBE_RETRY_TICKS = 20
 
 
 def heal_and_check_liveness(world: SimulatedCluster) -> None:
-    """Heal all faults, then wait for a write and a read to succeed and the replicas to agree.
+    """Remove all faults, and check that the cluster makes progress again.
 
-    Some runs first crash a member that no quorum needs, and require the same progress without it.
+    A write and a read must succeed, and the replicas must agree. Some runs first crash a member
+    that no quorum needs, and require the same progress without that member.
     """
     _heal_all_faults(world)
     if world.choice.random() < _WITHOUT_ONE_SHARE:
@@ -111,9 +112,9 @@ def _heal_all_faults(world: SimulatedCluster) -> None:
 def _stop_removed_voters(world: SimulatedCluster) -> None:
     """Stop the voters that were removed from the cluster but do not know it.
 
-    Such a voter campaigns forever if pre-vote and check-quorum are both disabled (Raft thesis,
-    4.2.3), so an operator would have to stop it too. By now it has sent everything that the other
-    replicas need from it.
+    If pre-vote and check-quorum are both disabled, such a voter starts elections forever (Raft
+    thesis, 4.2.3). An operator would have to stop it too. When this function is called, the voter
+    has already sent everything that the other replicas need.
     """
     if world.setup.pre_vote or world.setup.check_quorum:
         return
@@ -125,7 +126,7 @@ def _stop_removed_voters(world: SimulatedCluster) -> None:
 
 
 def _submit_probe_write_and_read(world: SimulatedCluster, marker: bytes, request: bytes) -> bool:
-    """Send a marker write and a read to the leader, and return whether it accepted both."""
+    """Send a test write and a read to the leader, and return whether it accepted both."""
     replica = world.get_leader()
     if replica is None:
         return False
@@ -141,10 +142,11 @@ def _submit_probe_write_and_read(world: SimulatedCluster, marker: bytes, request
 
 
 def _has_converged(world: SimulatedCluster, marker: bytes, absent: PeerId) -> bool:
-    """Return whether the cluster has converged after the faults were healed.
+    """Return whether the cluster has converged after the faults were removed.
 
-    The probe write ``marker`` must be committed, and every remaining member must have applied all
-    committed entries. No joint configuration may be waiting to be left automatically.
+    Three conditions must hold. The test write ``marker`` is committed. Every remaining member has
+    applied all committed entries. The cluster is not in a joint configuration that the leader still
+    has to leave automatically.
     """
     highest = world.ledger.highest_index
     if world.members.auto_leave:
@@ -189,9 +191,9 @@ def _format_replica_states(world: SimulatedCluster) -> str:
 
 @dataclass(frozen=True, slots=True)
 class SimulationRunResult:
-    """The result of a run: event counts, and the first violation, if any.
+    """The result of a simulation run: event counts, and the first violation, if any.
 
-    steps: actions performed before it ended.
+    ``steps`` is the number of actions that were performed before the run ended.
     """
 
     seed: int
@@ -228,7 +230,10 @@ def run_plan(
 
 
 MAX_PLAYS = 3000
-"""Maximum number of runs while shrinking a plan: about two minutes."""
+"""The maximum number of simulation runs for shrinking one failing plan.
+
+That many runs take about two minutes.
+"""
 
 
 class _PlanShrinker:
@@ -244,7 +249,7 @@ class _PlanShrinker:
         violation = run_plan(self._plan.select_actions(kept)).violation
         return violation is not None and violation.broken is self._broken
 
-    def minimize(self, kept: list[int]) -> list[int]:
+    def find_minimal_failing_actions(self, kept: list[int]) -> list[int]:
         pieces = 2
         while len(kept) > 1:
             size = -(-len(kept) // pieces)
@@ -261,14 +266,17 @@ class _PlanShrinker:
 
 
 def shrink_plan(plan: SimulationPlan, outcome: SimulationRunResult) -> SimulationPlan:
-    """Return the smallest plan found that breaks the same property as ``outcome`` did."""
+    """Remove as many actions from a failing plan as possible, and return the result.
+
+    The smaller plan violates the same property as the original run in ``outcome``.
+    """
     numbers = plan.numbers[: outcome.steps + 1]
-    return plan.select_actions(_PlanShrinker(plan, outcome).minimize(numbers))
+    return plan.select_actions(_PlanShrinker(plan, outcome).find_minimal_failing_actions(numbers))
 
 
 _SEEDS_AT_A_TIME = 25
 MAX_FAILURES = 5
-"""Number of failing seeds after which a sweep stops."""
+"""The number of failing seeds after which no further seeds are run."""
 
 
 @dataclass(slots=True)
@@ -301,7 +309,7 @@ def run_seeds_in_this_process(engine: str, steps: int, seeds: Iterable[int]) -> 
     result = SeedSweepResult()
     gc.collect()
     for seed in seeds:
-        outcome = run_plan(draw_plan(engine, seed, steps))
+        outcome = run_plan(generate_plan(engine, seed, steps))
         result.seeds += 1
         result.steps += outcome.steps
         result.totals.update(outcome.counts)
@@ -345,9 +353,10 @@ def _init_pool_process(mutation: str | None) -> None:
 def find_seed_that_detects_bug(
     mutation: str, engine: str, steps: int, seeds: range
 ) -> tuple[int, str] | None:
-    """Return the first seed that detects a known bug, with the violation, or None.
+    """Find the first seed with which the simulator detects a known bug.
 
-    The bug is injected into a separate process.
+    Return the seed and the violation, or None if no seed detects the bug. The bug is injected into
+    a separate process.
     """
     with _create_process_pool(1, mutation) as pool:
         return pool.submit(_find_first_failing_seed, engine, steps, seeds).result()
@@ -364,7 +373,7 @@ def _create_process_pool(processes: int, mutation: str | None) -> ProcessPoolExe
 
 def _find_first_failing_seed(engine: str, steps: int, seeds: range) -> tuple[int, str] | None:
     for seed in seeds:
-        violation = run_plan(draw_plan(engine, seed, steps)).violation
+        violation = run_plan(generate_plan(engine, seed, steps)).violation
         if violation is not None:
             return seed, str(violation)
     return None

@@ -22,7 +22,7 @@ from zlib import crc32
 
 from onceflow_consensus.paxos.state import PaxosState
 from onceflow_consensus.quorum.majority import JointVoters, PeerId
-from onceflow_consensus.raft.confchange import EMPTY_CONFIGURATION, Configuration
+from onceflow_consensus.raft.confchange import EMPTY_CONFIGURATION, MembershipConfiguration
 from onceflow_consensus.raft.messages import Entry, EntryKind, LogIndex, RaftSnapshot, Term
 from onceflow_consensus.raft.state import RaftState
 from onceflow_consensus.testing.simulator.disks import SimulatedDisk
@@ -83,7 +83,7 @@ class SafetyPropertyChecker:
         self._elected: dict[Term, PeerId] = {}
         self._votes: dict[Term, dict[PeerId, PeerId]] = {}
         self._committed_in: dict[Term, LogIndex] = {}
-        self._machines: dict[LogIndex, tuple[int, Configuration]] = {}
+        self._machines: dict[LogIndex, tuple[int, MembershipConfiguration]] = {}
         self._applied_index = 0
         self.newest_configuration = EMPTY_CONFIGURATION
 
@@ -96,7 +96,8 @@ class SafetyPropertyChecker:
         self, peer_id: PeerId, entries: tuple[Entry, ...], previous_term: Term | None
     ) -> None:
         """Check Raft's log matching property for the entries that a replica appends.
-        ``previous_term`` is the term of the entry before them.
+
+        ``previous_term`` is the term of the entry that precedes the new entries.
         """
         for entry in entries:
             key = (entry.index, entry.term)
@@ -122,7 +123,11 @@ class SafetyPropertyChecker:
     def record_election(
         self, peer_id: PeerId, term: Term, holds: Callable[[LogIndex, Term], bool]
     ) -> None:
-        """Record and check a new leader. ``holds`` returns whether its log has an entry."""
+        """Record a new leader, and check that its election is safe.
+
+        The term must have no other leader, and the leader's log must contain all entries committed
+        in earlier terms. ``holds(index, term)`` returns whether the leader's log contains an entry.
+        """
         other = self._elected.setdefault(term, peer_id)
         if other != peer_id:
             raise SafetyViolation(
@@ -169,7 +174,7 @@ class SafetyPropertyChecker:
         return True
 
     def record_applied_state(
-        self, peer_id: PeerId, index: LogIndex, chain: int, configuration: Configuration
+        self, peer_id: PeerId, index: LogIndex, chain: int, configuration: MembershipConfiguration
     ) -> None:
         """Record a replica's state at an index, and check that all replicas agree on it."""
         known = self._machines.setdefault(index, (chain, configuration))
@@ -189,8 +194,7 @@ class SafetyPropertyChecker:
     def acknowledge_write(self, peer_id: PeerId, entry: Entry) -> None:
         """Mark a write as acknowledged to its client.
 
-        This happens only if the replica that applies the write is the replica that the client sent
-        it to.
+        Do nothing unless the client sent the write to the replica ``peer_id``.
         """
         if self.pending_writes.get(entry.data) == peer_id:
             del self.pending_writes[entry.data]
@@ -209,7 +213,10 @@ class SafetyPropertyChecker:
 def check_leader_has_majority(
     peer_id: PeerId, term: Term, voters: JointVoters, supporters: AbstractSet[PeerId]
 ) -> None:
-    """Check that a leader has a majority in each half of the voters, counting its own vote."""
+    """Check that a leader was elected by a majority, counting its own vote.
+
+    In a joint configuration, it needs a majority of both the old and the new voters.
+    """
     for half in (voters.incoming, voters.outgoing):
         if half and 2 * len(half & (supporters | {peer_id})) <= len(half):
             raise SafetyViolation(
@@ -233,10 +240,10 @@ def check_match_indices(
     disks: Mapping[PeerId, SimulatedDisk],
     counted: AbstractSet[PeerId],
 ) -> None:
-    """Check that each match index of a leader is durable on the corresponding follower.
+    """Check that followers have on disk the entries that the leader counts as replicated.
 
-    A follower that has since moved to a later term is skipped, because it may have truncated the
-    entry.
+    A follower that has since moved to a later term is skipped, because it may have truncated those
+    entries.
     """
     for peer_id in counted:
         index = state.tracker.progress[peer_id].match_index
@@ -262,7 +269,7 @@ def has_pending_conf_change(state: RaftState | PaxosState) -> bool:
 
 
 def check_candidate_applied_changes(state: RaftState) -> None:
-    """Check that a candidate has applied every membership change that it knows to be committed."""
+    """Check that a candidate has applied all membership changes up to its commit index."""
     low, high = state.cursor.applied_index + 1, state.log.commit_index
     if low <= high and any(
         entry.kind is not EntryKind.NORMAL for entry in state.log.slice(low, high + 1, 2**62)
@@ -294,7 +301,7 @@ class ChecksumStateMachine:
         self,
         peer_id: PeerId,
         ledger: SafetyPropertyChecker,
-        reconfigure: Callable[[Entry], Configuration | None],
+        reconfigure: Callable[[Entry], MembershipConfiguration | None],
         begun: RaftSnapshot,
     ) -> None:
         self._peer_id = peer_id
@@ -322,9 +329,10 @@ class ChecksumStateMachine:
         return RaftSnapshot(self.index, self.term, self.configuration, data)
 
     def apply(self, entries: tuple[Entry, ...]) -> None:
-        """Apply committed entries.
+        """Apply committed entries to the checksum.
 
-        Entries that a restored snapshot covers are skipped, because they were delivered before it.
+        The engine may have handed out entries before a snapshot was restored. Entries that the
+        snapshot already covers are skipped.
         """
         for entry in entries:
             # Skip entries that were delivered before a snapshot arrived.

@@ -13,9 +13,9 @@ from heapq import heappop, heappush
 from typing import cast
 
 from onceflow_consensus.quorum.majority import PeerId
-from onceflow_consensus.raft.confchange import Configuration, create_configuration
+from onceflow_consensus.raft.confchange import MembershipConfiguration, create_configuration
 from onceflow_consensus.raft.messages import RaftSnapshot
-from onceflow_consensus.raft.ready import SendReport
+from onceflow_consensus.raft.ready import PeerSendResult
 from onceflow_consensus.replica import PeerMessage
 from onceflow_consensus.testing.simulator.disks import SimulatedDisk, create_disk
 from onceflow_consensus.testing.simulator.engines import EngineInvariantChecker
@@ -120,17 +120,19 @@ class SimulatedCluster:
                 return None
             if hindered_ms == 0:
                 self.replicas[message.sender].schedule_snapshot_report(
-                    message, SendReport.SNAPSHOT_FAILED
+                    message, PeerSendResult.SNAPSHOT_FAILED
                 )
                 return None
         replica = self.replicas[message.to]
         if replica.life in (ProcessState.RUNNING, ProcessState.PAUSED):
             replica.receive(message)
             self.replicas[message.sender].schedule_snapshot_report(
-                message, SendReport.SNAPSHOT_DELIVERED
+                message, PeerSendResult.SNAPSHOT_DELIVERED
             )
             return replica
-        self.replicas[message.sender].schedule_snapshot_report(message, SendReport.SNAPSHOT_FAILED)
+        self.replicas[message.sender].schedule_snapshot_report(
+            message, PeerSendResult.SNAPSHOT_FAILED
+        )
         return None
 
     @property
@@ -139,7 +141,7 @@ class SimulatedCluster:
         return [item for item in self.replicas.values() if item.life is ProcessState.RUNNING]
 
     @property
-    def members(self) -> Configuration:
+    def members(self) -> MembershipConfiguration:
         """The configuration at the highest index that any replica has applied."""
         return self.ledger.newest_configuration
 
@@ -148,7 +150,7 @@ class SimulatedCluster:
         return [item for item in self.running if self.rules.is_leading(item.peer_id)]
 
     def get_leader(self) -> SimulatedReplica | None:
-        """Return the running replica that leads the highest term, None if nobody leads."""
+        """Return the running leader with the highest term, or None if there is no leader."""
         return max(self.get_all_leaders(), key=lambda item: item.node.status.term, default=None)
 
     def pick_replica(self, leading_share: float = 0.4) -> SimulatedReplica | None:

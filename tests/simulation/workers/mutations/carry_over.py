@@ -26,11 +26,11 @@ def carry_over(gate, with_rows):
         if (
             not (cursor.collected or cursor.unacknowledged)
             and record.live is True
-            and record.is_untouched
+            and record.has_no_sends_or_writes
             and record not in with_rows
             and record.batch.attempt_id is gate.attempt_id
             and own in gate.partitions
-            and not is_overtaken(cursor, own, record.offset)
+            and not has_handled_later_record(cursor, own, record.offset)
             and not any(p != own and cursor.is_behind(p, at) for p, at in gate.limits.items())
         ):
             gate.carried[cursor] = record
@@ -70,13 +70,13 @@ def suspended_if_carried(running, gate):
 """
 
 _WAIT = """\
-        self.failures.on_drain_started()
+        self.failures.on_commit_wait_started()
         try:
             await asyncio.wait_for(self.gate.wait_drained(), 0.05)
         except TimeoutError:
             sinks = self.work.participants
             with_rows = {row.record for name in sinks.handles for row in sinks.rows.get_rows(name)}
-            if not self.work.runs_callbacks():
+            if not self.work.may_run_user_callbacks():
                 carry_over(self.gate, with_rows)
 """
 
@@ -112,7 +112,7 @@ CARRY_OVER = (
     ),
     Edit(GATE, "if cursor.in_progress:", "if cursor.in_progress and cursor not in self.carried:"),
     Edit(DRIVER, "gate import set_attempt_id", "gate import carry_over, set_attempt_id"),
-    Edit(DRIVER, "        self.failures.on_drain_started()\n", _WAIT),
+    Edit(DRIVER, "        self.failures.on_commit_wait_started()\n", _WAIT),
     Edit(DRIVER, "any(cursor.in_progress for cursor in gate.cursors)", "False"),
     Edit(
         GATE,
@@ -163,7 +163,7 @@ CARRY_OVER = (
 )
 
 ROWS_ARE_NO_EFFECT = Edit(GATE, "and record not in with_rows", "")
-CALLBACKS_RUN = Edit(DRIVER, "if not self.work.runs_callbacks():", "if True:")
+CALLBACKS_RUN = Edit(DRIVER, "if not self.work.may_run_user_callbacks():", "if True:")
 CANCELLED_AGENT_RUNS = Edit(
     GATE,
     "while current_record() in gate.carried",

@@ -29,7 +29,7 @@ _CARRIED_RECORDS = (
         carry_over.CANCELLED_AGENT_RUNS,
         Edit(
             "engine.output.sender",
-            "            admit_effect(self.gate, None, SEND, topic)\n",
+            "            admit_send_or_write(self.gate, None, SEND, topic)\n",
             "            if self.gate.is_committing:\n                return False\n",
         ),
     ),
@@ -64,7 +64,7 @@ _FAILING_RECORDS = (
         _RETRIES_COUNT_AS_CRASHES,
         Edit(
             "decisions.commit.state_machine",
-            "self._stop_for_record(self._stop_message)",
+            "self._stop_worker_after_record_failure(self._stop_message)",
             "self._fail_worker(self._stop_message, exit_code=1)",
         ),
     ),
@@ -76,7 +76,9 @@ _FAILING_RECORDS = (
     Mutation(
         "filter-before-take",
         "The current record of filter().take() is a filtered one, so the agent's effects fail.",
-        Edit("engine.adapter.take", "current_event_ref.set(RecordRef(events[-1]))", "pass"),
+        Edit(
+            "engine.adapter.take", "current_event_ref.set(CurrentRecordWeakRef(events[-1]))", "pass"
+        ),
     ),
     Mutation(
         "shared-sink-blames-other-agent",
@@ -89,7 +91,7 @@ _FAILING_RECORDS = (
         "the effects of later records.",
         Edit(
             "engine.failures.skip_without_abort",
-            "and not is_overtaken(record.channel.cursor, partition, record.offset)",
+            "and not has_handled_later_record(record.channel.cursor, partition, record.offset)",
             "",
         ),
     ),
@@ -126,7 +128,9 @@ _EVENT_TIME = (
     Mutation(
         "callback-failure-is-fatal",
         "A callback that fails between two records is not retried, and the worker exits.",
-        Edit(PUNCTUATION, "self.failures.on_seal_failed(error)", "self.context.fail(error)"),
+        Edit(
+            PUNCTUATION, "self.failures.on_epoch_results_failed(error)", "self.context.fail(error)"
+        ),
     ),
     Mutation(
         "due-windows-wait",
@@ -148,7 +152,11 @@ _EVENT_TIME = (
     Mutation(
         "chained-windows-late-at-end",
         "A bounded run closes a downstream window together with the last upstream windows.",
-        Edit("engine.runtime.bounded_run", "if not chained.has_chains or not awaited:", "if True:"),
+        Edit(
+            "engine.runtime.bounded_run",
+            "if not chained.has_downstream_tables or not awaited:",
+            "if True:",
+        ),
     ),
     Mutation(
         "empty-expiring-table",

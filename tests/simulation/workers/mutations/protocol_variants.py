@@ -15,17 +15,18 @@ RESOLUTION = "engine.delivery.branch_resolution"
 _UNKNOWN = "    return ev.CommitOutcome.UNKNOWN\n"
 _OFFSETS = "[(p, at.offset, at.metadata) for p, at in effect.offsets.items()]"
 _EXCLUDE_OWNERS = (
-    "others -= find_unreleased_owners(\n"
-    "            expect_response((yield ReadAllMarkers()), AllMarkersRead).markers\n"
+    "others -= find_owners_that_may_still_write(\n"
+    "            check_response_type((yield ReadAllCommitMarkers()), "
+    "AllCommitMarkersRead).markers\n"
     "        )"
 )
-_NO_SCAN = Edit(RESOLUTION, "        await scan_branches(resolver)\n", "")
+_NO_SCAN = Edit(RESOLUTION, "        await resolve_orphaned_sink_txns(resolver)\n", "")
 
 _TRANSACTIONS = (
     Mutation(
         "no-fencing",
         "A new owner does not fence the previous one.",
-        Edit(RESOLUTION, "await asyncio.gather(*map(self._fence_id, ids))", "pass"),
+        Edit(RESOLUTION, "await asyncio.gather(*map(self._fence_transactional_id, ids))", "pass"),
     ),
     Mutation(
         "fresh-group-metadata",
@@ -47,8 +48,8 @@ _TRANSACTIONS = (
         "A new owner starts at offsets that an open transaction is about to replace.",
         Edit(
             "engine.commit.takeover",
-            "self._read_offsets(effect.partitions, OffsetStability.STABLE)",
-            "self._read_offsets(effect.partitions, OffsetStability.LATEST)",
+            "self._read_offsets(effect.partitions, OffsetReadConsistency.STABLE)",
+            "self._read_offsets(effect.partitions, OffsetReadConsistency.LATEST)",
         ),
         scenario="zombie_commits_claim",
     ),
@@ -76,13 +77,15 @@ _TRANSACTIONS = (
         Edit(
             JOBS,
             "        await self.clients.replace_unusable_producer()\n",
-            "        asked = self.context.subscribed_partitions, OffsetStability.LATEST\n"
+            "        asked = self.context.subscribed_partitions, OffsetReadConsistency.LATEST\n"
             "        read = lambda: self.clients.read_offsets(*asked)\n"
-            "        self.early = await self.clients.retry_transient(read)\n"
+            "        self.early = await self.clients.retry_transient_errors(read)\n"
             "        await self.clients.replace_unusable_producer()\n",
         ),
         Edit(
-            JOBS, "ev.MarkersRead(markers)", "ev.MarkersRead({p: self.early[p] for p in markers})"
+            JOBS,
+            "ev.CommitMarkersRead(markers)",
+            "ev.CommitMarkersRead({p: self.early[p] for p in markers})",
         ),
         scenario="unknown_outcome",
     ),
@@ -131,7 +134,7 @@ _TRANSACTIONS = (
             JOBS,
             "        crash(CrashPoint.BEFORE_COMMIT)\n",
             "        if (sealed := self.work.sealed) is not None:\n"
-            "            sealed.attach_positions()\n"
+            "            sealed.attach_changelog_offsets()\n"
             "            self.work.tasks.apply(sealed, self.inbox.machine.committed_offsets)\n"
             "        crash(CrashPoint.BEFORE_COMMIT)\n",
         ),
@@ -148,10 +151,10 @@ _SINKS = (
             DRIVER,
             "self.inbox.spawn(self.two_phase.prepare(effect))",
             "self.inbox.spawn(self.two_phase.prepare(effect))\n"
-            "                self.inbox.post(ev.BranchPrepared(effect.commit_epoch))",
+            "                self.inbox.post(ev.SinkTxnPrepared(effect.commit_epoch))",
         ),
         Edit(
-            TWO_PHASE, "            self.inbox.post(ev.BranchPrepared(effect.commit_epoch))\n", ""
+            TWO_PHASE, "            self.inbox.post(ev.SinkTxnPrepared(effect.commit_epoch))\n", ""
         ),
     ),
     Mutation(
@@ -171,8 +174,8 @@ _SINKS = (
         "A new owner claims its partitions without resolving prepared transactions.",
         Edit(
             "decisions.commit.takeover",
-            "    found = yield from resolve_branches(",
-            "    return {}\n    found = yield from resolve_branches(",
+            "    found = yield from resolve_previous_sink_txns(",
+            "    return {}\n    found = yield from resolve_previous_sink_txns(",
         ),
     ),
     Mutation(
@@ -180,13 +183,13 @@ _SINKS = (
         "An epoch is prepared while the previous one is still being committed in the sinks.",
         Edit(
             OWN_BRANCH,
-            "self.phase, self.last_committed = BranchPhase.FINISHING,",
-            "self.phase, self.last_committed = BranchPhase.NONE,",
+            "self.phase, self.last_committed = SinkTxnPhase.FINISHING,",
+            "self.phase, self.last_committed = SinkTxnPhase.NONE,",
         ),
         Edit(
             EPOCHS,
-            "self.branch.on_branch_ended(event.commit_epoch, BranchPhase.FINISHING)\n"
-            "        return self._continue_after_branch()",
+            "self.branch.on_sink_txn_ended(event.commit_epoch, SinkTxnPhase.FINISHING)\n"
+            "        return self._continue_after_sink_txn_ended()",
             "return []",
         ),
     ),
@@ -195,8 +198,8 @@ _SINKS = (
         "The prepared transaction of an aborted epoch is never rolled back.",
         Edit(
             OWN_BRANCH,
-            "BranchPhase.ROLLING_BACK\n        return [fx.RollBackBranch(self.number)]",
-            "BranchPhase.NONE\n        return []",
+            "SinkTxnPhase.ROLLING_BACK\n        return [fx.RollBackSinkTxn(self.number)]",
+            "SinkTxnPhase.NONE\n        return []",
         ),
         _NO_SCAN,
         scenario="prepare_response_lost",
@@ -237,7 +240,7 @@ _SINKS = (
         Edit(BRANCHES, _EXCLUDE_OWNERS, "pass"),
         Edit(
             BRANCHES,
-            "expect_response((yield FenceIncarnations(others)), IncarnationsFenced)",
+            "check_response_type((yield FenceIncarnations(others)), IncarnationsFenced)",
             "pass",
         ),
         Edit(BRANCHES, "at[1].incarnation not in owners and ", ""),
@@ -249,13 +252,15 @@ _SINKS = (
         Edit(
             BRANCHES,
             _EXCLUDE_OWNERS,
-            "markers = expect_response((yield ReadAllMarkers()), AllMarkersRead).markers\n"
-            "        others -= find_unreleased_owners(markers)",
+            "markers = check_response_type((yield ReadAllCommitMarkers()), "
+            "AllCommitMarkersRead).markers\n"
+            "        others -= find_owners_that_may_still_write(markers)",
         ),
         Edit(
             BRANCHES,
             "    if orphans:\n"
-            "        markers = expect_response((yield ReadAllMarkers()), AllMarkersRead).markers\n",
+            "        markers = check_response_type((yield ReadAllCommitMarkers()), "
+            "AllCommitMarkersRead).markers\n",
             "    if orphans:\n",
         ),
         scenario="scan_during_claim",

@@ -10,7 +10,7 @@ MUTATIONS = (
     Mutation(
         "cutover-before-copy",
         "A cutover does not wait until the carried tables are copied.",
-        Edit(BACKLOG, "[*internal, *await self._find_copy_ranges(standby)]", "internal"),
+        Edit(BACKLOG, "[*internal, *await self._find_table_copy_backlog(standby)]", "internal"),
         scenario="cutover_while_copy_is_held_back",
     ),
     Mutation(

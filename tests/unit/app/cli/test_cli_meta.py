@@ -11,14 +11,14 @@ import typer
 from onceflow import cli
 from onceflow.cli.meta_options import (
     DEFAULT_MEMBER,
-    ConnectionOptions,
-    NodeOptions,
+    CoordinatorConnectionOptions,
+    CoordinatorNodeOptions,
     locate_tls_files,
     parse_member,
     read_token,
     translate_cluster_errors,
 )
-from onceflow.cli.option_groups import with_options
+from onceflow.cli.option_groups import with_dataclass_options
 from onceflow.errors import (
     ConfigError,
     DataAtRisk,
@@ -47,7 +47,7 @@ def run(capsys, monkeypatch):
 
 
 def test_a_node_without_options_is_a_single_node_cluster(tmp_path):
-    options = NodeOptions(directory=tmp_path).to_server_options()
+    options = CoordinatorNodeOptions(directory=tmp_path).to_server_options()
     assert list(options.members) == [1]
     assert (str(options.listen.peer), str(options.listen.client)) == (
         "127.0.0.1:7400",
@@ -59,7 +59,7 @@ def test_a_node_without_options_is_a_single_node_cluster(tmp_path):
 def test_options_of_a_member_reach_the_server(tmp_path):
     token = tmp_path / "token"
     token.write_text(" secret\n")
-    options = NodeOptions(
+    options = CoordinatorNodeOptions(
         directory=tmp_path / "data",
         peer_id=4,
         member=["1=a:1,a:2", "4=b:1,b:2"],
@@ -89,7 +89,7 @@ def test_a_malformed_member_is_rejected(text):
 
 def test_a_member_that_is_not_in_its_list_is_rejected(tmp_path):
     with pytest.raises(ConfigError, match="not in the --member list"):
-        NodeOptions(directory=tmp_path, peer_id=2).to_server_options()
+        CoordinatorNodeOptions(directory=tmp_path, peer_id=2).to_server_options()
 
 
 def test_tokens_and_tls_folders_are_read_or_rejected(tmp_path):
@@ -103,10 +103,10 @@ def test_tokens_and_tls_folders_are_read_or_rejected(tmp_path):
 
 
 def test_several_endpoints_are_read():
-    addresses = ConnectionOptions(endpoints="a:1, [::1]:2").to_client_options().addresses
+    addresses = CoordinatorConnectionOptions(endpoints="a:1, [::1]:2").to_client_options().addresses
     assert [str(each) for each in addresses] == ["a:1", "[::1]:2"]
     with pytest.raises(ConfigError):
-        ConnectionOptions(endpoints="a").to_client_options()
+        CoordinatorConnectionOptions(endpoints="a").to_client_options()
 
 
 @pytest.mark.parametrize(
@@ -168,7 +168,7 @@ def test_a_group_of_options_is_handed_over_as_one_object():
     taken = []
 
     @app.command()
-    @with_options(Fruit)
+    @with_dataclass_options(Fruit)
     def eat(fruit: Fruit, name: Annotated[str, typer.Argument()], count: int = 1) -> None:
         """Eat it."""
         taken.append((fruit, name, count))

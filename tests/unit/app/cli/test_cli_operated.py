@@ -23,7 +23,7 @@ from onceflow.cli.record_output import (
 )
 from onceflow.cli.reset import (
     build_reset_document,
-    format_duplicate_warnings,
+    format_duplicate_output_warnings,
     parse_partition_offset,
     print_reset_plan,
 )
@@ -34,18 +34,18 @@ from onceflow.operate.dlq.dead_letters import (
     DeadLetter,
     DeadLetterId,
     DeadLetterQueue,
+    FailedRecordOrigin,
+    LateDeadLetterSummary,
     LateRecordOutcome,
     LateRedriveReport,
-    RecordOrigin,
     RedriveReceipt,
-    TableLateness,
 )
 from onceflow.operate.dlq.redrive import PlannedRedrive, RedriveStatus
 from onceflow.operate.progress import create_progress_reporter
 from onceflow.operate.reset.planning import (
     ChangelogInfo,
+    CommittedOffsetChange,
     DuplicatedOutputs,
-    OffsetChange,
     ResetPlan,
     TableResetMode,
 )
@@ -92,7 +92,7 @@ def letter(**fields):
     given = {
         "place": DeadLetterId(0, 5),
         "timestamp_ms": 1_000,
-        "origin": RecordOrigin("orders", 3, 17, None),
+        "origin": FailedRecordOrigin("orders", 3, 17, None),
         "agent": "add",
         "sink": "",
         "error": "KeyError",
@@ -127,9 +127,9 @@ def test_a_dlq_replay_is_printed_readably_and_its_json_has_counts(capsys):
         PlannedRedrive(letter(), RedriveStatus.NO_ORIGIN),
     ]
     tables = [
-        TableLateness("minute", 1, LateRecordOutcome.LATE_TOPIC, "too-late"),
-        TableLateness("hour", 1, LateRecordOutcome.ONLY_COUNTED, None),
-        TableLateness("alarms", 1, LateRecordOutcome.FIRES_AT_ONCE, None),
+        LateDeadLetterSummary("minute", 1, LateRecordOutcome.LATE_TOPIC, "too-late"),
+        LateDeadLetterSummary("hour", 1, LateRecordOutcome.ONLY_COUNTED, None),
+        LateDeadLetterSummary("alarms", 1, LateRecordOutcome.FIRES_AT_ONCE, None),
     ]
     late = LateRedriveReport({letter().place: ("alarms", "hour", "minute")}, tables)
     document = build_redrive_document(box, plan, late, False, 0, False)
@@ -219,7 +219,7 @@ def test_a_reset_is_printed_readably_and_its_json_is_complete(capsys):
     orders = Partition("orders", 0)
     plan = ResetPlan(
         "shop",
-        [OffsetChange(orders, None, 4)],
+        [CommittedOffsetChange(orders, None, 4)],
         [ChangelogInfo("totals", "c", [Partition("c", 0)], 9)],
         [Path("data/v1/onceflow")],
         ["w"],
@@ -248,7 +248,7 @@ def test_a_reset_is_printed_readably_and_its_json_is_complete(capsys):
             "sink_labels": ["rows (PostgreSQL shop)"],
         },
     }
-    said = " ".join(format_duplicate_warnings(plan.again))
+    said = " ".join(format_duplicate_output_warnings(plan.again))
     for part in ("sent again", "rows in rows (PostgreSQL shop)", "--at-end totals"):
         assert part in said
     print_reset_plan(build_reset_document(plan, {"totals": 7}))

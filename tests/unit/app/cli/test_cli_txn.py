@@ -17,7 +17,7 @@ from onceflow.cli.txn_actions import (
 )
 from onceflow.coordinator.messages import (
     Finding,
-    HeuristicEntry,
+    HeuristicOutcomeEntry,
     TransactionRow,
     TxnCategory,
     TxnDecision,
@@ -39,7 +39,7 @@ RECORDED = TxnEntry(
     [("pg", "of1.x")],
     "m",
     "v",
-    [HeuristicEntry("pg", Finding.BRANCH_MISSING, "gone", "v", 9)],
+    [HeuristicOutcomeEntry("pg", Finding.BRANCH_MISSING, "gone", "v", 9)],
     1_000,
     2_000,
     4,

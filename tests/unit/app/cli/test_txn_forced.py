@@ -8,17 +8,26 @@ from types import SimpleNamespace
 import pytest
 
 from onceflow.cli import txn_actions
-from onceflow.cli.txn_actions import ManualResolution
-from onceflow.coordinator.messages import ChangeResult, Heuristic, TransactionsPage, WorkersResponse
+from onceflow.cli.txn_actions import ManualTxnResolution
+from onceflow.coordinator.messages import (
+    Heuristic,
+    TransactionsPage,
+    TxnLogChangeResult,
+    WorkersResponse,
+)
 from onceflow.decisions.commit.marker import CommitMarker
 from onceflow.errors import OnceflowError
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
-from onceflow.operate.resolve_transaction import EvidenceFencingMode, TxnEvidence, TxnVerdict
+from onceflow.operate.resolve_transaction import (
+    EvidenceFencingMode,
+    TxnCommitEvidence,
+    TxnOutcomeVerdict,
+)
 from onceflow_consensus.client import ClientOptions
 from onceflow_consensus.transport.addresses import parse_address
 
 BRANCH = BranchId(Incarnation("w"), CommitEpoch(7))
-FOUND = TxnEvidence(
+FOUND = TxnCommitEvidence(
     BRANCH,
     {Partition("t", 0): CommitMarker(BRANCH.incarnation, CommitEpoch(7), CommitEpoch(7))},
     frozenset({"one", "two"}),
@@ -38,7 +47,7 @@ class Record:
         return [
             self.outcome
             if isinstance(each, Heuristic) and each.participant == "two"
-            else ChangeResult(0)
+            else TxnLogChangeResult(0)
             for each in told.changes
         ]
 
@@ -71,7 +80,7 @@ async def forced(monkeypatch, outcome):
     monkeypatch.setattr(txn_actions, "CoordinatorClient", record_of)
     for each in (open_two_phase_sinks, gather_commit_evidence, resolve_prepared_transaction):
         monkeypatch.setattr(txn_actions, each.__name__, each)
-    resolving = ManualResolution(BRANCH, TxnVerdict.ABORT, True, "somebody")
+    resolving = ManualTxnResolution(BRANCH, TxnOutcomeVerdict.ABORT, True, "somebody")
     app = SimpleNamespace(conf=SimpleNamespace(id="shop"))
     try:
         document = await resolving.run(ClientOptions("onceflow", [parse_address("a:1")]), app)
@@ -83,7 +92,8 @@ async def forced(monkeypatch, outcome):
 
 
 @pytest.mark.parametrize(
-    "outcome", [ChangeResult.FULL, ChangeResult.FORGOTTEN, ChangeResult.CONTRADICTS]
+    "outcome",
+    [TxnLogChangeResult.FULL, TxnLogChangeResult.FORGOTTEN, TxnLogChangeResult.CONTRADICTS],
 )
 async def test_a_resolution_that_the_transaction_log_rejects_is_not_forced(monkeypatch, outcome):
     said = await forced(monkeypatch, outcome)
@@ -91,6 +101,6 @@ async def test_a_resolution_that_the_transaction_log_rejects_is_not_forced(monke
     assert "Nothing was done" in said
 
 
-@pytest.mark.parametrize("outcome", [ChangeResult.APPLIED, ChangeResult.ALREADY])
+@pytest.mark.parametrize("outcome", [TxnLogChangeResult.APPLIED, TxnLogChangeResult.ALREADY])
 async def test_a_resolution_in_the_transaction_log_is_forced(monkeypatch, outcome):
     assert await forced(monkeypatch, outcome) == ["one", "two"]

@@ -1,4 +1,4 @@
-"""WindowedFold: changes per epoch, error attribution, and caching."""
+"""ColumnarWindowAggregator: changes per epoch, error attribution, and caching."""
 
 import json
 import subprocess
@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from onceflow.columns.aggregate import AggregateSpec, WindowedFold
+from onceflow.columns.aggregate import AggregateSpec, ColumnarWindowAggregator
 from onceflow.columns.aggregate_rows import decode_window_start_ms, encode_window_key_prefix
 from onceflow.columns.batch import RecordBatch
 from onceflow.errors import (
@@ -63,7 +63,7 @@ class Store:
 
 
 def test_each_changed_window_comes_out_once_per_epoch():
-    store, fold = Store(), WindowedFold(spec_of(("count", "sum")))
+    store, fold = Store(), ColumnarWindowAggregator(spec_of(("count", "sum")))
     first = [event("a", 1, 3), event("b", 2, 4), event("a", 5, 10)]
     assert store.epoch(fold, batch_of(first), batch_of([event("a", 7, 9)])) == {
         b"a@0": b'{"n":2,"sum":8}',
@@ -75,25 +75,25 @@ def test_each_changed_window_comes_out_once_per_epoch():
 
 
 def test_output_has_the_aggregates_in_the_order_of_the_spec():
-    fold = WindowedFold(spec_of(("mean", "max", "count", "min", "sum")))
+    fold = ColumnarWindowAggregator(spec_of(("mean", "max", "count", "min", "sum")))
     outputs = Store().epoch(fold, batch_of([event("a", 1), event("a", 2)]))
     assert outputs == {b"a@0": b'{"mean":1.5,"max":2,"n":2,"min":1,"sum":3}'}
 
 
 def test_hopping_windows_and_times_before_1970():
-    fold = WindowedFold(spec_of(("count",), size_ms=20, step_ms=10, value=None))
+    fold = ColumnarWindowAggregator(spec_of(("count",), size_ms=20, step_ms=10, value=None))
     outputs = Store().epoch(fold, batch_of([event("a", 0, -5), event("a", 0, 0)]))
     assert outputs == {b"a@-20": b'{"n":1}', b"a@-10": b'{"n":2}', b"a@0": b'{"n":1}'}
 
 
 def test_groups_by_the_record_key_and_timestamp_without_reading_values():
-    fold = WindowedFold(spec_of(("count",), key=None, value=None, timestamp="record"))
+    fold = ColumnarWindowAggregator(spec_of(("count",), key=None, value=None, timestamp="record"))
     outputs = Store().epoch(fold, batch_of([None, b"\xff"], [b"\x00", b""], [25, -1]))
     assert outputs == {b"\x00@20": b'{"n":1}', b"@-10": b'{"n":1}'}
 
 
 def test_integers_stay_exact_and_floats_read_back_as_the_same_number():
-    store, fold = Store(), WindowedFold(spec_of(("sum", "max")))
+    store, fold = Store(), ColumnarWindowAggregator(spec_of(("sum", "max")))
     large = 2**53 + 1
     store.epoch(fold, batch_of([event("i", large), event("f", 0.1), event("f", 0.2)]))
     outputs = store.epoch(fold, batch_of([event("i", large), event("f", 0.3)]))
@@ -102,7 +102,7 @@ def test_integers_stay_exact_and_floats_read_back_as_the_same_number():
 
 
 def test_sum_that_leaves_64_bits_only_on_the_way_is_exact():
-    store, fold = Store(), WindowedFold(spec_of(("sum",)))
+    store, fold = Store(), ColumnarWindowAggregator(spec_of(("sum",)))
     top = 2**63 - 1
     outputs = store.epoch(fold, batch_of([event("a", top), event("a", top), event("a", -top)]))
     assert outputs == {b"a@0": b'{"sum":%d}' % top}
@@ -113,7 +113,7 @@ def test_sum_that_leaves_64_bits_only_on_the_way_is_exact():
 )
 @pytest.mark.parametrize("split", [1, 2])
 def test_sum_that_does_not_fit_is_an_error_not_a_wrong_row(values, split):
-    store, fold = Store(), WindowedFold(spec_of(("sum",)))
+    store, fold = Store(), ColumnarWindowAggregator(spec_of(("sum",)))
     events = [event("a", value) for value in values]
     batches = [batch_of(events)] if split == 1 else [batch_of(events[:1]), batch_of(events[1:])]
     for batch in batches[:-1]:
@@ -123,7 +123,7 @@ def test_sum_that_does_not_fit_is_an_error_not_a_wrong_row(values, split):
 
 
 def test_window_becomes_float_with_its_first_float_whether_stored_or_not():
-    store, fold = Store(), WindowedFold(spec_of())
+    store, fold = Store(), ColumnarWindowAggregator(spec_of())
     store.epoch(fold, batch_of([event("stored", 3)]))
     outputs = store.epoch(
         fold, batch_of([event("stored", 0.5), event("both", 1), event("both", 2.0), event("i", 9)])
@@ -140,13 +140,14 @@ def test_window_becomes_float_with_its_first_float_whether_stored_or_not():
 
 def test_integer_keys_count_as_their_digits():
     outputs = Store().epoch(
-        WindowedFold(spec_of(("count",), value=None)), batch_of([event("17", 0), event(17, 0)])
+        ColumnarWindowAggregator(spec_of(("count",), value=None)),
+        batch_of([event("17", 0), event(17, 0)]),
     )
     assert outputs == {b"17@0": b'{"n":2}'}
 
 
 def test_one_field_may_have_two_roles():
-    fold = WindowedFold(spec_of(("max",), value="ts"))
+    fold = ColumnarWindowAggregator(spec_of(("max",), value="ts"))
     outputs = Store().epoch(fold, batch_of([event("a", 0, 3), event("a", 0, 5)]))
     assert outputs == {b"a@0": b'{"max":5}'}
 
@@ -173,7 +174,7 @@ def test_one_field_may_have_two_roles():
 )
 @pytest.mark.parametrize("neighbour", [1, 1.5])
 def test_bad_record_is_named_and_its_batch_takes_no_effect(value, reason, neighbour):
-    store, fold = Store(), WindowedFold(spec_of())
+    store, fold = Store(), ColumnarWindowAggregator(spec_of())
     good = event("a", neighbour)
     with pytest.raises(ColumnDecodeError, match=r"sales\[0\] offset 2: ") as caught:
         fold.update(0, batch_of([good, event("a", 1), value, good]), store.fetch)
@@ -183,13 +184,13 @@ def test_bad_record_is_named_and_its_batch_takes_no_effect(value, reason, neighb
 
 
 def test_record_without_a_key_is_named_when_records_are_grouped_by_it():
-    fold = WindowedFold(spec_of(("count",), key=None, value=None))
+    fold = ColumnarWindowAggregator(spec_of(("count",), key=None, value=None))
     with pytest.raises(ColumnDecodeError, match="offset 1: cannot decode key"):
         fold.update(0, batch_of([event("a", 0)] * 2, [b"", None]), Store().fetch)
 
 
 def test_batch_may_be_changed_after_its_update():
-    fold = WindowedFold(spec_of(("count",), key=None, value=None, timestamp="record"))
+    fold = ColumnarWindowAggregator(spec_of(("count",), key=None, value=None, timestamp="record"))
     batch = batch_of([None], [b"a"], [5])
     fold.update(0, batch, Store().fetch)
     batch.keys[0], batch.timestamps[0] = b"b", 15
@@ -197,7 +198,7 @@ def test_batch_may_be_changed_after_its_update():
 
 
 def test_abort_leaves_no_trace_and_reprocessing_counts_once():
-    store, fold = Store(), WindowedFold(spec_of(("count", "sum")))
+    store, fold = Store(), ColumnarWindowAggregator(spec_of(("count", "sum")))
     store.epoch(fold, batch_of([event("a", 1)]))
     fold.update(0, batch_of([event("a", 10)]), store.fetch)
     fold.abort()
@@ -208,14 +209,14 @@ def test_abort_leaves_no_trace_and_reprocessing_counts_once():
 
 
 def test_epoch_cannot_commit_with_records_that_were_not_folded():
-    store, fold = Store(), WindowedFold(spec_of())
+    store, fold = Store(), ColumnarWindowAggregator(spec_of())
     fold.update(0, batch_of([event("a", 1)]), store.fetch)
     with pytest.raises(InvariantViolation, match="INV-EPOCH-2"):
         fold.on_commit()
 
 
 def test_sealed_partition_takes_no_update_until_its_epoch_ends():
-    store, fold = Store(), WindowedFold(spec_of())
+    store, fold = Store(), ColumnarWindowAggregator(spec_of())
     fold.update(0, batch_of([event("a", 1)]), store.fetch)
     fold.collect_changes(0)
     with pytest.raises(InvariantViolation, match="INV-EPOCH-3"):
@@ -223,31 +224,34 @@ def test_sealed_partition_takes_no_update_until_its_epoch_ends():
 
 
 def test_committed_rows_are_not_read_again_until_evicted():
-    store, fold = Store(), WindowedFold(spec_of(("count",), value=None))
+    store, fold = Store(), ColumnarWindowAggregator(spec_of(("count",), value=None))
     store.epoch(fold, batch_of([event("a", 0)]))
     asked = len(store.asked)
     store.epoch(fold, batch_of([event("a", 0)]))
     assert len(store.asked) == asked == 1
     fold.drop_partition(0)
     # Another worker had the partition meanwhile.
-    other = WindowedFold(spec_of(("count",), value=None))
+    other = ColumnarWindowAggregator(spec_of(("count",), value=None))
     store.epoch(other, batch_of([event("a", 0)]))
     assert store.epoch(fold, batch_of([event("a", 0)])) == {b"a@0": b'{"n":4}'}
 
 
 def test_window_that_begins_while_we_run_is_never_read():
-    store, fold = Store(), WindowedFold(spec_of(("count",), value=None))
+    store, fold = Store(), ColumnarWindowAggregator(spec_of(("count",), value=None))
     store.epoch(fold, batch_of([event("a", 0)]), absent=True)
     store.epoch(fold, batch_of([event("b", 0), event("a", 0)]), absent=True)
     assert store.asked == []
-    resumed = WindowedFold(spec_of(("count",), value=None))
+    resumed = ColumnarWindowAggregator(spec_of(("count",), value=None))
     outputs = store.epoch(resumed, batch_of([event("b", 0), event("c", 0)]), absent=True)
     assert outputs == {b"b@0": b'{"n":2}', b"c@0": b'{"n":1}'}
     assert len(store.asked) == 2
 
 
 def test_cache_stays_within_its_limit_and_rereads_evicted_rows():
-    store, fold = Store(), WindowedFold(spec_of(("count",), value=None), cached_rows_max=3)
+    store, fold = (
+        Store(),
+        ColumnarWindowAggregator(spec_of(("count",), value=None), cached_rows_max=3),
+    )
     for turn in range(1, 4):
         for key in "abcde":
             outputs = store.epoch(
@@ -261,7 +265,7 @@ def test_cache_stays_within_its_limit_and_rereads_evicted_rows():
 
 
 def test_expired_windows_lie_below_the_horizon_and_start_again_from_nothing():
-    store, fold = Store(), WindowedFold(spec_of(("count",), value=None, expires_ms=5))
+    store, fold = Store(), ColumnarWindowAggregator(spec_of(("count",), value=None, expires_ms=5))
     store.epoch(fold, batch_of([event("a", 0, -10), event("a", 0, 0), event("a", 0, 14)]))
     assert fold.latest_ms(0) is None
     fold.update(0, batch_of([event("a", 0, 15), event("a", 0, 3)]), store.fetch)
@@ -277,7 +281,7 @@ def test_expired_windows_lie_below_the_horizon_and_start_again_from_nothing():
         b"a@0": b'{"n":1}',
         b"a@10": b'{"n":3}',
     }
-    assert WindowedFold(spec_of()).expire_windows(0, 10**12) is None
+    assert ColumnarWindowAggregator(spec_of()).expire_windows(0, 10**12) is None
 
 
 def test_order_of_store_keys_is_the_order_of_time():
@@ -289,9 +293,9 @@ def test_order_of_store_keys_is_the_order_of_time():
 
 def test_rows_of_other_aggregates_are_not_misread():
     store = Store()
-    store.epoch(WindowedFold(spec_of(("sum",))), batch_of([event("a", 1)]))
+    store.epoch(ColumnarWindowAggregator(spec_of(("sum",))), batch_of([event("a", 1)]))
     with pytest.raises(TaskCorrupted, match="different aggregates"):
-        store.epoch(WindowedFold(spec_of(("sum", "min"))), batch_of([event("a", 1)]))
+        store.epoch(ColumnarWindowAggregator(spec_of(("sum", "min"))), batch_of([event("a", 1)]))
 
 
 def test_own_output_functions_get_typed_columns():
@@ -302,7 +306,7 @@ def test_own_output_functions_get_typed_columns():
         seen.append({name: str(table.schema.field(name).type) for name in table.column_names})
         return [b"%d" % count for count in table["count"].to_pylist()]
 
-    fold = WindowedFold(
+    fold = ColumnarWindowAggregator(
         spec_of(("count", "sum")), output_keys=lambda windows: windows.keys, output_values=values
     )
     outputs = Store().epoch(fold, batch_of([event("i", 1), event("f", 1.5)]))
@@ -334,9 +338,9 @@ def test_nothing_is_imported_after_an_aggregate_is_created():
     """
     program = """
 import sys
-from onceflow.columns.aggregate import AggregateSpec, WindowedFold
+from onceflow.columns.aggregate import AggregateSpec, ColumnarWindowAggregator
 from onceflow.columns.batch import RecordBatch
-fold = WindowedFold(AggregateSpec("sales", "k", "v", ("sum",), 10, 10, "ts"))
+fold = ColumnarWindowAggregator(AggregateSpec("sales", "k", "v", ("sum",), 10, 10, "ts"))
 before = set(sys.modules)
 values = [b'{"k":"a","v":1,"ts":0}'] * 1_000
 fold.update(0, RecordBatch("t", 0, values, values, range(1_000), values), lambda keys: [None])

@@ -8,11 +8,11 @@ import pytest
 from onceflow.coordinator.cluster_state_machine import ClusterStateMachine
 from onceflow.coordinator.messages import (
     Aborted,
-    ChangeBatch,
-    ChangeResult,
     CommandResults,
-    ListTransactions,
+    ListTransactionsQuery,
     TxnCategory,
+    TxnLogChangeResult,
+    TxnLogCommand,
     decode_query_response,
     decode_response,
 )
@@ -20,9 +20,9 @@ from onceflow.coordinator.messages import encode_command as encode_told
 from onceflow.coordinator.messages import encode_query as encode_question
 from onceflow_consensus import kv
 from onceflow_consensus.errors import SnapshotUnreadable
-from onceflow_consensus.kv import Found, Get, KeyValueMachine, Put, Written
+from onceflow_consensus.kv import Get, GetValueResponse, KeyValueMachine, KeyWrittenResponse, Put
 
-ABORT = encode_told(ChangeBatch("s", "app", 1, [Aborted("w", 1, "w")]))
+ABORT = encode_told(TxnLogCommand("s", "app", 1, [Aborted("w", 1, "w")]))
 
 
 def filled():
@@ -34,21 +34,26 @@ def filled():
 def holds_both(machine):
     found = kv.decode_response(machine.query(kv.encode_query(Get(b"a"))))
     listed = decode_query_response(
-        machine.query(encode_question(ListTransactions("", TxnCategory.OPEN)))
+        machine.query(encode_question(ListTransactionsQuery("", TxnCategory.OPEN)))
     )
-    return found == Found(b"1", 1) and len(listed.rows) == 1
+    return found == GetValueResponse(b"1", 1) and len(listed.rows) == 1
 
 
 def test_each_command_is_routed_to_its_state_machine_and_responses_stay_in_order():
     machine = ClusterStateMachine()
     put = kv.encode_command(Put(b"a", b"1"))
     one, two, three, four = machine.apply_batch(1, 1, [put, ABORT, ABORT, put])
-    assert [kv.decode_response(each) for each in (one, four)] == [Written(1), Written(2)]
-    assert [decode_response(each) for each in (two, three)] == [
-        CommandResults([ChangeResult.APPLIED]),
-        CommandResults([ChangeResult.ALREADY]),
+    assert [kv.decode_response(each) for each in (one, four)] == [
+        KeyWrittenResponse(1),
+        KeyWrittenResponse(2),
     ]
-    assert isinstance(kv.decode_response(machine.apply_batch(2, 1, [b""])[0]), kv.Refused)
+    assert [decode_response(each) for each in (two, three)] == [
+        CommandResults([TxnLogChangeResult.APPLIED]),
+        CommandResults([TxnLogChangeResult.ALREADY]),
+    ]
+    assert isinstance(
+        kv.decode_response(machine.apply_batch(2, 1, [b""])[0]), kv.InvalidRequestResponse
+    )
 
 
 def test_a_snapshot_holds_both_state_machines():
@@ -63,9 +68,11 @@ def test_a_key_value_snapshot_is_restored_with_an_empty_transaction_log():
     keys.apply_batch(1, 1, [kv.encode_command(Put(b"a", b"9"))])
     machine = filled()
     machine.restore(keys.take_snapshot())
-    assert kv.decode_response(machine.query(kv.encode_query(Get(b"a")))) == Found(b"9", 1)
+    assert kv.decode_response(machine.query(kv.encode_query(Get(b"a")))) == GetValueResponse(
+        b"9", 1
+    )
     listed = decode_query_response(
-        machine.query(encode_question(ListTransactions("", TxnCategory.OPEN)))
+        machine.query(encode_question(ListTransactionsQuery("", TxnCategory.OPEN)))
     )
     assert listed.rows == []
 

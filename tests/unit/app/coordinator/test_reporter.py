@@ -13,8 +13,6 @@ from onceflow.coordinator.connection_options import options_from_settings
 from onceflow.coordinator.messages import (
     Aborted,
     Begun,
-    ChangeBatch,
-    ChangeResult,
     Committed,
     Ended,
     Finding,
@@ -22,6 +20,8 @@ from onceflow.coordinator.messages import (
     Prepared,
     TxnCategory,
     TxnDecision,
+    TxnLogChangeResult,
+    TxnLogCommand,
     TxnState,
 )
 from onceflow.coordinator.report_backlog import ReportBacklog
@@ -37,7 +37,7 @@ from onceflow.settings import Settings
 from onceflow_consensus.kv import KeyValueMachine
 from onceflow_consensus.server import ServerOptions, start_member
 from onceflow_consensus.transport.addresses import Address, MemberAddresses
-from onceflow_consensus.transport.codec import Consistency
+from onceflow_consensus.transport.codec import QueryConsistencyLevel
 
 SCOPE, APP = "5c09e0000000cafe", "orders"
 PARTITIONS = [Partition("b", 1), Partition("a", 2), Partition("a", 0)]
@@ -88,9 +88,9 @@ async def test_worker_reports_appear_in_the_transaction_log(tmp_path):
             )
             assert row.transaction.partitions == [("a", [0, 2]), ("b", [1])]
             assert row.transaction.begun_unix_ms == 77
-            rows = await client.transactions("", TxnCategory.OPEN, Consistency.SESSION)
+            rows = await client.transactions("", TxnCategory.OPEN, QueryConsistencyLevel.SESSION)
             assert [each.transaction.state for each in rows] == [TxnState.BEGUN, TxnState.ABORTED]
-            shown = await client.fetch_transaction(SCOPE, "v", 3, Consistency.STALE)
+            shown = await client.fetch_transaction(SCOPE, "v", 3, QueryConsistencyLevel.STALE)
             assert shown.rows[0].transaction.heuristics[0].participant == "pg"
             assert [each.lease.worker for each in (await client.workers(SCOPE)).rows] == ["w-0"]
             await until(lambda: not records._backlog.has_offsets)
@@ -168,7 +168,7 @@ async def test_open_transactions_are_listed_by_owner_with_highest_epoch_and_sink
             Committed("ended", 1, "", "ended"),
             Ended("ended", 1),
         ]
-        await client.submit_changes(ChangeBatch(SCOPE, APP, 1, changes))
+        await client.submit_changes(TxnLogCommand(SCOPE, APP, 1, changes))
         assert await records_of(port).find_orphaned_txns() == {
             "gone": OrphanedTransactions(5, frozenset({"lite", "pg"})),
             "unnamed": OrphanedTransactions(2, frozenset()),
@@ -220,8 +220,8 @@ async def test_the_opposite_of_a_recorded_decision_is_rejected_and_counted(tmp_p
         coordinator_group(tmp_path) as port,
         CoordinatorClient(build_client_options(port)) as client,
     ):
-        told = ChangeBatch(SCOPE, APP, 1, [Aborted("w", 1, "v")])
-        assert await client.submit_changes(told) == [ChangeResult.APPLIED]
+        told = TxnLogCommand(SCOPE, APP, 1, [Aborted("w", 1, "v")])
+        assert await client.submit_changes(told) == [TxnLogChangeResult.APPLIED]
         records = records_of(port)
         records.committed(BranchId("w", 1))
         records.start()
@@ -264,12 +264,12 @@ async def test_calls_raise_descriptive_errors_for_cluster_problems(tmp_path):
                 await client.workers("")
         async with CoordinatorClient(build_client_options(port)) as client:
             with pytest.raises(CoordinatorRejected, match="rejected the request"):
-                await client.submit_changes(ChangeBatch("", APP, 1, []))
+                await client.submit_changes(TxnLogCommand("", APP, 1, []))
             await client.advance_log_time(SCOPE, APP)
             assert (await client.workers("")).log_time_ms > 0
     async with CoordinatorClient(build_client_options(port, timeout_s=0.1)) as client:
         with pytest.raises(Unreachable):
-            await client.submit_changes(ChangeBatch(SCOPE, APP, 1, [Committed("w", 1, "", "w")]))
+            await client.submit_changes(TxnLogCommand(SCOPE, APP, 1, [Committed("w", 1, "", "w")]))
         with pytest.raises(Unreachable):
             await client.workers("")
     with pytest.raises(OnceflowError, match="not open"):
@@ -284,7 +284,7 @@ async def test_a_key_value_only_cluster_is_detected(tmp_path):
         async with CoordinatorClient(build_client_options(member.client_listener.port)) as client:
             with pytest.raises(OnceflowError, match="Upgrade the nodes first"):
                 await client.submit_changes(
-                    ChangeBatch(SCOPE, APP, 1, [Prepared("w", 1, [], [], "")])
+                    TxnLogCommand(SCOPE, APP, 1, [Prepared("w", 1, [], [], "")])
                 )
             with pytest.raises(OnceflowError, match="Upgrade the nodes first"):
                 await client.workers("")

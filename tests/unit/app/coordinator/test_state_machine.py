@@ -15,8 +15,6 @@ from onceflow.coordinator.limits import (
 from onceflow.coordinator.messages import (
     Aborted,
     Begun,
-    ChangeBatch,
-    ChangeResult,
     CommandResults,
     Committed,
     Ended,
@@ -24,19 +22,21 @@ from onceflow.coordinator.messages import (
     Heuristic,
     Leased,
     Left,
-    ListAlarms,
-    ListApps,
-    ListOffsets,
-    ListTransactions,
-    ListWorkers,
+    ListAlarmsQuery,
+    ListAppsQuery,
+    ListOffsetsQuery,
+    ListTransactionsQuery,
+    ListWorkersQuery,
     Observed,
     OffsetsMoved,
     Prepared,
     RejectionResponse,
-    ShowTransaction,
+    ShowTransactionQuery,
     TxnCategory,
     TxnDecision,
     TxnEntry,
+    TxnLogChangeResult,
+    TxnLogCommand,
     TxnState,
     decode_query_response,
     decode_response,
@@ -62,7 +62,7 @@ class Replica:
         self.now_ms = 1_000
 
     def tell(self, *changes, scope=SCOPE, app=APP):
-        response = self.send(encode_command(ChangeBatch(scope, app, 77, list(changes))))
+        response = self.send(encode_command(TxnLogCommand(scope, app, 77, list(changes))))
         return response.outcomes if isinstance(response, CommandResults) else response
 
     def send(self, payload):
@@ -74,11 +74,11 @@ class Replica:
         return decode_query_response(self.machine.query(encode_query(query)))
 
     def show(self, incarnation, commit_epoch):
-        rows = self.ask(ShowTransaction(SCOPE, incarnation, commit_epoch)).rows
+        rows = self.ask(ShowTransactionQuery(SCOPE, incarnation, commit_epoch)).rows
         return rows[0].transaction if rows else None
 
     def listed(self, standing, of=""):
-        rows = self.ask(ListTransactions(of, standing)).rows
+        rows = self.ask(ListTransactionsQuery(of, standing)).rows
         return [(row.transaction.incarnation, row.transaction.commit_epoch) for row in rows]
 
 
@@ -92,11 +92,11 @@ def prepared(commit_epoch=7, incarnation="w"):
 
 
 def test_an_epoch_passes_through_its_states_and_its_evidence_is_retained(replica):
-    assert replica.tell(Begun("w", 7, PARTITIONS, ["pg_totals"])) == [ChangeResult.APPLIED]
+    assert replica.tell(Begun("w", 7, PARTITIONS, ["pg_totals"])) == [TxnLogChangeResult.APPLIED]
     assert replica.show("w", 7).state is TxnState.BEGUN
     assert (
         replica.tell(prepared(), Committed("w", 7, "of1:w:7:7:h:0", "w"))
-        == [ChangeResult.APPLIED] * 2
+        == [TxnLogChangeResult.APPLIED] * 2
     )
     found = replica.show("w", 7)
     assert (found.state, found.decision, found.branches) == (
@@ -110,7 +110,7 @@ def test_an_epoch_passes_through_its_states_and_its_evidence_is_retained(replica
         "w",
     )
     assert replica.listed(TxnCategory.OPEN) == [("w", 7)]
-    assert replica.tell(Ended("w", 7)) == [ChangeResult.APPLIED]
+    assert replica.tell(Ended("w", 7)) == [TxnLogChangeResult.APPLIED]
     assert (replica.listed(TxnCategory.OPEN), replica.listed(TxnCategory.ENDED)) == ([], [("w", 7)])
 
 
@@ -126,9 +126,9 @@ def test_a_decision_never_changes_and_a_contradiction_is_rejected(replica, first
     """INV-META-1."""
     replica.tell(prepared(), first, *([Ended("w", 7)] if is_ended else []))
     before = replica.show("w", 7)
-    assert replica.tell(second) == [ChangeResult.CONTRADICTS]
+    assert replica.tell(second) == [TxnLogChangeResult.CONTRADICTS]
     assert replica.show("w", 7) == before
-    alarms = replica.ask(ListAlarms())
+    alarms = replica.ask(ListAlarmsQuery())
     (alarm,) = alarms.rows
     assert (alarm.recorded, alarm.refused, alarm.by, alarms.total) == (
         DECISIONS[type(first)],
@@ -136,7 +136,7 @@ def test_a_decision_never_changes_and_a_contradiction_is_rejected(replica, first
         "v",
         1,
     )
-    assert replica.tell(first) == [ChangeResult.ALREADY]
+    assert replica.tell(first) == [TxnLogChangeResult.ALREADY]
 
 
 def test_a_change_of_a_decision_would_stop_the_replica():
@@ -156,7 +156,7 @@ def test_every_step_has_a_transition_for_every_state(replica):
 
 def test_a_late_report_for_a_decided_epoch_changes_nothing(replica):
     replica.tell(Aborted("w", 7, "v"))
-    assert replica.tell(prepared(), Begun("w", 7, [], [])) == [ChangeResult.ALREADY] * 2
+    assert replica.tell(prepared(), Begun("w", 7, [], [])) == [TxnLogChangeResult.ALREADY] * 2
     assert replica.show("w", 7).state is TxnState.ABORTED
 
 
@@ -170,8 +170,8 @@ def test_the_end_of_an_epoch_ends_earlier_ones_of_its_incarnation(replica):
     ]
     # What was decided is learned later, and then it stands.
     assert replica.tell(Committed("w", 5, "", "v"), Aborted("w", 5, "v")) == [
-        ChangeResult.APPLIED,
-        ChangeResult.CONTRADICTS,
+        TxnLogChangeResult.APPLIED,
+        TxnLogChangeResult.CONTRADICTS,
     ]
     assert replica.listed(TxnCategory.OPEN) == [("other", 5)]
 
@@ -183,30 +183,33 @@ def test_finished_transactions_are_evicted_but_in_doubt_and_heuristic_ones_never
         replica.tell(Committed("w", commit_epoch, "", "w"), Ended("w", commit_epoch))
     assert replica.listed(TxnCategory.OPEN) == [("doubtful", 1)]
     assert replica.listed(TxnCategory.HEURISTIC) == [("h", 1)]
-    summary = replica.ask(ListApps()).rows[0]
+    summary = replica.ask(ListAppsQuery()).rows[0]
     assert summary.ended_transactions == COORDINATOR_ENDED_KEPT
     assert replica.show("w", 10) is None
-    assert replica.ask(ShowTransaction(SCOPE, "w", 10)).is_forgotten
-    assert not replica.ask(ShowTransaction(SCOPE, "w", 99_999)).is_forgotten
+    assert replica.ask(ShowTransactionQuery(SCOPE, "w", 10)).is_forgotten
+    assert not replica.ask(ShowTransactionQuery(SCOPE, "w", 99_999)).is_forgotten
     # Late news does not open it again, and nobody is told that it was recorded.
     assert replica.tell(prepared(10), Aborted("w", 10, "v"), Ended("w", 10)) == [
-        ChangeResult.FORGOTTEN,
-        ChangeResult.FORGOTTEN,
-        ChangeResult.ALREADY,
+        TxnLogChangeResult.FORGOTTEN,
+        TxnLogChangeResult.FORGOTTEN,
+        TxnLogChangeResult.ALREADY,
     ]
 
 
 def test_a_heuristic_outcome_stays_with_its_transaction_forever(replica):
     found = Heuristic("w", 7, "pg_totals", Finding.BRANCH_MISSING, "not listed", "v")
-    assert replica.tell(prepared(), Committed("w", 7, "", "w"), found) == [ChangeResult.APPLIED] * 3
-    assert replica.tell(found) == [ChangeResult.ALREADY]
+    assert (
+        replica.tell(prepared(), Committed("w", 7, "", "w"), found)
+        == [TxnLogChangeResult.APPLIED] * 3
+    )
+    assert replica.tell(found) == [TxnLogChangeResult.ALREADY]
     replica.tell(Ended("w", 7))
     assert replica.listed(TxnCategory.HEURISTIC) == [("w", 7)]
     (note,) = replica.show("w", 7).heuristics
     assert (note.finding, note.detail, note.by) == (Finding.BRANCH_MISSING, "not listed", "v")
     for number in range(100):
         last = replica.tell(Heuristic("w", 7, "pg", Finding.OTHER, str(number), "v"))
-    assert last == [ChangeResult.FULL]
+    assert last == [TxnLogChangeResult.FULL]
 
 
 def test_offsets_are_listed_by_partition_and_stale_reports_are_ignored(replica):
@@ -215,16 +218,16 @@ def test_offsets_are_listed_by_partition_and_stale_reports_are_ignored(replica):
     replica.tell(OffsetsMoved("w", 2, "m2", [("b", 0, 8)]))
     replica.tell(OffsetsMoved("v", 1, "v1", [("b", 0, 20)]))
     replica.tell(OffsetsMoved("w", 4, "m4", [("b", 0, 11)]))
-    page = replica.ask(ListOffsets(SCOPE, limit=1))
+    page = replica.ask(ListOffsetsQuery(SCOPE, limit=1))
     assert ([(row.topic, row.number, row.offset) for row in page.rows], page.more) == (
         [("a", 1, 5)],
         True,
     )
-    (row,) = replica.ask(ListOffsets(SCOPE, after=("a", 1))).rows
+    (row,) = replica.ask(ListOffsetsQuery(SCOPE, after=("a", 1))).rows
     assert (row.offset, row.marker, row.incarnation) == (20, "v1", "v")
     # Set back while nobody works: its owner has no lease any more.
     replica.tell(Left("v"), OffsetsMoved("u", 1, "u1", [("b", 0, 0)]))
-    (row,) = replica.ask(ListOffsets(SCOPE, after=("a", 1))).rows
+    (row,) = replica.ask(ListOffsetsQuery(SCOPE, after=("a", 1))).rows
     assert (row.offset, row.incarnation) == (0, "u")
 
 
@@ -232,14 +235,17 @@ def test_a_worker_is_listed_until_its_lease_expires_in_log_time(replica):
     replica.tell(Leased("w", "w-0", "host", 4, 5_000), Leased("v", "w-1", "host", 5, 60_000))
     replica.now_ms += 4_999
     replica.tell(Observed())
-    assert len(replica.ask(ListWorkers("")).rows) == 2
+    assert len(replica.ask(ListWorkersQuery("")).rows) == 2
     replica.now_ms += 1
     replica.tell(Observed())
-    workers = replica.ask(ListWorkers(APP))
+    workers = replica.ask(ListWorkersQuery(APP))
     assert [row.lease.incarnation for row in workers.rows] == ["v"]
     assert workers.log_time_ms == replica.now_ms
-    assert replica.tell(Left("v"), Left("v")) == [ChangeResult.APPLIED, ChangeResult.ALREADY]
-    assert replica.ask(ListWorkers("")).rows == []
+    assert replica.tell(Left("v"), Left("v")) == [
+        TxnLogChangeResult.APPLIED,
+        TxnLogChangeResult.ALREADY,
+    ]
+    assert replica.ask(ListWorkersQuery("")).rows == []
 
 
 @pytest.mark.parametrize(
@@ -259,12 +265,12 @@ def test_a_worker_is_listed_until_its_lease_expires_in_log_time(replica):
 )
 def test_a_command_that_exceeds_limits_is_rejected_entirely(replica, change):
     assert isinstance(replica.tell(prepared(), change), RejectionResponse)
-    assert replica.ask(ListApps()).rows == []
+    assert replica.ask(ListAppsQuery()).rows == []
 
 
 def test_a_command_and_its_response_are_bounded(replica):
     many = [prepared(number) for number in range(COORDINATOR_CHANGES_MAX)]
-    payload = encode_command(ChangeBatch(SCOPE, APP, 0, many))
+    payload = encode_command(TxnLogCommand(SCOPE, APP, 0, many))
     (response,) = replica.machine.apply_batch(1, 1, [payload])
     assert len(response) <= MAX_RESPONSE_BYTES
     assert isinstance(replica.tell(*many, Observed()), RejectionResponse)
@@ -283,13 +289,13 @@ def test_repeatable_reports_are_rejected_at_capacity(replica, monkeypatch):
         OffsetsMoved("w", 1, "", [("a", 0, 1), ("b", 0, 1)]),
         OffsetsMoved("w", 1, "", [("c", 0, 1)]),
     ) == [
-        ChangeResult.APPLIED,
-        ChangeResult.FULL,
-        ChangeResult.APPLIED,
-        ChangeResult.FULL,
-        ChangeResult.APPLIED,
-        ChangeResult.APPLIED,
-        ChangeResult.FULL,
+        TxnLogChangeResult.APPLIED,
+        TxnLogChangeResult.FULL,
+        TxnLogChangeResult.APPLIED,
+        TxnLogChangeResult.FULL,
+        TxnLogChangeResult.APPLIED,
+        TxnLogChangeResult.APPLIED,
+        TxnLogChangeResult.FULL,
     ]
 
 
@@ -298,7 +304,7 @@ def test_transactions_are_listed_in_pages_across_applications(replica):
         replica.tell(*[prepared(number) for number in range(3)], scope=scope, app=f"app-{scope}")
     seen, after = [], ("", 0)
     while True:
-        page = replica.ask(ListTransactions("", TxnCategory.OPEN, after, limit=2))
+        page = replica.ask(ListTransactionsQuery("", TxnCategory.OPEN, after, limit=2))
         seen += [(row.scope, row.transaction.commit_epoch) for row in page.rows]
         after = (page.rows[-1].scope, page.rows[-1].transaction.sequence)
         if not page.more:
@@ -308,7 +314,7 @@ def test_transactions_are_listed_in_pages_across_applications(replica):
 
 
 def test_bytes_that_are_not_ours_or_of_a_later_version_are_declined(replica):
-    later = bytearray(encode_command(ChangeBatch(SCOPE, APP, 0, [])))
+    later = bytearray(encode_command(TxnLogCommand(SCOPE, APP, 0, [])))
     later[1] += 1
     for payload in (b"", b"\xc1", b"\xc1\x01", b"\xc1\x01\x90", b"x", bytes(later)):
         assert isinstance(replica.send(payload), RejectionResponse)

@@ -11,10 +11,14 @@ from harness.consensus.single_node_coordinator import (
     build_client_options,
     coordinator_group,
 )
-from onceflow.coordinator.client import CoordinatorClient, build_in_doubt_row, fetch_cluster_view
+from onceflow.coordinator.client import (
+    CoordinatorClient,
+    build_in_doubt_row,
+    fetch_coordinator_cluster_status,
+)
 from onceflow.coordinator.cluster_state_machine import ClusterStateMachine
 from onceflow.coordinator.connection_options import options_from_settings
-from onceflow.coordinator.messages import Begun, ChangeBatch
+from onceflow.coordinator.messages import Begun, TxnLogCommand
 from onceflow.coordinator.reporter import CoordinatorReporter, ReporterIdentity
 from onceflow.ids import BranchId, Incarnation, Partition
 from onceflow.observe.metrics import WorkerMetrics
@@ -30,7 +34,7 @@ TOKEN = "correct-horse-battery"
 async def look_until(options, holds):
     """Look again until it holds: who is late is shown as if it were silent."""
     while True:
-        seen = await fetch_cluster_view(options, SCOPE)
+        seen = await fetch_coordinator_cluster_status(options, SCOPE)
         if holds(seen):
             return seen
 
@@ -48,19 +52,19 @@ async def test_nodes_and_in_doubt_transactions_are_listed(tmp_path):
         assert seen.in_doubt == ()
         async with CoordinatorClient(options) as client:
             await client.submit_changes(
-                ChangeBatch(SCOPE, "shop", 5_000, [Begun("w", 7, [("t", [0])], ["pg"])])
+                TxnLogCommand(SCOPE, "shop", 5_000, [Begun("w", 7, [("t", [0])], ["pg"])])
             )
         [recorded] = (await look_until(options, lambda seen: seen.in_doubt)).in_doubt
         shown = build_in_doubt_row(recorded, 9_000, "--endpoints here")
         assert (shown.id, shown.state, shown.age_s) == ("7@w", "begun", 4.0)
         assert shown.command == "onceflow txn show 7@w --endpoints here"
-        assert (await fetch_cluster_view(options, "0000000000000000")).in_doubt == ()
+        assert (await fetch_coordinator_cluster_status(options, "0000000000000000")).in_doubt == ()
 
 
 async def test_an_unresponsive_cluster_is_reported(tmp_path):
     async with coordinator_group(tmp_path) as port:
         options = build_client_options(port)
-    seen = await fetch_cluster_view(options, SCOPE)
+    seen = await fetch_coordinator_cluster_status(options, SCOPE)
     assert seen.term is None
     [row] = seen.members
     assert (row.is_reachable, row.address) == (False, f"{HOST}:{port}")
@@ -112,4 +116,4 @@ async def test_a_worker_reaches_a_group_with_mutual_tls_and_a_token_by_its_setti
         for lacking in ({}, {"coordinator_tls": str(CERTIFICATES)}):
             without = options_from_settings(Settings.load(names | lacking, {}), 1.0)
             assert without is not None
-            assert (await fetch_cluster_view(without, SCOPE)).term is None
+            assert (await fetch_coordinator_cluster_status(without, SCOPE)).term is None

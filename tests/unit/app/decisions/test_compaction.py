@@ -7,7 +7,11 @@ import random
 import pytest
 from confluent_kafka import Uuid
 
-from onceflow.decisions.compaction import ChangelogEntry, CompactionHorizon, find_compaction_horizon
+from onceflow.decisions.compaction import (
+    ChangelogEntry,
+    IntactHistoryStart,
+    find_intact_history_start,
+)
 from onceflow.simulation.kafka.log import Record, Topic
 
 
@@ -38,7 +42,7 @@ class Changelog:
     def horizon(self, wanted=None):
         records, end = self.log.read(0, 10**9, is_read_committed=False)
         entries = [ChangelogEntry(each.offset, each.key, each.timestamp_ms) for each in records]
-        return find_compaction_horizon(entries, end, lambda key: wanted in {None, key.decode()})
+        return find_intact_history_start(entries, end, lambda key: wanted in {None, key.decode()})
 
     def restored(self, position):
         records, _ = self.log.read(0, 10**9, is_read_committed=True)
@@ -50,7 +54,7 @@ class Changelog:
 def test_a_log_that_was_never_compacted_is_intact(transactions):
     changelog = Changelog(*transactions)
     changelog.write({"x": b"1"}, is_commit=False)
-    assert changelog.horizon() == CompactionHorizon(0, 0)
+    assert changelog.horizon() == IntactHistoryStart(0, 0)
 
 
 def test_history_begins_after_the_value_that_replaced_another():
@@ -58,13 +62,13 @@ def test_history_begins_after_the_value_that_replaced_another():
     changelog.compact()
     changelog.write({"b": b"2"})
     changelog.write({"c": b"1"})
-    assert changelog.horizon() == CompactionHorizon(5, 30)
+    assert changelog.horizon() == IntactHistoryStart(5, 30)
 
 
 def test_a_record_compacted_from_within_a_transaction_is_not_taken_for_a_marker():
     changelog = Changelog("abc", "b")
     changelog.compact()
-    assert changelog.horizon() == CompactionHorizon(5, 20)
+    assert changelog.horizon() == IntactHistoryStart(5, 20)
 
 
 def test_a_new_key_limits_only_its_own_history():
@@ -72,8 +76,8 @@ def test_a_new_key_limits_only_its_own_history():
     changelog.compact()
     changelog.write({"b": b"1"})
     assert (changelog.horizon("a"), changelog.horizon("b")) == (
-        CompactionHorizon(3, 20),
-        CompactionHorizon(5, 30),
+        IntactHistoryStart(3, 20),
+        IntactHistoryStart(5, 30),
     )
 
 
@@ -83,7 +87,7 @@ def test_an_expired_tombstone_ends_the_history():
     changelog.compact()
     changelog.now_ms += 10
     changelog.compact()
-    assert changelog.horizon("a") == CompactionHorizon(4, None)
+    assert changelog.horizon("a") == IntactHistoryStart(4, None)
 
 
 def test_every_state_from_the_horizon_on_is_the_true_one():

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from onceflow.decisions.commit.marker import CommitMarker, MarkerWatermark, ReleaseState
+from onceflow.decisions.commit.marker import CommitMarker, MarkerWatermark, PartitionReleaseState
 from onceflow.decisions.query_routing import (
-    OwnershipProof,
     PartitionAvailability,
-    QueryAction,
+    PartitionOwnershipStatus,
+    QueryRoutingAction,
     ReadConsistency,
     choose_query_action,
     evaluate_partition_ownership,
@@ -22,34 +22,38 @@ OWN, OTHER = Incarnation("own"), Incarnation("other")
 @pytest.mark.parametrize(
     ("read", "at", "way"),
     [
-        (ReadConsistency.WEAK, PartitionAvailability(is_here=True), QueryAction.ANSWER),
-        (ReadConsistency.EVENTUAL, PartitionAvailability(is_here=True), QueryAction.ANSWER),
-        (ReadConsistency.STRONG, PartitionAvailability(is_here=True), QueryAction.VERIFY_OWNERSHIP),
+        (ReadConsistency.WEAK, PartitionAvailability(is_here=True), QueryRoutingAction.ANSWER),
+        (ReadConsistency.EVENTUAL, PartitionAvailability(is_here=True), QueryRoutingAction.ANSWER),
+        (
+            ReadConsistency.STRONG,
+            PartitionAvailability(is_here=True),
+            QueryRoutingAction.VERIFY_OWNERSHIP,
+        ),
         (
             ReadConsistency.STRONG,
             PartitionAvailability(is_here=True, was_passed_on=True),
-            QueryAction.VERIFY_OWNERSHIP,
+            QueryRoutingAction.VERIFY_OWNERSHIP,
         ),
         (
             ReadConsistency.EVENTUAL,
             PartitionAvailability(is_here=False, has_copy=True, has_owner=True),
-            QueryAction.ANSWER,
+            QueryRoutingAction.ANSWER,
         ),
         (
             ReadConsistency.WEAK,
             PartitionAvailability(is_here=False, has_copy=True, has_owner=True),
-            QueryAction.FORWARD,
+            QueryRoutingAction.FORWARD,
         ),
         (
             ReadConsistency.STRONG,
             PartitionAvailability(is_here=False, has_owner=True),
-            QueryAction.FORWARD,
+            QueryRoutingAction.FORWARD,
         ),
-        (ReadConsistency.WEAK, PartitionAvailability(is_here=False), QueryAction.WAIT),
+        (ReadConsistency.WEAK, PartitionAvailability(is_here=False), QueryRoutingAction.WAIT),
         (
             ReadConsistency.WEAK,
             PartitionAvailability(is_here=False, has_owner=True, was_passed_on=True),
-            QueryAction.REJECT,
+            QueryRoutingAction.REJECT,
         ),
     ],
 )
@@ -57,19 +61,19 @@ def test_a_query_is_answered_or_proven_or_forwarded_once_or_waits(read, at, way)
     assert choose_query_action(read, at) is way
 
 
-def marker(incarnation, commit_epoch, released=ReleaseState.HELD, clock=None):
+def marker(incarnation, commit_epoch, released=PartitionReleaseState.HELD, clock=None):
     return CommitMarker(incarnation, CommitEpoch(commit_epoch), released=released, clock=clock)
 
 
 @pytest.mark.parametrize(
     ("found", "proof"),
     [
-        (None, OwnershipProof.UNOWNED),
-        (marker(OWN, 6), OwnershipProof.OURS),
-        (marker(OWN, 7), OwnershipProof.UNAPPLIED),
-        (marker(OTHER, 6), OwnershipProof.OTHER_OWNER),
-        (marker(OWN, 6, ReleaseState.RELEASED), OwnershipProof.UNOWNED),
-        (marker(OTHER, 9, ReleaseState.UNFINISHED), OwnershipProof.UNOWNED),
+        (None, PartitionOwnershipStatus.UNOWNED),
+        (marker(OWN, 6), PartitionOwnershipStatus.OURS),
+        (marker(OWN, 7), PartitionOwnershipStatus.UNAPPLIED),
+        (marker(OTHER, 6), PartitionOwnershipStatus.OTHER_OWNER),
+        (marker(OWN, 6, PartitionReleaseState.RELEASED), PartitionOwnershipStatus.UNOWNED),
+        (marker(OTHER, 9, PartitionReleaseState.UNFINISHED), PartitionOwnershipStatus.UNOWNED),
     ],
 )
 def test_only_an_applied_epoch_of_the_own_incarnation_is_a_proof(found, proof):
@@ -79,9 +83,13 @@ def test_only_an_applied_epoch_of_the_own_incarnation_is_a_proof(found, proof):
 def test_a_marker_with_a_watermark_proves_the_same():
     timed = marker(OWN, 7, clock=MarkerWatermark(1_766_361_600_000))
     assert (
-        evaluate_partition_ownership(timed, OWN, CommitEpoch(500_007)) is OwnershipProof.UNAPPLIED
+        evaluate_partition_ownership(timed, OWN, CommitEpoch(500_007))
+        is PartitionOwnershipStatus.UNAPPLIED
     )
-    assert evaluate_partition_ownership(timed, OWN, CommitEpoch(500_008)) is OwnershipProof.OURS
+    assert (
+        evaluate_partition_ownership(timed, OWN, CommitEpoch(500_008))
+        is PartitionOwnershipStatus.OURS
+    )
 
 
 def test_other_partitions_are_queried_for_keys_that_they_may_hold():

@@ -7,14 +7,14 @@ from __future__ import annotations
 import pytest
 
 from onceflow.decisions.rescale import (
-    CopyProgress,
-    KeyPlacementCheck,
+    KeyPartitioningChecker,
+    PartitionCopyProgress,
     RescaledTopic,
     RescaleStage,
     RescaleState,
     check_rescale_factor,
     iter_unfinished_partitions,
-    split_target_partitions,
+    list_new_partitions_for_split,
     used_partition_counts,
 )
 from onceflow.errors import ConfigError, InvariantViolation
@@ -25,8 +25,8 @@ LOG = [Partition("log", 0), Partition("log", 1)]
 
 
 def test_keys_of_a_partition_move_only_to_its_own_new_partitions():
-    assert [*split_target_partitions(3, 8, 32)] == [11, 19, 27]
-    every = [number for old in range(8) for number in split_target_partitions(old, 8, 32)]
+    assert [*list_new_partitions_for_split(3, 8, 32)] == [11, 19, 27]
+    every = [number for old in range(8) for number in list_new_partitions_for_split(old, 8, 32)]
     assert sorted(every) == [*range(8, 32)]
 
 
@@ -61,27 +61,33 @@ def test_workers_keep_the_old_counts_only_while_topics_settle():
     settling = RescaleState(
         RescaleStage.SETTLING, 0, ORDERS, earlier={"clicks": RescaledTopic("id", 1, 2, 1)}
     )
-    assert (settling.active_counts, [*settling.completed_topics]) == ({"orders": 8}, ["clicks"])
+    assert (settling.old_partition_counts_in_use, [*settling.completed_topics]) == (
+        {"orders": 8},
+        ["clicks"],
+    )
     done = RescaleState(RescaleStage.DONE, 0, ORDERS)
-    assert (done.active_counts, done.completed_topics) == ({}, ORDERS)
+    assert (done.old_partition_counts_in_use, done.completed_topics) == ({}, ORDERS)
 
 
 def test_a_migration_resumes_where_it_stopped_and_deletes_only_copied_rows():
     growth = RescaleState(RescaleStage.MOVING, 0, ORDERS)
     assert [*iter_unfinished_partitions(growth, LOG)] == [(LOG[0], False), (LOG[1], False)]
-    growth = growth.with_copy_progress(LOG[0], CopyProgress(5, 9))
+    growth = growth.with_copy_progress(LOG[0], PartitionCopyProgress(5, 9))
     assert next(iter_unfinished_partitions(growth, LOG)) == (LOG[0], False)
     with pytest.raises(InvariantViolation, match="INV-RESCALE-1"):
-        growth.with_copy_progress(LOG[0], CopyProgress(9, 9, is_cleaned=True))
-    growth = growth.with_copy_progress(LOG[0], CopyProgress(9, 9))
+        growth.with_copy_progress(LOG[0], PartitionCopyProgress(9, 9, is_cleaned=True))
+    growth = growth.with_copy_progress(LOG[0], PartitionCopyProgress(9, 9))
     assert next(iter_unfinished_partitions(growth, LOG)) == (LOG[0], True)
-    growth = growth.with_copy_progress(LOG[0], CopyProgress(9, 9, is_cleaned=True))
+    growth = growth.with_copy_progress(LOG[0], PartitionCopyProgress(9, 9, is_cleaned=True))
     assert [*iter_unfinished_partitions(growth, LOG)] == [(LOG[1], False)]
 
 
 def test_rows_moved_back_are_deleted_from_the_new_partitions_and_not_moved_again():
     growth = RescaleState(
-        RescaleStage.RETURNING, 0, ORDERS, copied={LOG[0]: CopyProgress(9, 9, is_cleaned=True)}
+        RescaleStage.RETURNING,
+        0,
+        ORDERS,
+        copied={LOG[0]: PartitionCopyProgress(9, 9, is_cleaned=True)},
     )
     assert growth.is_fully_copied(LOG[0])
     growth = growth.with_entries_moved_back(LOG[0])
@@ -90,19 +96,19 @@ def test_rows_moved_back_are_deleted_from_the_new_partitions_and_not_moved_again
 
 
 def test_misplaced_rows_rule_out_a_key_encoding():
-    placing = KeyPlacementCheck(["text", "json"], 4)
+    placing = KeyPartitioningChecker(["text", "json"], 4)
     keys = [b"%d" % number for number in range(12)]
     placing.check_key_partitions("text", 1, keys, [1] * 12)
     placing.check_key_partitions("json", 1, keys, [1] * 11 + [3])
     assert (placing.forms, placing.counterexamples) == (["text"], {"json": (1, b"11")})
-    assert placing.is_certain
+    assert placing.has_checked_enough_keys
 
 
 def test_a_few_rows_may_match_a_key_encoding_by_chance():
-    placing = KeyPlacementCheck(["text"], 4)
-    assert placing.is_certain
+    placing = KeyPartitioningChecker(["text"], 4)
+    assert placing.has_checked_enough_keys
     placing.check_key_partitions("text", 1, [b"total"] * 100, [1] * 100)
-    assert not placing.is_certain
+    assert not placing.has_checked_enough_keys
 
 
 def test_a_record_is_misrouted_only_if_a_smaller_partition_count_explains_it():

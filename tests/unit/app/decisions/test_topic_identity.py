@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from onceflow.decisions.rescale import RescaledTopic
-from onceflow.decisions.topic_identity import KnownTopic, find_unsafe_topic_change
+from onceflow.decisions.topic_identity import RecordedTopicIdentity, find_unsafe_topic_change
 
-LEFT = {"log": KnownTopic("id-1", 2), "orders": KnownTopic("id-2", 2)}
+LEFT = {"log": RecordedTopicIdentity("id-1", 2), "orders": RecordedTopicIdentity("id-2", 2)}
 GROWN = RescaledTopic("id-1", 2, 4, 2)
 
 
@@ -19,10 +19,13 @@ def look(grown=None, known=LEFT, **found):
 @pytest.mark.parametrize(
     ("found", "advised"),
     [
-        ({"orders": KnownTopic("id-3", 2)}, "The topic orders was deleted and recreated"),
-        ({"log": KnownTopic("id-3", 2)}, "The topic log was deleted and recreated"),
-        ({"log": KnownTopic("id-1", 4)}, "onceflow rescale MODULE:APP log=4 --execute"),
-        ({"log": KnownTopic("id-1", 3)}, "log=4 --execute"),
+        (
+            {"orders": RecordedTopicIdentity("id-3", 2)},
+            "The topic orders was deleted and recreated",
+        ),
+        ({"log": RecordedTopicIdentity("id-3", 2)}, "The topic log was deleted and recreated"),
+        ({"log": RecordedTopicIdentity("id-1", 4)}, "onceflow rescale MODULE:APP log=4 --execute"),
+        ({"log": RecordedTopicIdentity("id-1", 3)}, "log=4 --execute"),
     ],
 )
 def test_a_changed_topic_is_reported_with_a_remedy(found, advised):
@@ -33,6 +36,6 @@ def test_a_changed_topic_is_reported_with_a_remedy(found, advised):
 def test_new_topics_more_input_and_rescaled_partitions_are_accepted():
     assert look() is None
     assert look(known={}) is None
-    assert look(orders=KnownTopic("id-2", 4)) is None
-    assert look({"log": GROWN}, log=KnownTopic("id-1", 4)) is None
-    assert look({"log": GROWN}, log=KnownTopic("id-1", 8)) is not None
+    assert look(orders=RecordedTopicIdentity("id-2", 4)) is None
+    assert look({"log": GROWN}, log=RecordedTopicIdentity("id-1", 4)) is None
+    assert look({"log": GROWN}, log=RecordedTopicIdentity("id-1", 8)) is not None

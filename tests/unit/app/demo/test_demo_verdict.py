@@ -12,17 +12,17 @@ import pytest
 from typer.testing import CliRunner
 
 from onceflow.cli import demo as command
-from onceflow.decisions.commit.marker import CommitMarker, CommittedOffset, ReleaseState
+from onceflow.decisions.commit.marker import CommitMarker, CommittedOffset, PartitionReleaseState
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress, Windows
 from onceflow.demo import fault_injection, input_producer
 from onceflow.demo import progress_display as demo_watch
 from onceflow.demo import run as demo_run
 from onceflow.demo.expected_results import ExpectedResults
-from onceflow.demo.fault_injection import InjectedFault, break_agent
+from onceflow.demo.fault_injection import InjectedFault, inject_record_fault_into_agent
 from onceflow.demo.input_producer import FlightRow, PublishOptions
 from onceflow.demo.names import FLIGHTS, REPORTS, WINDOWS, list_partitions
-from onceflow.demo.progress_display import ProgressMonitor, WorkerKill
-from onceflow.demo.run import DemoPlan, DemoRunResult, compute_flight_highlights
+from onceflow.demo.progress_display import ProgressMonitor, WorkerKillRecord
+from onceflow.demo.run import DemoRunOptions, DemoRunResult, compute_flight_highlights
 from onceflow.demo.verify import (
     VerificationResult,
     compare_reports,
@@ -140,7 +140,7 @@ def test_the_command_ends_with_the_verdict_and_its_exit_code(monkeypatch, findin
     outcome = CliRunner().invoke(command.app, options)
     assert outcome.exit_code == code
     assert outcome.stdout.splitlines()[-1].split()[0] == ("FAILED" if code else "VERIFIED")
-    assert plans == [DemoPlan(flights=9, kills=1, breakage=InjectedFault.DOUBLE)]
+    assert plans == [DemoRunOptions(flights=9, kills=1, breakage=InjectedFault.DOUBLE)]
 
 
 def test_a_run_that_does_not_finish_fails(monkeypatch):
@@ -171,7 +171,7 @@ async def test_a_broken_agent_skips_or_duplicates_flights(breakage, expected):
             yield SimpleNamespace(id=number)
 
     agent = SimpleNamespace(fun=work)
-    break_agent(agent, breakage)
+    inject_record_fault_into_agent(agent, breakage)
     assert [number async for number in agent.fun(flights())] == expected
 
 
@@ -183,7 +183,7 @@ def test_a_kill_is_survived_when_all_partitions_moved_or_were_claimed_again():
     watch = ProgressMonitor(None, None)
     watch.ends = {busy: 100, idle: 50}
     watch.committed = {busy: stands(10, "killed"), idle: stands(50, "killed")}
-    watch.kills.append(WorkerKill(0.0, "killed", {busy: 10, idle: 50}))
+    watch.kills.append(WorkerKillRecord(0.0, "killed", {busy: 10, idle: 50}))
     watch.committed[idle] = stands(50, "heir")
     watch._record_recoveries()
     assert watch.is_recovering(), "the first partition stands where it stood"
@@ -198,7 +198,9 @@ def test_a_kill_is_survived_when_all_partitions_moved_or_were_claimed_again():
 
 @pytest.mark.parametrize(("released", "is_over"), [*zip("hru", [True, False, False], strict=True)])
 def test_workers_are_stopped_only_while_they_have_the_partitions(released, is_over):
-    marker = CommitMarker(Incarnation("one"), CommitEpoch(3), released=ReleaseState(released))
+    marker = CommitMarker(
+        Incarnation("one"), CommitEpoch(3), released=PartitionReleaseState(released)
+    )
     watch = ProgressMonitor(None, None)
     for partition in list_partitions(FLIGHTS):
         watch.ends[partition] = 10
@@ -280,7 +282,7 @@ async def test_a_paced_publication_keeps_its_rate(monkeypatch):
         async def stop(self): ...
 
     sent_s = []
-    monkeypatch.setattr(input_producer, "PlainProducer", Producer)
+    monkeypatch.setattr(input_producer, "NonTransactionalProducer", Producer)
     flights = [FlightRow(n, 0, "EWR", "UA", 1, None, None) for n in range(100)]
     began_s = asyncio.get_running_loop().time()
     await input_producer.publish_flights(None, flights, rate=400)

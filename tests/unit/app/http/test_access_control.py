@@ -12,15 +12,15 @@ import pytest
 
 from onceflow.errors import ConfigError
 from onceflow.http.access_control import HttpSecurity, is_loopback, parse_auth_token
-from onceflow.http.server import AddressOrigin, HttpAddress, HttpDataSources, HttpServer
+from onceflow.http.server import HttpAddress, HttpDataSources, HttpServer, ListenAddressOrigin
 from onceflow.observe.health import WorkerHealth
 from onceflow.observe.metrics import WorkerMetrics
-from onceflow.observe.status_snapshot import WorkerStatusBoard
+from onceflow.observe.status_snapshot import WorkerStatusTracker
 from onceflow.settings import HttpExposure, Settings
 
 TOKEN = "correct-horse-battery"
 CERTIFICATES = Path(__file__).parents[3] / "harness" / "certificates" / "ours"
-LOOPBACK = HttpAddress(port=0, origin=AddressOrigin.EXPLICIT)
+LOOPBACK = HttpAddress(port=0, origin=ListenAddressOrigin.EXPLICIT)
 
 
 def protection(**values) -> HttpSecurity:
@@ -31,7 +31,7 @@ def protection(**values) -> HttpSecurity:
 def serving(protection: HttpSecurity) -> HttpServer:
     health = WorkerHealth()
     return HttpServer(
-        LOOPBACK, HttpDataSources(WorkerMetrics(), health, WorkerStatusBoard(health)), protection
+        LOOPBACK, HttpDataSources(WorkerMetrics(), health, WorkerStatusTracker(health)), protection
     )
 
 
@@ -90,8 +90,8 @@ def test_a_url_that_would_send_the_query_token_in_cleartext_is_detected():
 
 def test_an_unprotected_address_is_rejected_before_anything_listens():
     health = WorkerHealth()
-    board = HttpDataSources(WorkerMetrics(), health, WorkerStatusBoard(health))
-    server = HttpServer(HttpAddress("0.0.0.0", 0, AddressOrigin.EXPLICIT), board)
+    board = HttpDataSources(WorkerMetrics(), health, WorkerStatusTracker(health))
+    server = HttpServer(HttpAddress("0.0.0.0", 0, ListenAddressOrigin.EXPLICIT), board)
     with pytest.raises(ConfigError, match="no records were processed"):
         server.start()
     assert server.port == 0

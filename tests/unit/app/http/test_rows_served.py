@@ -16,12 +16,12 @@ from onceflow.decisions.query_routing import ReadConsistency
 from onceflow.errors import ConfigError, Unanswered
 from onceflow.http.access_control import HttpSecurity
 from onceflow.http.query_api import InputPosition, QueryClient, StateQuery
-from onceflow.http.query_handoff import PendingQuery, QueryEndpoint
-from onceflow.http.row_connection import LookupConnection, LookupService
-from onceflow.http.server import AddressOrigin, HttpAddress, HttpDataSources, HttpServer
+from onceflow.http.query_handoff import PendingQuery, WorkerQueryReceiver
+from onceflow.http.row_connection import FastLookupConnectionManager, LookupConnection
+from onceflow.http.server import HttpAddress, HttpDataSources, HttpServer, ListenAddressOrigin
 from onceflow.observe.health import WorkerHealth
 from onceflow.observe.metrics import WorkerMetrics
-from onceflow.observe.status_snapshot import WorkerStatusBoard
+from onceflow.observe.status_snapshot import WorkerStatusTracker
 from onceflow.settings import HttpExposure
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ def answering():
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
-    yield QueryEndpoint(loop, Questions())
+    yield WorkerQueryReceiver(loop, Questions())
     asyncio.run_coroutine_threadsafe(asyncio.sleep(0.01), loop).result(30)  # closes connections
     loop.call_soon_threadsafe(loop.stop)
     thread.join(30)
@@ -57,14 +57,16 @@ def answering():
 
 
 @pytest.fixture
-def rows(tmp_path: Path, answering: QueryEndpoint):
+def rows(tmp_path: Path, answering: WorkerQueryReceiver):
     """A server that serves rows under TLS, with its authority and what it was asked."""
     authority = CertificateAuthority(tmp_path, "shop")
     files = authority.files("worker")
     health = WorkerHealth()
-    served = HttpDataSources(WorkerMetrics(), health, WorkerStatusBoard(health), answering)
+    served = HttpDataSources(WorkerMetrics(), health, WorkerStatusTracker(health), answering)
     guarded = HttpSecurity(TOKEN, files.certificate, files.key, rows_token=ROWS_TOKEN)
-    with HttpServer(HttpAddress("127.0.0.1", 0, AddressOrigin.EXPLICIT), served, guarded) as server:
+    with HttpServer(
+        HttpAddress("127.0.0.1", 0, ListenAddressOrigin.EXPLICIT), served, guarded
+    ) as server:
         yield server, authority, answering.take
 
 
@@ -93,9 +95,9 @@ async def test_workers_query_each_other_with_their_token_and_verify_the_certific
         QueryClient(TOKEN, str(tmp_path / "absent"))
 
 
-def test_queries_need_a_setting_and_their_own_token(tmp_path: Path, answering: QueryEndpoint):
+def test_queries_need_a_setting_and_their_own_token(tmp_path: Path, answering: WorkerQueryReceiver):
     health = WorkerHealth()
-    served = HttpDataSources(WorkerMetrics(), health, WorkerStatusBoard(health), answering)
+    served = HttpDataSources(WorkerMetrics(), health, WorkerStatusTracker(health), answering)
     with HttpServer(HttpAddress("127.0.0.1", 0), served, HttpSecurity(TOKEN)) as server:
         connection = http.client.HTTPConnection("127.0.0.1", server.port)
         connection.request("GET", "/state/spent/ann", headers={"Authorization": f"Bearer {TOKEN}"})
@@ -113,17 +115,17 @@ def test_queries_need_a_setting_and_their_own_token(tmp_path: Path, answering: Q
 
 def test_a_worker_advertises_its_host_name():
     health = WorkerHealth()
-    served = HttpDataSources(WorkerMetrics(), health, WorkerStatusBoard(health))
+    served = HttpDataSources(WorkerMetrics(), health, WorkerStatusTracker(health))
     everywhere = HttpServer(HttpAddress("0.0.0.0", 9464), served)
     assert everywhere.advertised_url == f"http://{socket.gethostname()}:9464"
     assert HttpServer(HttpAddress("::1", 9464), served).advertised_url == "http://[::1]:9464"
 
 
 @pytest.fixture
-def plain(answering: QueryEndpoint):
+def plain(answering: WorkerQueryReceiver):
     """A connection to a server without TLS, and what that was asked."""
     health = WorkerHealth()
-    served = HttpDataSources(WorkerMetrics(), health, WorkerStatusBoard(health), answering)
+    served = HttpDataSources(WorkerMetrics(), health, WorkerStatusTracker(health), answering)
     guarded = HttpSecurity(rows_token=ROWS_TOKEN)
     with (
         HttpServer(HttpAddress("127.0.0.1", 0), served, guarded) as server,
@@ -224,7 +226,7 @@ class Client:
 
 def test_queries_of_several_clients_are_batched_and_a_single_client_does_not_wait():
     clock, ann, dan = Clock(), Client(), Client()
-    service = LookupService(clock, None, None, None)
+    service = FastLookupConnectionManager(clock, None, None, None)
     service.schedule_connection(ann)
     service.schedule_connection(ann)
     assert ann.turns == 1, "the next may be another's"
@@ -242,7 +244,7 @@ def test_queries_of_several_clients_are_batched_and_a_single_client_does_not_wai
 
 def test_a_connection_that_fails_holds_up_no_other():
     clock, broken, ann = Clock(), Client(), Client()
-    service = LookupService(clock, None, None, None)
+    service = FastLookupConnectionManager(clock, None, None, None)
     service.schedule_connection(ann)
     broken.process_buffer = {}.popitem
     service.schedule_connection(broken)
@@ -272,8 +274,8 @@ class Reader:
 
 async def test_a_response_is_sent_before_its_connection_is_handed_over():
     loop, asked, reader = asyncio.get_running_loop(), [], Reader()
-    web_server = LookupService(loop, None, None, None)
-    service = LookupService(
+    web_server = FastLookupConnectionManager(loop, None, None, None)
+    service = FastLookupConnectionManager(
         loop, asked.append, PendingQuery.deliver, lambda _: True, other=web_server
     )
     connection = LookupConnection(service, request("/state/spent/ann"))

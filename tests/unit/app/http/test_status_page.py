@@ -23,7 +23,7 @@ from onceflow.http.status_page import (
     TERM_DEFINITIONS,
     ProblemSeverity,
     build_content_security_policy,
-    build_page_verdict,
+    build_status_page_summary,
     format_count,
     format_percent,
     format_seconds,
@@ -38,10 +38,10 @@ from onceflow.observe.status_snapshot import (
     ConsumerGroupRow,
     DiagramEdge,
     DiagramNode,
-    NodeKind,
+    DiagramNodeKind,
     TopologyDiagram,
-    WorkerFacts,
-    WorkerStatusBoard,
+    WorkerStatusTracker,
+    WorkerStatusValues,
 )
 
 SECTIONS = [
@@ -93,7 +93,7 @@ def test_a_worker_page_has_all_sections_and_no_external_references():
 
 
 def test_a_worker_that_has_just_started_is_rendered():
-    page = render_status_page(WorkerStatusBoard(WorkerHealth()).build_document())
+    page = render_status_page(WorkerStatusTracker(WorkerHealth()).build_document())
     assert "no partitions assigned yet" in page
     assert "<strong>Starting</strong>" in page
     assert read(page).sections == SECTIONS
@@ -123,8 +123,10 @@ def test_a_page_of_very_many_partitions_stays_small():
 
 
 def test_a_healthy_worker_is_rated_good_and_problems_are_sorted_worst_first():
-    assert build_page_verdict(healthy_worker().build_document()).level is ProblemSeverity.GOOD
-    verdict = build_page_verdict(troubled_worker().build_document())
+    assert (
+        build_status_page_summary(healthy_worker().build_document()).level is ProblemSeverity.GOOD
+    )
+    verdict = build_status_page_summary(troubled_worker().build_document())
     assert verdict.level is ProblemSeverity.BAD
     levels = [each.level for each in verdict.problems]
     assert levels == sorted(levels, key=lambda level: level is not ProblemSeverity.BAD)
@@ -151,7 +153,7 @@ def test_all_failing_agents_are_listed_and_the_worst_is_named_at_the_top():
         )
     board.record_dead_letter("flights", 0, 99, "agent-4", "KeyError: 'gate'", 1e9 + 60)
     document = board.build_document()
-    problems = build_page_verdict(document).problems
+    problems = build_status_page_summary(document).problems
     assert len(problems) == 3
     assert problems[0].what == (
         "agent-4: 4 records dead-lettered since 2001-09-09 01:46:44 UTC; "
@@ -163,8 +165,10 @@ def test_all_failing_agents_are_listed_and_the_worst_is_named_at_the_top():
 
 def test_a_worker_is_not_rated_good_while_kafka_is_down():
     board = healthy_worker()
-    board.publish(WorkerFacts(commit_for_s=9.2, crew=ConsumerGroupRow(why="no broker answered")))
-    bad, note = build_page_verdict(board.build_document()).problems
+    board.publish(
+        WorkerStatusValues(commit_for_s=9.2, crew=ConsumerGroupRow(why="no broker answered"))
+    )
+    bad, note = build_status_page_summary(board.build_document()).problems
     assert (bad.level, note.level) == (ProblemSeverity.BAD, ProblemSeverity.NOTE)
     assert "for 9 s" in bad.what
     assert note.do == "no broker answered"
@@ -174,7 +178,9 @@ def test_a_worker_is_not_rated_good_while_kafka_is_down():
 def test_a_node_shows_its_term_its_leader_and_past_leaders():
     page = render_status_page(leading_member().build_document())
     assert read(page).sections == ["members", "leader-changes", "in-doubt"]
-    assert build_page_verdict(leading_member().build_document()).level is ProblemSeverity.GOOD
+    assert (
+        build_status_page_summary(leading_member().build_document()).level is ProblemSeverity.GOOD
+    )
     for part in ('id="term">14<', 'id="leader">node 2<', 'id="commit_index">182,344<', ">none<"):
         assert part in page
 
@@ -184,7 +190,7 @@ def test_a_member_that_starts_says_so():
     document = view.build_document()
     assert document.member is None
     assert "This node is starting" in render_status_page(document)
-    assert [each.what for each in build_page_verdict(document).problems] == ["starting"]
+    assert [each.what for each in build_status_page_summary(document).problems] == ["starting"]
 
 
 @pytest.mark.parametrize(
@@ -248,7 +254,7 @@ def test_no_line_runs_behind_a_box_or_out_of_the_drawing(direction):
     for seed in range(40):
         chance = random.Random(seed)
         names = [f"topic:{number}" for number in range(chance.randint(2, 12))]
-        nodes = tuple(DiagramNode(name, NodeKind.TOPIC, name) for name in names)
+        nodes = tuple(DiagramNode(name, DiagramNodeKind.TOPIC, name) for name in names)
         ways = {(chance.choice(names), chance.choice(names)) for _ in range(len(names) * 2)}
         edges = tuple(DiagramEdge(*way) for way in sorted(ways))
         drawing = layout_topology(TopologyDiagram(len(nodes), nodes, edges), direction)
@@ -272,14 +278,14 @@ def test_every_explained_word_is_used():
 
 
 def test_an_empty_section_takes_one_line():
-    page = render_status_page(WorkerStatusBoard(WorkerHealth()).build_document())
+    page = render_status_page(WorkerStatusTracker(WorkerHealth()).build_document())
     for name in SECTIONS:
         assert f'<section id="{name}" class="quiet"' in page
     assert "<table" not in page
 
 
 def test_a_cycle_of_agents_and_topics_is_drawn():
-    nodes = tuple(DiagramNode(f"topic:{name}", NodeKind.TOPIC, name) for name in "abc")
+    nodes = tuple(DiagramNode(f"topic:{name}", DiagramNodeKind.TOPIC, name) for name in "abc")
     ways = (("a", "b"), ("b", "c"), ("c", "a"), ("a", "a"))
     edges = tuple(DiagramEdge(f"topic:{one}", f"topic:{two}") for one, two in ways)
     for direction in FlowDirection:
@@ -289,7 +295,7 @@ def test_a_cycle_of_agents_and_topics_is_drawn():
 
 
 def test_long_names_are_cut_in_the_middle_to_fit():
-    node = DiagramNode("topic:x", NodeKind.TOPIC, "orders-of-all-customers-in-europe-by-day")
+    node = DiagramNode("topic:x", DiagramNodeKind.TOPIC, "orders-of-all-customers-in-europe-by-day")
     [box] = layout_topology(TopologyDiagram(1, (node,), ()), FlowDirection.DOWN).boxes
     assert len(box.label) <= box.width // 8
     assert box.label.startswith("orders-of")

@@ -16,9 +16,9 @@ from onceflow.kafka.errors import ConnectionMonitor
 def ended(monkeypatch):
     """The clients that were ended, in order."""
     found = []
-    leave = blocking_requests.AbandonableAdminClient.__exit__
+    leave = blocking_requests.InterruptibleAdminClient.__exit__
     monkeypatch.setattr(
-        blocking_requests.AbandonableAdminClient,
+        blocking_requests.InterruptibleAdminClient,
         "__exit__",
         lambda self, *_: (found.append(self), leave(self, *_))[1],
     )

@@ -87,6 +87,6 @@ def test_the_response_of_a_former_leader_is_ignored(change):
 async def test_a_cluster_may_have_no_id(monkeypatch):
     admin = KafkaAdmin(ClientConfig("localhost:1"))
     found = SimpleNamespace(cluster_id=None)
-    monkeypatch.setattr(blocking_requests.AbandonableAdminClient, "metadata", lambda *_: found)
+    monkeypatch.setattr(blocking_requests.InterruptibleAdminClient, "metadata", lambda *_: found)
     assert await admin.fetch_cluster_id() == ""
     admin.close()

@@ -10,12 +10,12 @@ from confluent_kafka import KafkaError, Message
 from onceflow.errors import ConfigError, DataAtRisk, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka import changelog_reader
-from onceflow.kafka.blocking_requests import LogOffsets
+from onceflow.kafka.blocking_requests import LogStartAndEndOffsets
 from onceflow.kafka.changelog_reader import ChangelogReader, ReaderPool, poll_until_end
 from onceflow.kafka.configuration import ClientConfig
 
 P, Q = Partition("log", 0), Partition("log", 1)
-ENDS = dict.fromkeys((P, Q), LogOffsets(0, 9))
+ENDS = dict.fromkeys((P, Q), LogStartAndEndOffsets(0, 9))
 
 
 class Client:

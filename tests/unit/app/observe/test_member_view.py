@@ -19,8 +19,8 @@ from onceflow.observe.node_monitoring import (
     NodeHealthReason,
     NodeIdentity,
     NodeMonitor,
-    NodeReport,
     NodeRole,
+    NodeStatusReport,
     WriteLatencyHistogram,
 )
 from onceflow_consensus.raft.state import Role
@@ -63,14 +63,14 @@ def test_node_info_is_exported_before_any_other_metric(view):
 
 
 def test_numbers_are_rendered_as_counters_and_gauges(view):
-    view.publish(NodeReport({"term": 3, "commands_total": 7}, 1, 0))
+    view.publish(NodeStatusReport({"term": 3, "commands_total": 7}, 1, 0))
     text = view.render_prometheus().decode()
     assert "# TYPE onceflow_meta_term gauge\nonceflow_meta_term 3.0" in text
     assert "# TYPE onceflow_meta_commands_total counter\nonceflow_meta_commands_total 7.0" in text
 
 
 def test_exactly_the_present_role_is_1(view):
-    view.publish(NodeReport({}, 1, 0, NodeRole.CANDIDATE))
+    view.publish(NodeStatusReport({}, 1, 0, NodeRole.CANDIDATE))
     lines = [x for x in view.render_prometheus().decode().splitlines() if "meta_role{" in x]
     assert len(lines) == len(NodeRole)
     assert [x for x in lines if x.endswith(" 1.0")] == ['onceflow_meta_role{role="candidate"} 1.0']
@@ -86,7 +86,7 @@ def test_the_append_histogram_uses_the_buckets_of_the_node(view):
     for taken_s in (0.0005, 0.0006, 3.0, 60.0):
         counted.add(taken_s)
     appends = WriteLatencyHistogram(tuple(counted.counts), counted.total_s)
-    view.publish(NodeReport({}, 1, 0, NodeRole.LEADER, appends))
+    view.publish(NodeStatusReport({}, 1, 0, NodeRole.LEADER, appends))
     text = view.render_prometheus().decode()
     for bound, below in (("0.0005", 1), ("0.001", 2), ("2.5", 2), ("10.0", 3), ("+Inf", 4)):
         assert f'onceflow_meta_append_seconds_bucket{{le="{bound}"}} {below}.0' in text
@@ -115,23 +115,23 @@ async def test_node_metrics_match_the_catalogue(view, tmp_path):
 
 def test_a_node_is_ready_when_there_is_a_leader_and_it_is_not_lagging(view):
     assert reasons(view.check_readiness()) == [NodeHealthReason.STARTING]
-    view.publish(NodeReport({}, None, 11))
+    view.publish(NodeStatusReport({}, None, 11))
     assert reasons(view.check_readiness()) == [
         NodeHealthReason.NO_LEADER,
         NodeHealthReason.NOT_CAUGHT_UP,
     ]
-    view.publish(NodeReport({}, 2, 10))
+    view.publish(NodeStatusReport({}, 2, 10))
     verdict = view.check_readiness()
     assert reasons(verdict) == []
     assert verdict.document["leader"] == 2
 
 
 def test_a_node_is_live_while_it_publishes_metrics(view, clock):
-    view.publish(NodeReport({}, 2, 0))
+    view.publish(NodeStatusReport({}, 2, 0))
     clock.now_s += STALLED_S
     assert reasons(view.check_liveness()) == []
     clock.now_s += 0.1
     assert reasons(view.check_liveness()) == [NodeHealthReason.LOOP_STALLED]
     assert reasons(view.check_readiness()) == [NodeHealthReason.LOOP_STALLED]
-    view.publish(NodeReport({}, 2, 0))
+    view.publish(NodeStatusReport({}, 2, 0))
     assert reasons(view.check_liveness()) == []

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 
 from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import LIBRDKAFKA_LOGGER, EventLine, RepeatedOutageLogFilter
+from onceflow.observe.logs import LIBRDKAFKA_LOGGER, RepeatedOutageLogFilter, StructuredLogMessage
 
 
 def record(at_s: float, message: object, name: str = LIBRDKAFKA_LOGGER) -> logging.LogRecord:
@@ -25,5 +25,7 @@ def test_a_failed_connection_passes_once_for_each_broker_and_again_later():
 def test_only_the_event_of_an_outage_is_limited():
     passes = RepeatedOutageLogFilter().filter
     events = [LogEvent.KAFKA_UNREACHABLE] * 2 + [LogEvent.EPOCH_ABORTED] * 2
-    lines = [record(0, EventLine(event, {"error": "down"}), "onceflow") for event in events]
+    lines = [
+        record(0, StructuredLogMessage(event, {"error": "down"}), "onceflow") for event in events
+    ]
     assert [*map(passes, lines)] == [True, False, True, True]

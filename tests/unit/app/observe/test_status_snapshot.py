@@ -15,12 +15,12 @@ from harness.monitoring.page_documents import (
 )
 from onceflow.limits import PAGE_EPOCHS_KEPT, PAGE_ROWS_MAX, PAGE_TEXT_CHARS_MAX
 from onceflow.observe.health import WorkerHealth
-from onceflow.observe.node_monitoring import LeaderChange, NodeReport
+from onceflow.observe.node_monitoring import LeaderChange, NodeStatusReport
 from onceflow.observe.status_snapshot import (
     DOCUMENT_FORMAT,
-    EndedEpoch,
-    WorkerFacts,
-    WorkerStatusBoard,
+    FinishedEpochSummary,
+    WorkerStatusTracker,
+    WorkerStatusValues,
     redact_and_truncate,
     truncate_rows,
 )
@@ -103,11 +103,11 @@ def test_a_leader_change_is_recorded_once_and_listed_newest_first():
     board = leading_member()
     seen = board.build_document().member
     assert seen is not None
-    board.publish(NodeReport({}, 2, 0, seen=seen), 5.0)
+    board.publish(NodeStatusReport({}, 2, 0, seen=seen), 5.0)
     changes = board.build_document().leader_changes
     assert [(each.term, each.raft_leader) for each in changes] == [(14, 2), (13, None), (12, 1)]
     seen = dataclasses.replace(seen, term=15, raft_leader=3)
-    board.publish(NodeReport({}, 3, 0, seen=seen), 6.0)
+    board.publish(NodeStatusReport({}, 3, 0, seen=seen), 6.0)
     assert board.build_document().leader_changes[0] == LeaderChange(6.0, 15, 3)
 
 
@@ -123,7 +123,7 @@ def test_lists_are_bounded_and_include_the_total_count():
 
 def test_a_restore_shows_its_progress_until_nothing_is_left():
     now_s = [100.0]
-    board = WorkerStatusBoard(WorkerHealth(), clock=lambda: now_s[0])
+    board = WorkerStatusTracker(WorkerHealth(), clock=lambda: now_s[0])
     board.update_restore_progress("8_3", "totals", 1_000)
     [row] = board.build_document().restores.rows
     assert (row.remaining_records, row.total_records, row.left_s) == (1_000, 1_000, None)
@@ -136,7 +136,7 @@ def test_a_restore_shows_its_progress_until_nothing_is_left():
 
 
 def test_a_task_that_leaves_is_not_restored_any_more():
-    board = WorkerStatusBoard(WorkerHealth())
+    board = WorkerStatusTracker(WorkerHealth())
     board.update_restore_progress("8_3", "totals", 10)
     board.update_restore_progress("8_4", "totals", 10)
     board.remove_task_restores("8_3")
@@ -144,7 +144,7 @@ def test_a_task_that_leaves_is_not_restored_any_more():
 
 
 def test_dead_letters_are_counted_by_topic_with_the_last_one():
-    board = WorkerStatusBoard(WorkerHealth())
+    board = WorkerStatusTracker(WorkerHealth())
     board.record_dead_letter("orders", 1, 7, "ship", "ValueError: first", 1.0)
     board.record_dead_letter("orders", 2, 9, "ship", "password=hunter2 " + "x" * 1_000, 2.0)
     document = board.build_document()
@@ -158,9 +158,9 @@ def test_dead_letters_are_counted_by_topic_with_the_last_one():
 
 def test_the_age_of_the_snapshot_is_reported():
     now_s = [100.0]
-    board = WorkerStatusBoard(WorkerHealth(clock=lambda: now_s[0]), clock=lambda: now_s[0])
+    board = WorkerStatusTracker(WorkerHealth(clock=lambda: now_s[0]), clock=lambda: now_s[0])
     assert board.build_document().facts_age_s is None
-    board.publish(WorkerFacts(offset_lag=3))
+    board.publish(WorkerStatusValues(offset_lag=3))
     now_s[0] += 2.5
     document = board.build_document()
     assert (document.facts_age_s, document.uptime_s, document.offset_lag) == (2.5, 2.5, 3)
@@ -181,7 +181,9 @@ def test_documents_are_consistent_while_the_main_loop_runs():
     asking = threading.Thread(target=ask)
     asking.start()
     for number in range(2_000):
-        board.record_epoch(EndedEpoch(number, "committed", 0.0, 0.1, 0.0, {"process": 0.1}))
+        board.record_epoch(
+            FinishedEpochSummary(number, "committed", 0.0, 0.1, 0.0, {"process": 0.1})
+        )
         board.update_restore_progress(f"8_{number % 7}", "totals", number % 5)
         board.record_dead_letter(
             f"topic-{number % 9}", 0, number, f"agent-{number % 5}", "error", 0.0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from onceflow.ids import Partition
-from onceflow.observe.status_snapshot import SAMPLE_S, TREND_S, ThroughputTrend, TrendRow
+from onceflow.observe.status_snapshot import SAMPLE_S, TREND_S, ThroughputSampleRow, ThroughputTrend
 
 ORDERS = Partition("orders", 0)
 
@@ -17,7 +17,7 @@ def test_a_row_is_an_average_since_the_one_before():
     assert board.rows(103.0) == ()
     board.committed(30)
     board.record_sample(5, 106.0)
-    assert board.rows(108.0) == (TrendRow(2.0, 10.0, 5),)
+    assert board.rows(108.0) == (ThroughputSampleRow(2.0, 10.0, 5),)
 
 
 def test_rows_are_kept_for_ten_minutes():

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from onceflow.operate.schema_decoding import decode_with_schema
-from onceflow.schemas.registered_schema import SchemaText, encode_schema_prefix
+from onceflow.schemas.registered_schema import SchemaDefinition, encode_schema_prefix
 from onceflow.schemas.schema_cache import SchemaCache
 
 
@@ -15,7 +15,7 @@ class Known:
     """A registry that has one schema."""
 
     def fetch_by_prefix(self, _):
-        return SchemaText("JSON", "{}", {})
+        return SchemaDefinition("JSON", "{}", {})
 
 
 @pytest.mark.parametrize(

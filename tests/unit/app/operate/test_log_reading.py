@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from onceflow.ids import Partition
 from onceflow.kafka import command_writer
-from onceflow.kafka.changelog_reader import truncate_runs
+from onceflow.kafka.changelog_reader import drop_records_from_offset
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import LOG_IDLE_TIMEOUT_S
 
@@ -16,13 +16,13 @@ def run(offsets, headers=None):
 
 def test_runs_are_cut_at_the_end():
     whole, cut, behind = run([1, 2]), run([3, 7], [None, [("h", b"1")]]), run([8])
-    assert truncate_runs([whole, cut, behind], 7)[0] is whole
-    (_, part) = truncate_runs([whole, cut, behind], 7)
+    assert drop_records_from_offset([whole, cut, behind], 7)[0] is whole
+    (_, part) = drop_records_from_offset([whole, cut, behind], 7)
     assert (part.offsets, part.keys, part.values) == ([3], [b"k3"], [b"v"])
     assert (part.kafka_timestamps, part.headers, part.size_bytes) == ([3], [None], 3)
-    assert truncate_runs([behind], 8) == []
-    assert truncate_runs([behind], 9) == [behind]
-    assert truncate_runs([run([1, 9])], 5)[0].headers is None
+    assert drop_records_from_offset([behind], 8) == []
+    assert drop_records_from_offset([behind], 9) == [behind]
+    assert drop_records_from_offset([run([1, 9])], 5)[0].headers is None
 
 
 def test_a_reader_waits_out_the_transaction_of_a_killed_command():

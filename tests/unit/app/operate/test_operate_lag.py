@@ -10,8 +10,8 @@ import pytest
 
 from onceflow.cli.lag import print_lag_report
 from onceflow.cli.printing import print_json
-from onceflow.decisions.commit.marker import CommitMarker, ReleaseState
-from onceflow.decisions.commit.takeover import ResetPolicy
+from onceflow.decisions.commit.marker import CommitMarker, PartitionReleaseState
+from onceflow.decisions.commit.takeover import OffsetResetPolicy
 from onceflow.errors import DataAtRisk, OnceflowError
 from onceflow.ids import CommitEpoch, Incarnation, Partition
 from onceflow.kafka.admin import ConsumerGroupInfo, GroupMember
@@ -38,7 +38,9 @@ HELD = CommitMarker(Incarnation("w1"), CommitEpoch(7))
 OWNER = PartitionOwner("m-1", "onceflow", "/10.0.0.7", "worker-1")
 
 
-def judged(committed, ends, next_ms=None, marker=HELD, policy=ResetPolicy.EARLIEST) -> PartitionLag:
+def judged(
+    committed, ends, next_ms=None, marker=HELD, policy=OffsetResetPolicy.EARLIEST
+) -> PartitionLag:
     metadata = "" if marker is None else marker.encode()
     position = resolve_start_offset(committed, ends, policy)
     return found_at(position, OffsetAndMetadata(committed, metadata), ends, OWNER, next_ms)
@@ -74,7 +76,7 @@ def test_lag_without_a_committed_offset_counts_from_the_start_position():
     ends = PartitionLogBounds(10, 90, 90)
     earliest = judged(None, ends, next_ms=60_000, marker=None)
     assert (earliest.state, earliest.lag) == (CommittedOffsetState.NOT_STARTED, 80)
-    latest = judged(None, ends, marker=None, policy=ResetPolicy.LATEST)
+    latest = judged(None, ends, marker=None, policy=OffsetResetPolicy.LATEST)
     assert (latest.state, latest.lag) == (CommittedOffsetState.NOT_STARTED, 0)
 
 
@@ -99,7 +101,9 @@ def test_the_offset_backup_is_read_only_where_kafka_may_have_deleted_offsets():
 
 
 def test_the_marker_shows_whether_the_last_owner_released():
-    released = CommitMarker(Incarnation("w1"), CommitEpoch(8), released=ReleaseState.RELEASED)
+    released = CommitMarker(
+        Incarnation("w1"), CommitEpoch(8), released=PartitionReleaseState.RELEASED
+    )
     ends = PartitionLogBounds(0, 9, 9)
     assert judged(9, ends).last_commit.is_held
     assert not judged(9, ends, marker=released).last_commit.is_held
@@ -233,8 +237,8 @@ def test_an_application_never_ran_only_without_a_group_and_without_any_offset():
 def test_lag_of_a_materialized_topic_counts_from_its_first_record():
     runtime = SimpleNamespace(
         state_registry=SimpleNamespace(materialized_topics={"prices"}),
-        context=SimpleNamespace(reset_policy=ResetPolicy.LATEST),
+        context=SimpleNamespace(reset_policy=OffsetResetPolicy.LATEST),
     )
     target = CommandTarget(None, None, runtime)
     policies = [target.get_reset_policy(topic) for topic in ("orders", "prices")]
-    assert policies == [ResetPolicy.LATEST, ResetPolicy.EARLIEST]
+    assert policies == [OffsetResetPolicy.LATEST, OffsetResetPolicy.EARLIEST]

@@ -23,7 +23,7 @@ from onceflow.operate.target import (
 from onceflow.operate.topology import (
     AclNeededBy,
     AclPatternType,
-    ResourceType,
+    AclResourceType,
     format_setup_commands,
     list_required_resources,
     render_mermaid,
@@ -140,11 +140,11 @@ def test_acls_are_the_minimum_that_a_worker_needs(shop, topology):
         for each in resources.rights
         if each.needed_by is AclNeededBy.WORKERS
     }
-    assert "WRITE" not in rights[ResourceType.TOPIC, "shop-orders"].operations
-    assert "READ" not in rights[ResourceType.TOPIC, "shop-results"].operations
-    assert "DELETE" in rights[ResourceType.TOPIC, "shop-rows-outbox"].operations
-    assert rights[ResourceType.TRANSACTIONAL_ID, "shop."].pattern is AclPatternType.PREFIXED
-    assert rights[ResourceType.GROUP, "shop"].operations == ("DESCRIBE", "READ")
+    assert "WRITE" not in rights[AclResourceType.TOPIC, "shop-orders"].operations
+    assert "READ" not in rights[AclResourceType.TOPIC, "shop-results"].operations
+    assert "DELETE" in rights[AclResourceType.TOPIC, "shop-rows-outbox"].operations
+    assert rights[AclResourceType.TRANSACTIONAL_ID, "shop."].pattern is AclPatternType.PREFIXED
+    assert rights[AclResourceType.GROUP, "shop"].operations == ("DESCRIBE", "READ")
 
 
 def test_a_new_version_needs_acls_on_the_old_one(shop, topology):
@@ -195,7 +195,7 @@ def test_one_rule_covers_all_topics_that_begin_with_the_applications_name(shop, 
     resources = use_prefixed_acls(
         list_required_resources(topology, get_runtime(shop).context.settings)
     )
-    topics = [each for each in resources.rights if each.resource is ResourceType.TOPIC]
+    topics = [each for each in resources.rights if each.resource is AclResourceType.TOPIC]
     assert [(each.name, each.pattern.value) for each in topics] == [
         ("shop-", "prefixed"),
         ("regroup-shop-orders-Order.customer-repartition", "literal"),

@@ -8,7 +8,7 @@ from decimal import Decimal
 import pytest
 
 from onceflow.decisions.event_time.timer_index import TimerOrSession, TimerOrSessionRow
-from onceflow.decisions.upgrade.manifest import TableDefinition, TablePlan, TableTreatment
+from onceflow.decisions.upgrade.manifest import StandbyTablePlan, TableDefinition, TableTreatment
 from onceflow.engine.serde.typed_json import encode_typed_value
 from onceflow.ids import Partition
 from onceflow.kafka.records import RecordRun
@@ -19,7 +19,12 @@ from onceflow.operate.upgrade.comparison import (
 )
 from onceflow.operate.upgrade.unrecorded_corrections import AppDowntime, find_corrections_during
 from onceflow.state.keys import GRACE_KEY, to_changelog_key
-from onceflow.state.timer_rows import ROWS_FROM, pack_timed_row, session_page_key, timer_index_key
+from onceflow.state.timer_rows import (
+    ROWS_FROM,
+    pack_timer_or_session_row,
+    session_page_key,
+    timer_index_key,
+)
 
 ANN = b'"ann"'
 WINDOW = b'["ann",[0.0,59.9]]'
@@ -31,7 +36,7 @@ def run_of(topic, rows, times_ms=None):
 
 
 def comparison_of(kind, active, standby):
-    table = TablePlan(TableTreatment.REBUILT, TableDefinition("new", 1, {"kind": kind}))
+    table = StandbyTablePlan(TableTreatment.REBUILT, TableDefinition("new", 1, {"kind": kind}))
     comparison = RebuiltTableComparator(
         select_row_decoder(table, []),
         ("old", "new"),
@@ -50,7 +55,7 @@ def differing(comparison, closed_ms=None):
 
 def timed(alarm_ms, *spans, key=ROWS_FROM + ANN):
     rows = {
-        key: pack_timed_row(TimerOrSessionRow(alarm_ms, spans)),
+        key: pack_timer_or_session_row(TimerOrSessionRow(alarm_ms, spans)),
         timer_index_key(key, alarm_ms): b"1",
     }
     return {to_changelog_key(key): row for key, row in rows.items()}

@@ -6,8 +6,8 @@ import pytest
 
 import onceflow
 from onceflow.cli.upgrade import describe_unshared_topics
-from onceflow.cli.worker import ParallelVersionOptions
-from onceflow.decisions.commit.marker import CommitMarker, OffsetBackupRecord, ReleaseState
+from onceflow.cli.worker import BlueGreenWorkerOptions
+from onceflow.decisions.commit.marker import CommitMarker, OffsetBackupRecord, PartitionReleaseState
 from onceflow.decisions.upgrade.cutover import (
     UpgradeRole,
     UpgradeStage,
@@ -17,8 +17,8 @@ from onceflow.decisions.upgrade.cutover import (
 from onceflow.decisions.upgrade.manifest import (
     Manifest,
     StandbyPlan,
+    StandbyTablePlan,
     TableDefinition,
-    TablePlan,
     TableTreatment,
 )
 from onceflow.engine.clients.upgrade_metadata import (
@@ -28,7 +28,7 @@ from onceflow.engine.clients.upgrade_metadata import (
 from onceflow.engine.clients.upgrade_role import (
     AppVersionInfo,
     WorkerUpgradeReport,
-    map_renamed_names,
+    map_renamed_tables_and_agents,
 )
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import Partition
@@ -58,7 +58,7 @@ ORDERS, REFUNDS = Partition("orders", 0), Partition("refunds", 0)
 PLAIN = TableDefinition("changelog", 1, {"kind": "table"})
 
 
-def version(name, role, begun, offsets, notes=(), closed=None, handover=ReleaseState.HELD):
+def version(name, role, begun, offsets, notes=(), closed=None, handover=PartitionReleaseState.HELD):
     """A version with one worker, which owns the partitions with offsets and has reported."""
     marker = CommitMarker(WORKER, 1, released=handover).encode()
     committed = {
@@ -96,11 +96,14 @@ def windows(name, step_ms=1_000):
 
 
 def test_both_versions_find_the_names_of_the_other_one():
-    assert map_renamed_names(OLD, "shop-v2", NEW) == {
+    assert map_renamed_tables_and_agents(OLD, "shop-v2", NEW) == {
         "visits": "stays",
         "shop.count": "shop2.count",
     }
-    assert map_renamed_names(NEW, "shop", OLD) == {"stays": "visits", "shop2.count": "shop.count"}
+    assert map_renamed_tables_and_agents(NEW, "shop", OLD) == {
+        "stays": "visits",
+        "shop2.count": "shop.count",
+    }
 
 
 def test_windows_that_may_have_been_renamed_block_a_cutover_but_no_rollback():
@@ -113,7 +116,7 @@ def test_windows_that_may_have_been_renamed_block_a_cutover_but_no_rollback():
 
 @pytest.mark.parametrize(("kind", "is_refused"), [("table", True), ("sets", False)])
 def test_a_dropped_and_a_new_table_of_one_definition_block_a_cutover(kind, is_refused):
-    table = TablePlan(TableTreatment.NEW, TableDefinition("other", 1, {"kind": kind}))
+    table = StandbyTablePlan(TableTreatment.NEW, TableDefinition("other", 1, {"kind": kind}))
     plan = build_standby_plan_record(StandbyPlan(tables={"credit": table}, dropped=("balance",)))
     active = old(notes=[build_manifest_record(Manifest({"balance": PLAIN}))])
     standby = new(notes=[build_manifest_record(Manifest(carries_state=True)), plan])
@@ -139,7 +142,9 @@ def test_an_agent_that_is_paused_only_in_the_active_version_blocks_a_cutover():
     [(TableTreatment.REBUILT, {"hours": 1_000}), (TableTreatment.CARRIED, {})],
 )
 def test_only_computed_windows_can_overlap(treatment, overlap_ms):
-    plan = build_standby_plan_record(StandbyPlan(tables={"hours": TablePlan(treatment, PLAIN)}))
+    plan = build_standby_plan_record(
+        StandbyPlan(tables={"hours": StandbyTablePlan(treatment, PLAIN)})
+    )
     standby = new(notes=[plan], closed=windows("hours", 2_000))
     assert compared(old(closed=windows("hours")), standby).overlap_ms == overlap_ms
 
@@ -174,7 +179,7 @@ def test_a_standby_needs_running_workers_and_a_plan():
     ]
     assert (
         "has claimed orders[0]"
-        in describe_missing_workers(old(handover=ReleaseState.RELEASED), new())[0]
+        in describe_missing_workers(old(handover=PartitionReleaseState.RELEASED), new())[0]
     )
     assert (
         "not yet published"
@@ -207,15 +212,15 @@ def test_a_repeated_cutover_or_rollback_has_nothing_to_do():
 
 
 def test_worker_options_set_only_what_was_given():
-    assert ParallelVersionOptions(after="shop").to_environment() == {"ONCEFLOW_AFTER": "shop"}
-    assert ParallelVersionOptions(with_calls=True).to_environment() == {
+    assert BlueGreenWorkerOptions(after="shop").to_environment() == {"ONCEFLOW_AFTER": "shop"}
+    assert BlueGreenWorkerOptions(with_calls=True).to_environment() == {
         "ONCEFLOW_SHADOW_CALLS": "allow",
         "ONCEFLOW_SILENT_CALLS": "allow",
     }
-    assert ParallelVersionOptions("shop", ["a", "b"], renamed=["a=c"]).to_environment() == {
+    assert BlueGreenWorkerOptions("shop", ["a", "b"], renamed=["a=c"]).to_environment() == {
         "ONCEFLOW_UPGRADE_FROM": "shop",
         "ONCEFLOW_REBUILD": "a,b",
         "ONCEFLOW_RENAMED": "a=c",
     }
     with pytest.raises(ConfigError, match="--upgrade-from cannot be combined with --after"):
-        ParallelVersionOptions("shop", after="shop").to_environment()
+        BlueGreenWorkerOptions("shop", after="shop").to_environment()

@@ -297,7 +297,7 @@ def test_a_schema_that_was_registered_as_text_says_the_same(syntax, name):
     schema = ProtobufSchema(FILES[syntax]["others.proto"], {"others_money.proto": MONEY})
     write = schema.create_writer(kind.DESCRIPTOR.full_name)
     written = write(row.plain)
-    _, at = schema.locate_message(written, 0)
+    _, at = schema.read_message_type_and_start(written, 0)
     assert kind.FromString(written[at:]) == message
     assert schema.read(written, 0) == schema.read(write(message), 0) == row.plain
 

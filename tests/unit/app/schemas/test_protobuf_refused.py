@@ -11,7 +11,7 @@ from onceflow.schemas.protobuf import ProtobufSchema
 from onceflow.schemas.registered_schema import (
     PROTOBUF,
     RegisteredSchema,
-    SchemaText,
+    SchemaDefinition,
     encode_schema_prefix,
 )
 from onceflow.schemas.schema_cache import SchemaCache, SchemaWriterSpec
@@ -40,7 +40,7 @@ class Known:
     """A registry that has one schema."""
 
     def fetch_latest(self, _):
-        return RegisteredSchema(1, SchemaText(PROTOBUF, PROTO, {}))
+        return RegisteredSchema(1, SchemaDefinition(PROTOBUF, PROTO, {}))
 
     def fetch_by_prefix(self, _):
         return self.fetch_latest(_).schema
@@ -105,8 +105,10 @@ def test_fields_that_the_schema_lacks_are_rejected_at_any_depth():
         "message A {{ repeated B b = 1; map<int32, B> c = 2; }} message B {{ {} }}"
     )
     write = ProtobufSchema(text.format("int32 x = 1;"), {}).create_writer(None)
-    newer, _ = ProtobufSchema(text.format("int32 x = 1; string y = 2;"), {}).find_message(None)
-    other, _ = ProtobufSchema(text.format("string x = 1;"), {}).find_message(None)
+    newer, _ = ProtobufSchema(
+        text.format("int32 x = 1; string y = 2;"), {}
+    ).find_message_class_and_indexes(None)
+    other, _ = ProtobufSchema(text.format("string x = 1;"), {}).find_message_class_and_indexes(None)
     assert write(newer(b=[{"x": 1}])) == b"\0\x0a\x02\x08\x01"
     for message, lost in (
         (newer(b=[{"x": 1, "y": "a"}]), r"b\.y"),
@@ -119,7 +121,7 @@ def test_fields_that_the_schema_lacks_are_rejected_at_any_depth():
 
 def test_fields_that_a_class_does_not_know_stay_in_its_messages():
     text = 'syntax = "proto3"; message A {{ {} }}'
-    older, _ = ProtobufSchema(text.format("int32 x = 1;"), {}).find_message(None)
+    older, _ = ProtobufSchema(text.format("int32 x = 1;"), {}).find_message_class_and_indexes(None)
     newer = ProtobufSchema(text.format("int32 x = 1; string y = 2;"), {})
     written = newer.create_writer(None)({"x": 1, "y": "a"})
     assert newer.create_writer(None)(older.FromString(written[1:])) == written
@@ -137,14 +139,16 @@ def test_messages_beside_a_map_are_found_as_java_and_as_python_count_them(place,
     before = bytes([4, 0, 2 * place])
     schema = ProtobufSchema(TWO % "int32 count = 2;", {})
     for content, fits in ((b"\x0a\x01x", "A"), (b"\x10\x07", "B")):
-        found, _ = schema.locate_message(before + content, 0)
+        found, _ = schema.read_message_type_and_start(before + content, 0)
         assert found.name == (name or fits)
     if name is None:  # Only a class tells which it is.
         with pytest.raises(ValueError, match=r"a Shop\.B or a Shop\.A"):
             schema.read(before, 0)
-        assert schema.locate_message(before, 0, "Shop.A")[0].name == "A"
+        assert schema.read_message_type_and_start(before, 0, "Shop.A")[0].name == "A"
     else:
-        assert schema.find_message(f"Shop.{name}")[1] == bytes([4, 0, 2 * "AB".index(name)])
+        assert schema.find_message_class_and_indexes(f"Shop.{name}")[1] == bytes(
+            [4, 0, 2 * "AB".index(name)]
+        )
 
 
 def test_a_message_is_found_by_its_name_as_apicurios_serializers_write_it():
@@ -157,12 +161,12 @@ def test_a_message_is_found_by_its_name_as_apicurios_serializers_write_it():
 
 def test_a_public_import_exposes_its_messages():
     schema = ProtobufSchema('import public "a.proto";', {"a.proto": TWO % ""})
-    assert schema.find_message(None)[0].DESCRIPTOR.name == "Shop"
-    assert schema.find_message("Shop.B")[1] == b"\4\0\2"
+    assert schema.find_message_class_and_indexes(None)[0].DESCRIPTOR.name == "Shop"
+    assert schema.find_message_class_and_indexes("Shop.B")[1] == b"\4\0\2"
 
 
 def test_a_decimal_takes_no_more_time_than_its_bytes():
-    message, _ = ProtobufSchema(PROTO, {}).find_message(None)
+    message, _ = ProtobufSchema(PROTO, {}).find_message_class_and_indexes(None)
     large = message(price={"value": bytes(4097)}).SerializeToString()
     with pytest.raises(ValueError, match="a decimal has 4,097 bytes"):
         ProtobufSchema(PROTO, {}).read(b"\0" + large, 0)

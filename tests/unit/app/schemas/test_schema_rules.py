@@ -16,7 +16,7 @@ from onceflow.engine.clients.context import get_context
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.operate.check.rules import FindingLevel
 from onceflow.operate.check.schemas import check_schema_compatibility
-from onceflow.schemas.registered_schema import SchemaUsage, find_required_data_rule
+from onceflow.schemas.registered_schema import SchemaAccessMode, find_required_data_rule
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 ENCRYPT = {"name": "cards", "kind": "TRANSFORM", "type": "ENCRYPT", "mode": "WRITEREAD"}
@@ -41,7 +41,10 @@ PERSON = json.dumps(
     ],
 )
 def test_a_rule_blocks_only_the_operations_that_would_execute_it(rules, write, read):
-    found = [find_required_data_rule(rules, use) for use in (SchemaUsage.WRITE, SchemaUsage.READ)]
+    found = [
+        find_required_data_rule(rules, use)
+        for use in (SchemaAccessMode.WRITE, SchemaAccessMode.READ)
+    ]
     assert found == ["cards (ENCRYPT)" if each else None for each in (write, read)]
 
 

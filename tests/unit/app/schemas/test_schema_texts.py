@@ -111,7 +111,7 @@ MONEY = 'syntax = "proto3"; package shop.v1; message Money { int64 cents = 1; }'
 
 def test_the_text_of_a_protobuf_schema_describes_its_messages():
     schema = ProtobufSchema(TEXT, {"money.proto": MONEY})
-    order, place = schema.find_message("shop.v1.Order")
+    order, place = schema.find_message_class_and_indexes("shop.v1.Order")
     assert place == b"\0"
     message = order(
         customer="ann",
@@ -138,23 +138,23 @@ def test_the_text_of_a_protobuf_schema_describes_its_messages():
 
 def test_a_nested_message_is_found_by_its_index_path():
     schema = ProtobufSchema(TEXT, {"money.proto": MONEY})
-    line, place = schema.find_message("shop.v1.Order.Line")
+    line, place = schema.find_message_class_and_indexes("shop.v1.Order.Line")
     assert place == b"\4\0\0"
     assert schema.read(b"\0\0\0\0\1" + place + line(count=2).SerializeToString(), 5) == {"count": 2}
     with pytest.raises(ValueError, match="no message at"):
-        schema.locate_message(b"\2\x0e", 0)
+        schema.read_message_type_and_start(b"\2\x0e", 0)
 
 
 def test_the_schema_of_a_class_is_read_as_it_is_registered():
-    money, _ = ProtobufSchema(MONEY, {}).find_message(None)
+    money, _ = ProtobufSchema(MONEY, {}).find_message_class_and_indexes(None)
     [text] = collect_schema_files(money).values()
-    assert ProtobufSchema(text, {}).find_message("shop.v1.Money")[1] == b"\0"
+    assert ProtobufSchema(text, {}).find_message_class_and_indexes("shop.v1.Money")[1] == b"\0"
 
 
 @pytest.mark.parametrize("text", ["", "message A {", "message A { int32 a; }", "what?"])
 def test_invalid_proto_text_fails(text):
     with pytest.raises((ValueError, KeyError), match=r"schema|message"):
-        ProtobufSchema(text, {}).find_message(None)
+        ProtobufSchema(text, {}).find_message_class_and_indexes(None)
     assert parse_proto_file("", "a").name == "a"
 
 

@@ -7,7 +7,7 @@ import faust
 import onceflow
 from onceflow.operate.records.line_encoder import LineFormat
 from onceflow.operate.records.line_parser import InputLine, KeyTimeExtractor
-from onceflow.operate.records.trial_run import InMemoryAppRun, SentRecord
+from onceflow.operate.records.trial_run import DecodedOutputRecord, InMemoryAppRun
 from onceflow.testing import TopologyDriver
 
 
@@ -42,5 +42,7 @@ async def test_lines_of_text_are_json_in_place_of_values_with_schemas(tmp_path):
     app = make_app("json-schema", schema_registry="http://registry:8081")
     async with InMemoryAppRun(app, tmp_path, LineFormat(KeyTimeExtractor())) as trial:
         await trial.process_lines("orders", [InputLine(1, '{"customer": "ann", "cents": 5}')])
-        [sent] = [each for each in trial.take_new_results() if isinstance(each, SentRecord)]
+        [sent] = [
+            each for each in trial.take_new_results() if isinstance(each, DecodedOutputRecord)
+        ]
     assert (sent.topic, sent.value["customer"], sent.value["cents"]) == ("copies", "ann", 5)

@@ -13,7 +13,7 @@ from onceflow.kafka.configuration import (
     build_producer_config,
     build_reader_config,
 )
-from onceflow.kafka.errors import ProducerLogMonitor
+from onceflow.kafka.errors import UntrustedDeliveryAckDetector
 from onceflow.simulation.kafka import Cluster, Fate
 from onceflow.simulation.scheduler import Scheduler
 
@@ -30,11 +30,11 @@ class World:
         self.errors: list[KafkaError] = []
         self.cluster.create_topic("events", 1)
 
-    def producer(self) -> tuple[Any, ProducerLogMonitor]:
+    def producer(self) -> tuple[Any, UntrustedDeliveryAckDetector]:
         settings = build_producer_config(
             CONFIG, "writer", hooks=ClientHooks(on_error=self.errors.append)
         )
-        logged = ProducerLogMonitor(settings)
+        logged = UntrustedDeliveryAckDetector(settings)
         producer = self.cluster.client(Producer, settings)
         producer.init_transactions(5)
         return producer, logged
@@ -180,7 +180,9 @@ def test_network_paused_process_loses_its_session(world: World) -> None:
 
 
 def test_debug_lines_about_connections_are_no_disconnects() -> None:
-    logged = ProducerLogMonitor(build_producer_config(CONFIG, "writer") | {"debug": "broker"})
+    logged = UntrustedDeliveryAckDetector(
+        build_producer_config(CONFIG, "writer") | {"debug": "broker"}
+    )
     logged.log(logging.DEBUG, "%s [%s] %s", "FAIL", "producer", "Closing connection")
     assert logged.disconnects == 0
     logged.log(logging.INFO, "%s [%s] %s", "FAIL", "producer", "Disconnected")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from onceflow.sinks.mysql.rows import StatementShape
+from onceflow.sinks.mysql.rows import StatementColumns
 from onceflow.sinks.participant import EncodedRows
 from onceflow.sinks.rows import bisect_rejected_rows
 
@@ -12,7 +12,7 @@ COUNT = 5_000
 
 
 def row(number, *columns):
-    return EncodedRows(1, 8, [(StatementShape(columns), number)])
+    return EncodedRows(1, 8, [(StatementColumns(columns), number)])
 
 
 class Table:

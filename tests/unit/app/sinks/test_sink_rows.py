@@ -10,7 +10,7 @@ import pytest
 
 from onceflow.errors import SerializationError
 from onceflow.sinks import Delete
-from onceflow.sinks.rows import extract_key_values, to_row_items
+from onceflow.sinks.rows import extract_key_values, to_rows_or_deletions
 
 
 class Pair(NamedTuple):
@@ -46,13 +46,13 @@ class Record:  # as faust.Record
     ],
 )
 def test_an_object_that_exposes_its_fields_is_a_row(value, expected):
-    assert list(to_row_items(value)) == expected
+    assert list(to_rows_or_deletions(value)) == expected
 
 
 @pytest.mark.parametrize("value", ["text", 5, None, object(), Slotted, [["nested"]]])
 def test_anything_else_is_rejected(value):
     with pytest.raises(SerializationError, match=r"cannot convert .* to a row"):
-        to_row_items(value)
+        to_rows_or_deletions(value)
 
 
 def test_a_deletion_names_its_key_in_any_of_three_ways():

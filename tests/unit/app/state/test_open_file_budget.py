@@ -15,7 +15,7 @@ from onceflow.limits import STORE_OPEN_FILES_MAX, STORE_OPEN_FILES_MIN
 from onceflow.state import database
 from onceflow.state.database import StoreMemoryBudget
 from onceflow.state.open_file_budget import (
-    files_per_store,
+    compute_open_files_per_store,
     min_open_file_limit,
     raise_open_file_limit,
 )
@@ -32,7 +32,7 @@ from onceflow.state.task_store import TableChanges
     ],
 )
 def test_stores_share_the_files_that_a_process_may_open(allowed, stores_max, files):
-    assert files_per_store(allowed, stores_max) == files
+    assert compute_open_files_per_store(allowed, stores_max) == files
 
 
 def test_the_limit_is_raised_as_far_as_the_user_may():

@@ -11,16 +11,16 @@ from faust.windows import HoppingWindow, TumblingWindow
 from onceflow.errors import DeserializationError, InvariantViolation
 from onceflow.limits import WINDOW_CODES_MAX
 from onceflow.state.keys import (
-    decode_seconds,
-    encode_seconds,
+    build_window_store_key,
+    decode_sortable_seconds,
+    encode_sortable_seconds,
+    encode_window_bounds,
     expired_key_range,
     from_changelog_key,
     from_changelog_keys,
     split_window_key,
     to_changelog_key,
     to_changelog_keys,
-    window_bounds,
-    window_key,
 )
 
 
@@ -39,7 +39,7 @@ def test_every_key_that_stock_faust_writes_round_trips(key, timestamp_s):
         changelog_key = Registry().dumps_key(None, (key, (start_s, end_s)), serializer="json")
         inner = Registry().dumps_key(None, [key], serializer="json")[1:-1]
         store_key = from_changelog_key(changelog_key)
-        assert store_key == window_key(inner, start_s, end_s)
+        assert store_key == build_window_store_key(inner, start_s, end_s)
         assert to_changelog_key(store_key) == changelog_key
         assert split_window_key(store_key) == (inner, start_s, end_s)
 
@@ -47,7 +47,7 @@ def test_every_key_that_stock_faust_writes_round_trips(key, timestamp_s):
 def test_windows_sort_by_start_then_end_then_key():
     starts = [-1e300, -60.0, -0.0, 0.0, 5e-324, 59.9, 60.0, 1.7e9, 1e300]
     keys = [
-        window_key(inner, start, end)
+        build_window_store_key(inner, start, end)
         for start in starts
         for end in starts
         for inner in (b"1", b"2")
@@ -57,8 +57,8 @@ def test_windows_sort_by_start_then_end_then_key():
 
 
 def test_seconds_keep_the_sign_of_zero():
-    assert str(decode_seconds(encode_seconds(-0.0))) == "-0.0"
-    assert encode_seconds(-0.0) < encode_seconds(0.0)
+    assert str(decode_sortable_seconds(encode_sortable_seconds(-0.0))) == "-0.0"
+    assert encode_sortable_seconds(-0.0) < encode_sortable_seconds(0.0)
 
 
 @pytest.mark.parametrize(
@@ -123,8 +123,8 @@ def test_more_windows_than_are_remembered_still_round_trip():
 
 def test_expired_range_holds_exactly_the_windows_that_start_before_the_horizon():
     start, stop = expired_key_range("counts", 60.0)
-    before = [window_key(b"1", bound, bound + 59.9) for bound in (-60.0, 0.0, 59.999)]
-    after = [window_key(b"1", bound, bound + 59.9) for bound in (60.0, 120.0)]
+    before = [build_window_store_key(b"1", bound, bound + 59.9) for bound in (-60.0, 0.0, 59.999)]
+    after = [build_window_store_key(b"1", bound, bound + 59.9) for bound in (60.0, 120.0)]
     assert all(start <= key < stop for key in before)
     assert not any(start <= key < stop for key in after)
 
@@ -132,6 +132,6 @@ def test_expired_range_holds_exactly_the_windows_that_start_before_the_horizon()
 @pytest.mark.parametrize("bound", [float("nan"), float("inf")])
 def test_a_window_bound_must_be_finite(bound):
     with pytest.raises(InvariantViolation, match="INV-KEY-1"):
-        window_bounds(0.0, bound)
+        encode_window_bounds(0.0, bound)
     with pytest.raises(InvariantViolation, match="INV-KEY-1"):
         expired_key_range("counts", bound)

@@ -257,12 +257,12 @@ def test_a_fresh_restore_that_was_interrupted_continues(path):
 def test_a_store_ahead_of_its_changelog_is_cleared_with_the_reason(path):
     fill(path)
     store = open_store(path)
-    assert store.validate_position_or_clear("counts", 30)
-    assert not store.validate_position_or_clear("counts", 29)
+    assert store.validate_changelog_offset_or_clear("counts", 30)
+    assert not store.validate_changelog_offset_or_clear("counts", 29)
     assert reasons_of(store) == {"counts": RebuildCause.AHEAD_OF_CHANGELOG}
     assert store.changelog_position("counts") is None
     assert list(store.scan("counts")) == []
-    assert store.validate_position_or_clear("totals", 7)
+    assert store.validate_changelog_offset_or_clear("totals", 7)
     store.close()
 
 

@@ -15,11 +15,11 @@ import pytest
 from harness.waiting import until
 from onceflow.coordinator.client import CoordinatorClient
 from onceflow.coordinator.connection_options import DEFAULT_CLUSTER
-from onceflow.coordinator.messages import Aborted, ChangeBatch, ChangeResult, TxnCategory
+from onceflow.coordinator.messages import Aborted, TxnCategory, TxnLogChangeResult, TxnLogCommand
 from onceflow.supervisor.embedded_coordinator import (
     ADDRESS_FILE,
     build_coordinator_app_args,
-    build_directory_arguments,
+    build_coordinator_directory_args,
     find_running_coordinator,
     run_embedded_coordinator,
 )
@@ -37,18 +37,18 @@ def client(address):
 
 async def test_the_transaction_log_survives_restarts_of_the_coordinator_and_its_host(tmp_path):
     """INV-META-1, across restarts of a single-node cluster."""
-    told = ChangeBatch("s", "app", 1, [Aborted("w", 1, "w")])
-    with run_embedded_coordinator(build_directory_arguments(tmp_path)) as address:
+    told = TxnLogCommand("s", "app", 1, [Aborted("w", 1, "w")])
+    with run_embedded_coordinator(build_coordinator_directory_args(tmp_path)) as address:
         async with client(address) as group:
-            assert await group.submit_changes(told) == [ChangeResult.APPLIED]
+            assert await group.submit_changes(told) == [TxnLogChangeResult.APPLIED]
             assert (tmp_path / ADDRESS_FILE).read_text().strip() == address
             (pid,) = pids_with(f"--dir={tmp_path}")
             os.kill(pid, signal.SIGKILL)
             until(lambda: pids_with(f"--dir={tmp_path}") not in ([], [pid]))
-            assert await group.submit_changes(told) == [ChangeResult.ALREADY]
+            assert await group.submit_changes(told) == [TxnLogChangeResult.ALREADY]
     assert not pids_with(f"--dir={tmp_path}")
     assert not (tmp_path / ADDRESS_FILE).exists()
-    with run_embedded_coordinator(build_directory_arguments(tmp_path)) as address:
+    with run_embedded_coordinator(build_coordinator_directory_args(tmp_path)) as address:
         async with client(address) as group:
             assert len(await group.transactions("app", TxnCategory.OPEN)) == 1
 
@@ -71,8 +71,8 @@ def test_the_coordinator_exits_when_its_host_is_killed(tmp_path):
         """
         import sys, time
         from onceflow.supervisor.embedded_coordinator import \
-run_embedded_coordinator, build_directory_arguments
-        with run_embedded_coordinator(build_directory_arguments(sys.argv[1])):
+run_embedded_coordinator, build_coordinator_directory_args
+        with run_embedded_coordinator(build_coordinator_directory_args(sys.argv[1])):
             time.sleep(60)
         """
     )

@@ -17,9 +17,9 @@ from onceflow.limits import (
 from onceflow.supervisor.restart_policy import (
     BOUNDED_REACTIONS,
     TRANSITIONS,
-    BackoffElapsed,
     ExitSupervisor,
     KillWorkers,
+    RestartBackoffElapsed,
     RestartPolicy,
     RestartPolicyAction,
     ScheduleRestart,
@@ -48,7 +48,7 @@ def test_every_phase_knows_every_event():
 def test_a_worker_that_ends_is_restarted_at_once(code: int):
     policy = started()
     assert policy.handle(WorkerExited(1, code, 5.0)) == [ScheduleRestart(1, code, 0.0)]
-    assert policy.handle(BackoffElapsed(1)) == [StartWorker(1)]
+    assert policy.handle(RestartBackoffElapsed(1)) == [StartWorker(1)]
     assert policy.alive == {0, 1}
 
 
@@ -59,7 +59,7 @@ def test_backoff_doubles_up_to_a_limit_for_a_worker_that_keeps_crashing():
         (restart,) = policy.handle(WorkerExited(0, 1, float(at_s)))
         assert isinstance(restart, ScheduleRestart)
         delays.append(restart.delay_s)
-        policy.handle(BackoffElapsed(0))
+        policy.handle(RestartBackoffElapsed(0))
     assert delays == [0.0, 1.0, 2.0, 4.0, 8.0, 16.0]
     later = RESTARTS_MAX + RESTART_WINDOW_S
     assert policy.handle(WorkerExited(0, 1, later)) == [ScheduleRestart(0, 1, 0.0)]
@@ -69,7 +69,7 @@ def test_a_bounded_run_finishes_when_all_workers_have_done_their_part():
     policy = RestartPolicy(2, BOUNDED_REACTIONS)
     assert policy.handle(WorkerExited(1, 0, 1.0)) == []
     assert policy.handle(WorkerExited(0, -9, 1.0)) == [ScheduleRestart(0, -9, 0.0)]
-    assert policy.handle(BackoffElapsed(0)) == [StartWorker(0)]
+    assert policy.handle(RestartBackoffElapsed(0)) == [StartWorker(0)]
     assert policy.handle(WorkerExited(0, 0, 2.0)) == [ExitSupervisor(0)]
 
 
@@ -85,7 +85,7 @@ def test_a_stalled_bounded_run_ends_and_one_with_killed_workers_continues():
         policy = RestartPolicy(1, BOUNDED_REACTIONS)
         for number in range(RESTARTS_MAX):
             policy.handle(WorkerExited(0, code, 300.0 * number))
-            policy.handle(BackoffElapsed(0))
+            policy.handle(RestartBackoffElapsed(0))
         assert policy.handle(WorkerExited(0, code, 300.0 * RESTARTS_MAX)) == [effect]
 
 
@@ -94,7 +94,7 @@ def test_too_many_restarts_of_one_worker_stop_all(code: int, expected: int):
     policy = started(2)
     for _ in range(RESTARTS_MAX):
         policy.handle(WorkerExited(0, code, 1.0))
-        policy.handle(BackoffElapsed(0))
+        policy.handle(RestartBackoffElapsed(0))
     (terminate,) = policy.handle(WorkerExited(0, code, 2.0))
     assert isinstance(terminate, TerminateWorkers)
     assert terminate.parts == {1}
@@ -113,7 +113,7 @@ def test_an_unreachable_kafka_is_waited_for_indefinitely():
     for _ in range(RESTARTS_MAX * 3):
         (restart,) = policy.handle(WorkerExited(0, 3, 1.0))
         assert isinstance(restart, ScheduleRestart)
-        policy.handle(BackoffElapsed(0))
+        policy.handle(RestartBackoffElapsed(0))
     assert restart.delay_s == RESTART_BACKOFF_S_MAX
 
 
@@ -159,7 +159,7 @@ def test_a_worker_waiting_to_be_restarted_is_not_started_while_stopping():
     policy = started(2)
     policy.handle(WorkerExited(0, 1, 1.0))
     policy.handle(StopRequested())
-    assert policy.handle(BackoffElapsed(0)) == []
+    assert policy.handle(RestartBackoffElapsed(0)) == []
     assert policy.handle(WorkerExited(1, 0, 1.0)) == [ExitSupervisor(0)]
 
 
@@ -178,7 +178,7 @@ def test_an_exit_reported_twice_is_a_bug():
 
 def test_a_second_start_of_a_living_worker_is_a_bug():
     with pytest.raises(InvariantViolation, match="INV-SUPERVISOR-1"):
-        started(1).handle(BackoffElapsed(0))
+        started(1).handle(RestartBackoffElapsed(0))
 
 
 class SupervisedFleet(RuleBasedStateMachine):
@@ -226,7 +226,7 @@ class SupervisedFleet(RuleBasedStateMachine):
     def wait_is_over(self, data: st.DataObject) -> None:
         part = data.draw(st.sampled_from(sorted(self.waiting)))
         self.waiting.discard(part)
-        self.perform(self.policy.handle(BackoffElapsed(part)))
+        self.perform(self.policy.handle(RestartBackoffElapsed(part)))
 
     @precondition(lambda self: self.policy.phase is not SupervisorPhase.RUNNING)
     @rule()

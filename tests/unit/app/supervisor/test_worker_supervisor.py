@@ -44,10 +44,10 @@ def note(path, text):
 LIVES = (
     WORKER
     + """
-from onceflow.supervisor.parent_watchdog import watch_lifeline
+from onceflow.supervisor.parent_watchdog import terminate_when_supervisor_exits
 stopped = threading.Event()
 signal.signal(signal.SIGTERM, lambda *_: stopped.set())
-watch_lifeline(int(arguments["lifeline"]), float(arguments["drain-bound-s"]))
+terminate_when_supervisor_exits(int(arguments["lifeline"]), float(arguments["drain-bound-s"]))
 note(starts, str(os.getpid()))
 while not stopped.wait(0.05):
     pass

@@ -8,8 +8,8 @@ from __future__ import annotations
 import pytest
 
 from onceflow_consensus.raft.confchange import (
-    ChangeOp,
     ConfChange,
+    MembershipChangeOp,
     SinglePeerChange,
     create_configuration,
 )
@@ -249,14 +249,14 @@ def test_31_of_two_changes_by_two_leaders_only_one_can_be_committed():
     made = new_group(4)
     made.members[1].node.campaign()
     made.stabilize([1, 2, 3, 4])
-    add_5 = ConfChange((SinglePeerChange(ChangeOp.ADD_VOTER, 5),))
+    add_5 = ConfChange((SinglePeerChange(MembershipChangeOp.ADD_VOTER, 5),))
     made.members[1].node.propose_conf_change(add_5)
     made.process_ready(1)
     made.messages = []
     # 1 holds its change alone and is cut off; 2 is elected by the others and changes on its own.
     elect_without(made, 2, [2, 3, 4])
     assert leaders(made) == [1, 2]
-    remove_1 = ConfChange((SinglePeerChange(ChangeOp.REMOVE, 1),))
+    remove_1 = ConfChange((SinglePeerChange(MembershipChangeOp.REMOVE, 1),))
     made.members[2].node.propose_conf_change(remove_1)
     made.stabilize([2, 3, 4])
     assert made.members[2].node.status.configuration.voters.incoming == {2, 3, 4}
@@ -272,7 +272,9 @@ def test_36_the_remaining_voter_of_two_learns_that_the_other_left():
     made = new_group(2)
     made.members[1].node.campaign()
     made.stabilize([1, 2])
-    made.members[1].node.propose_conf_change(ConfChange((SinglePeerChange(ChangeOp.REMOVE, 1),)))
+    made.members[1].node.propose_conf_change(
+        ConfChange((SinglePeerChange(MembershipChangeOp.REMOVE, 1),))
+    )
     made.process_ready(1)
     change = list(made.messages)
     made.members[1].node.propose(b"one more")

@@ -9,10 +9,10 @@ from onceflow_consensus.quorum.majority import JointVoters
 from onceflow_consensus.raft.confchange import (
     EMPTY_CONFIGURATION,
     LEAVE_JOINT,
-    ChangeOp,
     ConfChange,
     ConfChangeTransition,
-    Configuration,
+    MembershipChangeOp,
+    MembershipConfiguration,
     SinglePeerChange,
     change_configuration,
     create_configuration,
@@ -24,7 +24,9 @@ THREE = create_configuration(frozenset({1, 2, 3}))
 
 
 def change(text, transition=ConfChangeTransition.AUTO, context=b""):
-    singles = tuple(SinglePeerChange(ChangeOp(word[0]), int(word[1:])) for word in text.split())
+    singles = tuple(
+        SinglePeerChange(MembershipChangeOp(word[0]), int(word[1:])) for word in text.split()
+    )
     return ConfChange(singles, transition, context)
 
 
@@ -114,9 +116,9 @@ def test_a_peer_removed_and_added_in_one_change_starts_from_scratch():
 @pytest.mark.parametrize(
     "broken",
     [
-        Configuration(JointVoters(frozenset({1})), learners=frozenset({1})),
-        Configuration(JointVoters(frozenset({1})), learners_next=frozenset({1})),
-        Configuration(JointVoters(frozenset({1})), auto_leave=True),
+        MembershipConfiguration(JointVoters(frozenset({1})), learners=frozenset({1})),
+        MembershipConfiguration(JointVoters(frozenset({1})), learners_next=frozenset({1})),
+        MembershipConfiguration(JointVoters(frozenset({1})), auto_leave=True),
     ],
 )
 def test_a_configuration_that_no_change_makes_is_a_violation(broken):

@@ -7,7 +7,7 @@ import pytest
 from onceflow_consensus.errors import InvariantViolation
 from onceflow_consensus.raft.confchange import create_configuration
 from onceflow_consensus.raft.log import (
-    ApplyCursor,
+    AppliedIndexTracker,
     RaftLog,
     StableLog,
     UnstableLog,
@@ -167,7 +167,7 @@ def test_a_log_that_forgot_its_last_term_is_a_violation():
 def cursor_of(max_bytes=MANY, commit=4):
     log = log_of([1, 1], [1, 1])
     log.commit_to(commit)
-    cursor = ApplyCursor(log, max_bytes)
+    cursor = AppliedIndexTracker(log, max_bytes)
     cursor.applied_index = cursor.applying_index = 0
     return cursor
 

@@ -6,8 +6,8 @@ import pytest
 
 from onceflow_consensus.errors import ConfChangeRefusalReason, ConfChangeRefused
 from onceflow_consensus.raft.confchange import (
-    ChangeOp,
     ConfChange,
+    MembershipChangeOp,
     SinglePeerChange,
     create_configuration,
     encode_conf_change,
@@ -27,7 +27,7 @@ K = MessageKind
 
 def changes(text):
     return ConfChange(
-        tuple(SinglePeerChange(ChangeOp(word[0]), int(word[1:])) for word in text.split())
+        tuple(SinglePeerChange(MembershipChangeOp(word[0]), int(word[1:])) for word in text.split())
     )
 
 

@@ -5,11 +5,15 @@ from __future__ import annotations
 import pytest
 
 from onceflow_consensus.errors import InvariantViolation
-from onceflow_consensus.raft.tracker import InflightAppends, Progress, ProgressState
+from onceflow_consensus.raft.tracker import (
+    FollowerProgress,
+    FollowerReplicationMode,
+    InflightAppends,
+)
 
 
 def progress_at(match, next_index, max_messages=4, max_bytes=100):
-    return Progress(match, next_index, InflightAppends(max_messages, max_bytes))
+    return FollowerProgress(match, next_index, InflightAppends(max_messages, max_bytes))
 
 
 def test_the_window_is_bounded_in_messages_and_frees_what_is_acknowledged():
@@ -19,9 +23,9 @@ def test_the_window_is_bounded_in_messages_and_frees_what_is_acknowledged():
     assert window.is_full
     with pytest.raises(InvariantViolation, match="INV-RAFT-6"):
         window.add(6, 1)
-    window.free_up_to(2)
+    window.drop_acknowledged_messages(2)
     assert len(window) == 2
-    window.free_up_to(3)
+    window.drop_acknowledged_messages(3)
     assert (len(window), window.inflight_bytes, window.is_full) == (1, 10, False)
     window.clear()
     assert (len(window), window.inflight_bytes) == (0, 0)
@@ -33,7 +37,7 @@ def test_the_window_is_bounded_in_bytes_and_the_last_message_may_exceed_it():
     assert not window.is_full
     window.add(2, 60)
     assert window.is_full
-    window.free_up_to(1)
+    window.drop_acknowledged_messages(1)
     assert not window.is_full
 
 
@@ -110,7 +114,7 @@ def test_probing_continues_above_a_snapshot_that_arrived_and_below_one_that_did_
     arrived = progress_at(2, 5)
     arrived.become_snapshot(9)
     arrived.become_probe()
-    assert (arrived.state, arrived.next_index) == (ProgressState.PROBE, 10)
+    assert (arrived.state, arrived.next_index) == (FollowerReplicationMode.PROBE, 10)
     lost = progress_at(2, 5)
     lost.become_snapshot(9)
     lost.abandon_snapshot()

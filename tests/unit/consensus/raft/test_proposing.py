@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from onceflow_consensus.errors import DropReason, InvariantViolation, ProposalDropped
+from onceflow_consensus.errors import InvariantViolation, ProposalDropped, RequestDropReason
 from onceflow_consensus.raft.confchange import (
-    ChangeOp,
     ConfChange,
     ConfChangeTransition,
+    MembershipChangeOp,
     SinglePeerChange,
 )
 from onceflow_consensus.raft.messages import Entry, EntryKind, Message, MessageKind
@@ -23,7 +23,7 @@ def dropped_for(action):
 
 
 def add(*peer_ids, transition=ConfChangeTransition.AUTO):
-    singles = tuple(SinglePeerChange(ChangeOp.ADD_VOTER, peer_id) for peer_id in peer_ids)
+    singles = tuple(SinglePeerChange(MembershipChangeOp.ADD_VOTER, peer_id) for peer_id in peer_ids)
     return ConfChange(singles, transition)
 
 
@@ -48,14 +48,16 @@ def test_a_batch_is_taken_together_with_consecutive_indices(new_replica):
 def test_proposals_beyond_the_limit_are_dropped_until_enough_is_applied(new_replica):
     replica = leading(new_replica, max_uncommitted_bytes=10)
     replica.node.propose(b"x" * 25)  # alone it may exceed the bound, else it could never pass
-    assert dropped_for(lambda: replica.node.propose(b"y")) is DropReason.UNCOMMITTED_BOUND
+    assert dropped_for(lambda: replica.node.propose(b"y")) is RequestDropReason.UNCOMMITTED_BOUND
     replica.node.propose(b"")  # costs nothing
     assert replica.node.status.uncommitted_bytes == 25
     replica.work()
     replica.acknowledge(2)
     assert replica.node.status.uncommitted_bytes == 0
     replica.node.propose(b"y" * 6)
-    assert dropped_for(lambda: replica.node.propose(b"z" * 6)) is DropReason.UNCOMMITTED_BOUND
+    assert (
+        dropped_for(lambda: replica.node.propose(b"z" * 6)) is RequestDropReason.UNCOMMITTED_BOUND
+    )
 
 
 def test_a_change_dropped_at_the_limit_leaves_no_change_pending(new_replica):
@@ -63,13 +65,13 @@ def test_a_change_dropped_at_the_limit_leaves_no_change_pending(new_replica):
     replica.node.propose(b"x" * 10)
     pending_before = replica.state.pending_conf_index
     reason = dropped_for(lambda: replica.node.propose_conf_change(add(4)))
-    assert reason is DropReason.UNCOMMITTED_BOUND
+    assert reason is RequestDropReason.UNCOMMITTED_BOUND
     assert replica.state.pending_conf_index == pending_before
 
 
 def test_a_follower_passes_proposals_on_if_it_may_and_knows_the_leader(new_replica):
     replica = new_replica(peer_id=2)
-    assert dropped_for(lambda: replica.node.propose(b"x")) is DropReason.NO_LEADER
+    assert dropped_for(lambda: replica.node.propose(b"x")) is RequestDropReason.NO_LEADER
     replica.receive(K.HEARTBEAT, 1, term=1)
     replica.node.propose(b"x")
     (message,) = replica.work()
@@ -79,25 +81,25 @@ def test_a_follower_passes_proposals_on_if_it_may_and_knows_the_leader(new_repli
     assert message.sender == 2
     stubborn = new_replica(peer_id=2, forward_proposals=False)
     stubborn.receive(K.HEARTBEAT, 1, term=1)
-    assert dropped_for(lambda: stubborn.node.propose(b"x")) is DropReason.FORWARDING_DISABLED
+    assert dropped_for(lambda: stubborn.node.propose(b"x")) is RequestDropReason.FORWARDING_DISABLED
 
 
 def test_a_candidate_and_a_leader_that_hands_over_take_no_proposals(new_replica):
     replica = new_replica()
     replica.node.campaign()
-    assert dropped_for(lambda: replica.node.propose(b"x")) is DropReason.NO_LEADER
+    assert dropped_for(lambda: replica.node.propose(b"x")) is RequestDropReason.NO_LEADER
     replica = leading(new_replica)
     replica.node.transfer_leadership(2)
-    assert dropped_for(lambda: replica.node.propose(b"x")) is DropReason.TRANSFERRING
+    assert dropped_for(lambda: replica.node.propose(b"x")) is RequestDropReason.TRANSFERRING
 
 
 def test_a_removed_leader_takes_no_proposals(new_replica):
     replica = leading(new_replica, step_down_on_removal=False)
-    remove = ConfChange((SinglePeerChange(ChangeOp.REMOVE, 1),))
+    remove = ConfChange((SinglePeerChange(MembershipChangeOp.REMOVE, 1),))
     replica.node.propose_conf_change(remove)
     replica.work()
     replica.acknowledge(2)
-    assert dropped_for(lambda: replica.node.propose(b"x")) is DropReason.NOT_A_MEMBER
+    assert dropped_for(lambda: replica.node.propose(b"x")) is RequestDropReason.NOT_A_MEMBER
 
 
 def test_a_proposal_of_nothing_is_a_bug(new_replica):
@@ -133,7 +135,7 @@ def test_a_v1_conf_change_holds_only_one_operation(new_replica):
         ),
         (
             ConfChange((), ConfChangeTransition.EXPLICIT),
-            ConfChange(tuple(SinglePeerChange(ChangeOp.REMOVE, n) for n in (1, 2, 3))),
+            ConfChange(tuple(SinglePeerChange(MembershipChangeOp.REMOVE, n) for n in (1, 2, 3))),
             ["EntryNormal", "EntryNormal"],
         ),
     ],

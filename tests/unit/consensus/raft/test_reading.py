@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from onceflow_consensus.errors import DropReason, ReadDropped
+from onceflow_consensus.errors import ReadDropped, RequestDropReason
 from onceflow_consensus.raft.confchange import (
-    ChangeOp,
     ConfChange,
     ConfChangeTransition,
+    MembershipChangeOp,
     SinglePeerChange,
 )
 from onceflow_consensus.raft.messages import Entry, HardState, Message, MessageKind
@@ -42,7 +42,9 @@ def test_a_lone_voter_answers_at_once(new_replica):
 def test_a_voter_that_is_both_halves_of_a_joint_configuration_answers_at_once(new_replica):
     replica = new_replica(voters=(1,))
     replica.become_leader()
-    change = ConfChange((SinglePeerChange(ChangeOp.UPDATE, 1),), ConfChangeTransition.EXPLICIT)
+    change = ConfChange(
+        (SinglePeerChange(MembershipChangeOp.UPDATE, 1),), ConfChangeTransition.EXPLICIT
+    )
     replica.node.propose_conf_change(change)
     replica.work()
     assert replica.node.status.configuration.is_joint
@@ -133,14 +135,14 @@ def test_reads_beyond_the_limit_are_dropped(new_replica):
     replica.node.read_index(b"2")
     with pytest.raises(ReadDropped) as caught:
         replica.node.read_index(b"3")
-    assert caught.value.reason is DropReason.READ_BOUND
+    assert caught.value.reason is RequestDropReason.READ_BOUND
 
 
 def test_reads_without_a_leader_are_dropped(new_replica):
     replica = new_replica()
     with pytest.raises(ReadDropped) as caught:
         replica.node.read_index(b"r")
-    assert caught.value.reason is DropReason.NO_LEADER
+    assert caught.value.reason is RequestDropReason.NO_LEADER
     replica.node.campaign()
     with pytest.raises(ReadDropped):
         replica.node.read_index(b"r")

@@ -10,7 +10,7 @@ from onceflow_consensus.raft.confchange import create_configuration
 from onceflow_consensus.raft.messages import Entry, HardState, Message, MessageKind, RaftSnapshot
 from onceflow_consensus.raft.node import RaftNode
 from onceflow_consensus.raft.options import RaftOptions, ReadMode, StorageMode
-from onceflow_consensus.raft.ready import SendReport
+from onceflow_consensus.raft.ready import PeerSendResult
 from onceflow_consensus.raft.state import (
     TRANSITIONS,
     Role,
@@ -19,7 +19,7 @@ from onceflow_consensus.raft.state import (
     render_mermaid_state_diagram,
 )
 from onceflow_consensus.raft.step import HANDLERS
-from onceflow_consensus.raft.tracker import ProgressState
+from onceflow_consensus.raft.tracker import FollowerReplicationMode
 from onceflow_consensus.testing.memory_disk import MemoryLog
 
 K = MessageKind
@@ -154,16 +154,17 @@ def test_heartbeats_come_at_their_own_interval(new_replica):
 def test_an_unreachable_follower_is_probed(new_replica):
     replica = leading(new_replica)
     progress = replica.node.status.progress
-    assert progress[2].state is ProgressState.REPLICATE
+    assert progress[2].state is FollowerReplicationMode.REPLICATE
     for _ in range(2):
-        replica.node.report(2, SendReport.UNREACHABLE)
-        assert progress[2].state is ProgressState.PROBE
-    replica.node.report(9, SendReport.UNREACHABLE)
-    replica.node.report(9, SendReport.SNAPSHOT_FAILED)
+        replica.node.report(2, PeerSendResult.UNREACHABLE)
+        assert progress[2].state is FollowerReplicationMode.PROBE
+    replica.node.report(9, PeerSendResult.UNREACHABLE)
+    replica.node.report(9, PeerSendResult.SNAPSHOT_FAILED)
 
 
 @pytest.mark.parametrize(
-    ("report", "next_index"), [(SendReport.SNAPSHOT_DELIVERED, 12), (SendReport.SNAPSHOT_FAILED, 1)]
+    ("report", "next_index"),
+    [(PeerSendResult.SNAPSHOT_DELIVERED, 12), (PeerSendResult.SNAPSHOT_FAILED, 1)],
 )
 def test_the_report_on_a_snapshot_decides_where_probing_continues(new_replica, report, next_index):
     replica = new_replica(begin=11)
@@ -172,10 +173,10 @@ def test_the_report_on_a_snapshot_decides_where_probing_continues(new_replica, r
     replica.receive(K.HEARTBEAT_RESP, 3)
     replica.receive(K.APP_RESP, 3, index=11, rejected=True, reject_hint=1)
     progress = replica.node.status.progress[3]
-    assert progress.state is ProgressState.SNAPSHOT
+    assert progress.state is FollowerReplicationMode.SNAPSHOT
     replica.node.report(3, report)
     assert (progress.state, progress.next_index, progress.is_paused) == (
-        ProgressState.PROBE,
+        FollowerReplicationMode.PROBE,
         next_index,
         True,
     )
@@ -194,7 +195,7 @@ def test_a_snapshot_is_not_sent_to_an_inactive_follower_or_if_none_exists(new_re
     progress.is_recently_active = False
     replica.node.propose(b"x")
     assert [message.to for message in replica.work()] == [2]
-    assert progress.state is ProgressState.PROBE
+    assert progress.state is FollowerReplicationMode.PROBE
 
 
 def test_replication_resumes_when_a_follower_catches_up_to_its_snapshot(new_replica):
@@ -204,9 +205,9 @@ def test_replication_resumes_when_a_follower_catches_up_to_its_snapshot(new_repl
     replica.receive(K.APP_RESP, 3, index=11, rejected=True, reject_hint=1)
     progress = replica.node.status.progress[3]
     replica.acknowledge(3, 5)  # still below what the log begins with
-    assert progress.state is ProgressState.SNAPSHOT
+    assert progress.state is FollowerReplicationMode.SNAPSHOT
     replica.acknowledge(3, 11)
-    assert progress.state is ProgressState.REPLICATE
+    assert progress.state is FollowerReplicationMode.REPLICATE
 
 
 def test_answers_about_members_that_left_meanwhile_are_dropped(new_replica):

@@ -15,7 +15,7 @@ from onceflow_consensus.errors import (
     StorageUnknown,
 )
 from onceflow_consensus.quorum.majority import JointVoters
-from onceflow_consensus.raft.confchange import Configuration, create_configuration
+from onceflow_consensus.raft.confchange import MembershipConfiguration, create_configuration
 from onceflow_consensus.raft.log import StableLog
 from onceflow_consensus.raft.messages import Entry, EntryKind, HardState, RaftSnapshot
 from onceflow_consensus.storage.disk import OsDisk
@@ -543,7 +543,7 @@ def test_records_of_another_form_are_rejected(kind, body):
 
 
 def test_configurations_survive_their_form_and_others_are_rejected():
-    joint = Configuration(
+    joint = MembershipConfiguration(
         JointVoters(frozenset({1}), frozenset({1, 2})), frozenset({3}), frozenset({2}), True
     )
     assert decode_configuration(encode_configuration(joint)) == joint

@@ -19,9 +19,9 @@ from hypothesis import strategies as st
 from harness.sampling import examples
 from onceflow_consensus.testing import linearizability
 from onceflow_consensus.testing.history import (
-    HistoryUnreadable,
     OperationKind,
-    OpResult,
+    OperationOutcome,
+    UncheckableHistoryError,
     parse_history,
 )
 from onceflow_consensus.testing.linearizability import (
@@ -134,11 +134,11 @@ def test_time_orders_the_lines_and_the_file_orders_equal_times():
 
 
 def has_an_order(operations):
-    required = [item for item in operations if item.outcome is OpResult.OK]
+    required = [item for item in operations if item.outcome is OperationOutcome.OK]
     unknown = [
         item
         for item in operations
-        if item.outcome is OpResult.UNKNOWN and item.op is not OperationKind.READ
+        if item.outcome is OperationOutcome.UNKNOWN and item.op is not OperationKind.READ
     ]
     return any(
         order_exists([*required, *chosen], "null")
@@ -240,8 +240,8 @@ def simulated(seed, *, keys, processes, operations, values, unknown=0.02):
 
 def plain_search(operations):
     """Whether there is an order, by Wing and Gong's search with nothing but a memory."""
-    items = [each for each in operations if each.is_update or each.outcome is OpResult.OK]
-    required = {index for index, item in enumerate(items) if item.outcome is OpResult.OK}
+    items = [each for each in operations if each.is_update or each.outcome is OperationOutcome.OK]
+    required = {index for index, item in enumerate(items) if item.outcome is OperationOutcome.OK}
     met, stack = set(), [(frozenset(), "null")]
     while stack:
         taken, value = stack.pop()
@@ -321,7 +321,7 @@ def test_long_histories_are_decided_and_one_false_read_is_found(
 def test_a_search_beyond_its_limit_is_undecided(monkeypatch):
     monkeypatch.setattr(linearizability, "MAX_CONFIGURATIONS", 1)
     events = [f"{process}{kind}w{process}" for process in "123" for kind in "+="]
-    with pytest.raises(HistoryUnreadable, match="undecided"):
+    with pytest.raises(UncheckableHistoryError, match="undecided"):
         counterexample(*events, "1+r", "1=r3")
 
 
@@ -378,7 +378,7 @@ GOOD = {"process": 1, "type": "invoke", "op": "write", "key": "x", "value": 1, "
 )
 def test_an_uncheckable_history_is_rejected_with_its_line(lines, reason, tmp_path):
     text = "\n".join(line if isinstance(line, str) else json.dumps(line) for line in lines)
-    with pytest.raises(HistoryUnreadable, match=reason):
+    with pytest.raises(UncheckableHistoryError, match=reason):
         parse_history(text)
 
 

@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 from harness.sampling import examples
 from onceflow_consensus.testing.convergence import find_diverging_reads, find_reads_after_last_write
 from onceflow_consensus.testing.history import (
-    HistoryUnreadable,
     OperationKind,
-    OpResult,
+    OperationOutcome,
+    UncheckableHistoryError,
     parse_history,
 )
 from onceflow_consensus.testing.session_guarantees import SessionGuarantee, find_session_violation
@@ -104,7 +104,7 @@ def test_a_broken_guarantee_is_reported_as_a_dependency_cycle(operations, expect
 
 @pytest.mark.parametrize("operations", [("A w x 1", "B w x 1"), ("A w x null",)])
 def test_values_that_do_not_identify_their_write_cannot_be_checked(operations):
-    with pytest.raises(HistoryUnreadable, match="does not tell whose"):
+    with pytest.raises(UncheckableHistoryError, match="does not tell whose"):
         circle(*operations)
 
 
@@ -118,7 +118,7 @@ def keeps(operations, order):
     place = {value: position for position, value in enumerate(order)}
     known = {}
     for item in operations:
-        is_certain = item.outcome is OpResult.OK
+        is_certain = item.outcome is OperationOutcome.OK
         if not item.is_update and not is_certain:
             continue
         floor = known.get(item.process, 0)
@@ -215,7 +215,7 @@ def test_replicas_that_differ_at_last_have_not():
     ],
 )
 def test_an_inconclusive_history_cannot_be_checked(operations, reason):
-    with pytest.raises(HistoryUnreadable, match=reason):
+    with pytest.raises(UncheckableHistoryError, match=reason):
         settled(*operations)
 
 

@@ -13,8 +13,8 @@ import pytest
 from onceflow_consensus.errors import ConsensusError, MessageRefused
 from onceflow_consensus.paxos.messages import PaxosKind, PaxosMessage
 from onceflow_consensus.raft.confchange import (
-    ChangeOp,
     ConfChange,
+    MembershipChangeOp,
     SinglePeerChange,
     create_configuration,
 )
@@ -33,10 +33,14 @@ from onceflow_consensus.testing.memory_disk import MemoryLog
 from onceflow_consensus.testing.simulator.__main__ import main as simulate
 from onceflow_consensus.testing.simulator.known_bugs import KNOWN_BUGS
 from onceflow_consensus.testing.simulator.mutations import apply_mutation
-from onceflow_consensus.testing.simulator.plan import draw_plan
+from onceflow_consensus.testing.simulator.plan import generate_plan
 from onceflow_consensus.testing.simulator.runner import run_plan
 from onceflow_consensus.testing.trace_judge import check_trace, main
-from onceflow_consensus.testing.trace_lines import TraceRejected, TraceUnreadable, parse_trace
+from onceflow_consensus.testing.trace_lines import (
+    ImpossibleTraceError,
+    TraceFormatError,
+    parse_trace,
+)
 from onceflow_consensus.tracing.factory import TraceFile, start_traced_replica
 from onceflow_consensus.tracing.lines import MORE_TAG, PAXOS_TAG, TAG, TraceWriter
 from onceflow_consensus.tracing.raft import TracedRaftNode
@@ -254,7 +258,7 @@ def test_any_falsified_value_of_a_line_is_reported(seed, traced):
         false = [*traced[:number], json.dumps(line) + "\n", *traced[number + 1 :]]
         try:
             judged(false)
-        except (TraceRejected, TraceUnreadable):
+        except (ImpossibleTraceError, TraceFormatError):
             continue
         pytest.fail(f"a false {path} passes in line {number}: {false[number]}")
 
@@ -284,7 +288,7 @@ def as_replica(line, old, new):
 def test_a_line_that_others_follow_from_cannot_be_left_out(name, traced):
     (number,) = elected(traced, name)
     judged(traced)
-    with pytest.raises(TraceRejected):
+    with pytest.raises(ImpossibleTraceError):
         judged([*traced[:number], *traced[number + 1 :]])
 
 
@@ -294,14 +298,16 @@ def test_a_second_leader_of_a_term_and_a_second_vote_are_reported(traced):
     story = traced[3 : leads + 1]
     own = [line for line in story if '"nid":"1"' in line]
     alone = [*inits, *own]
-    with pytest.raises(TraceRejected, match="receives what nobody sent"):
+    with pytest.raises(ImpossibleTraceError, match="receives what nobody sent"):
         judged(alone)
     # Without the voters' lines nobody can say what was sent, but a vote for two is seen.
     stranger = [line.replace('"to":"1"', '"to":"9"').replace('"from":"1"', '"from":"9"')
                 for line in own]  # fmt: skip
     stranger = [as_replica(line, 1, 9).replace('"vote":"1"', '"vote":"9"') for line in stranger]
     begun = as_replica(inits[0], 1, 9)
-    with pytest.raises(TraceRejected, match=r"replica [123] has voted for 1|leads term 1 already"):
+    with pytest.raises(
+        ImpossibleTraceError, match=r"replica [123] has voted for 1|leads term 1 already"
+    ):
         judged([inits[0], begun, *own, *stranger])
     assert start < leads
 
@@ -374,7 +380,7 @@ def with_event(**fields):
     ],
 )
 def test_a_line_that_is_not_a_trace_event_is_rejected(text, reason):
-    with pytest.raises(TraceUnreadable, match=reason):
+    with pytest.raises(TraceFormatError, match=reason):
         parse_trace(text)
 
 
@@ -387,7 +393,7 @@ def test_a_line_that_is_not_a_trace_event_is_rejected(text, reason):
     ],
 )
 def test_an_impossible_initial_state_is_reported(fields, reason):
-    with pytest.raises(TraceRejected, match=reason):
+    with pytest.raises(ImpossibleTraceError, match=reason):
         check_trace(parse_trace(with_event(**fields)))
 
 
@@ -431,7 +437,9 @@ def test_both_engines_trace_elections_proposals_decisions_and_changes(engine, tm
     pair.nodes[1].campaign()
     pair.settle()
     pair.nodes[1].propose(b"x", b"y")
-    pair.nodes[1].propose_conf_change(ConfChange((SinglePeerChange(ChangeOp.ADD_LEARNER, 3),)))
+    pair.nodes[1].propose_conf_change(
+        ConfChange((SinglePeerChange(MembershipChangeOp.ADD_LEARNER, 3),))
+    )
     pair.settle()
     for node in pair.nodes.values():
         node.tick(10)
@@ -505,9 +513,9 @@ def test_a_known_bug_of_the_engine_shows_in_its_trace(name):
     with apply_mutation(KNOWN_BUGS[name]):
         for seed in range(5):
             lines = []
-            run_plan(draw_plan("raft", seed, 150), write_trace=lines.append)
+            run_plan(generate_plan("raft", seed, 150), write_trace=lines.append)
             try:
                 judged(lines)
-            except TraceRejected:
+            except ImpossibleTraceError:
                 return
     pytest.fail("five traces were accepted")

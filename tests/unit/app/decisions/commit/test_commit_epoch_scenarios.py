@@ -12,14 +12,14 @@ from onceflow.decisions.commit.marker import (
     CommittedOffset,
     MarkerWatermark,
     OffsetBackupState,
-    ReleaseState,
+    PartitionReleaseState,
     parse_marker,
 )
 from onceflow.decisions.commit.offset_tracking import (
-    ClaimedPosition,
-    EpochKind,
+    OwnedPartitionPosition,
     PendingTransaction,
     TransactionOutcomeEvidence,
+    TransactionPurpose,
     TransactionVerdict,
     advance_positions,
     build_commit_offsets,
@@ -27,7 +27,7 @@ from onceflow.decisions.commit.offset_tracking import (
     mark_positions_released,
 )
 from onceflow.decisions.commit.pending_requests import (
-    PartitionReleaseStatus,
+    CleanHandoverPossibility,
     PendingAssignmentChanges,
 )
 from onceflow.decisions.commit.state_machine import CommitStateMachine
@@ -45,7 +45,7 @@ def opened(*partitions: Partition, offset: int = 3) -> CommitStateMachine:
     """A machine whose first claim of these partitions is committed."""
     machine = CommitStateMachine(OWN)
     (begin,) = machine.handle(ev.PartitionsAssigned(frozenset(partitions), 1))
-    starts = {partition: ev.StartPosition(Offset(offset)) for partition in partitions}
+    starts = {partition: ev.PartitionStartPosition(Offset(offset)) for partition in partitions}
     machine.handle(ev.TakeoverCompleted(begin.assignment, starts))
     machine.handle(ev.TransactionEnded(E(1), ev.CommitOutcome.COMMITTED))
     assert machine.state is EpochState.OPEN
@@ -57,8 +57,8 @@ def deciding(machine: CommitStateMachine, clocks=None, **offsets: int) -> list:
     names = {"p": P, "q": Q}
     drained = {names[name]: Offset(offset) for name, offset in offsets.items()}
     machine.handle(ev.CommitDue(ev.CommitReason.INTERVAL))
-    machine.handle(ev.GateDrained(machine.commit_epoch, drained, has_effects=False))
-    return machine.handle(ev.EpochSealed(machine.commit_epoch, watermarks=clocks or {}))
+    machine.handle(ev.RecordsDrained(machine.commit_epoch, drained, has_effects=False))
+    return machine.handle(ev.EpochOutputsProduced(machine.commit_epoch, watermarks=clocks or {}))
 
 
 def sent(effects: list) -> dict[Partition, tuple[int, CommitMarker | None]]:
@@ -82,7 +82,7 @@ def test_watermarks_are_committed_with_the_records_and_rolled_back_on_abort():
     early, late = MarkerWatermark(10_000), MarkerWatermark(20_000, has_due_left=True)
     assert sent(deciding(machine, {P: early}, p=5)) == {P: (5, marker(2, clock=early))}
     machine.handle(ev.TransactionEnded(E(2), ev.CommitOutcome.COMMITTED))
-    machine.handle(ev.EpochApplied(E(2)))
+    machine.handle(ev.EpochWrittenToStores(E(2)))
     assert sent(deciding(machine, {P: late}, p=6)) == {P: (6, marker(3, clock=late))}
     machine.handle(ev.TransactionEnded(E(3), ev.CommitOutcome.NOT_COMMITTED))
     machine.handle(ev.AbortCompleted(E(3)))
@@ -93,7 +93,7 @@ def test_a_committed_watermark_that_regresses_breaks_inv_clock_3():
     machine = opened(P)
     deciding(machine, {P: MarkerWatermark(20_000)}, p=5)
     machine.handle(ev.TransactionEnded(E(2), ev.CommitOutcome.COMMITTED))
-    machine.handle(ev.EpochApplied(E(2)))
+    machine.handle(ev.EpochWrittenToStores(E(2)))
     with pytest.raises(InvariantViolation, match="INV-CLOCK-3"):
         deciding(machine, {P: MarkerWatermark(19_999)}, p=6)
 
@@ -104,61 +104,66 @@ def test_an_epoch_commits_every_claimed_partition_with_its_marker():
     assert kinds(effects) == ["CommitTransaction"]
     assert sent(effects) == {P: (5, marker(2)), Q: (3, marker(2))}
     assert machine.handle(ev.TransactionEnded(E(2), ev.CommitOutcome.COMMITTED)) == [
-        fx.ApplyToStores(E(2), frozenset([P, Q]))
+        fx.WriteEpochToStores(E(2), frozenset([P, Q]))
     ]
-    assert kinds(machine.handle(ev.EpochApplied(E(2)))) == ["BeginTransaction", "OpenGate"]
+    assert kinds(machine.handle(ev.EpochWrittenToStores(E(2)))) == [
+        "BeginTransaction",
+        "ResumeRecordDelivery",
+    ]
     assert machine.committed_offsets == {P: 5, Q: 3}
 
 
 def test_an_empty_epoch_keeps_its_transaction_open():
     machine = opened(P)
     machine.handle(ev.CommitDue(ev.CommitReason.INTERVAL))
-    effects = machine.handle(ev.GateDrained(E(2), {P: Offset(3)}, has_effects=False))
-    assert effects == [fx.OpenGate(machine.attempt_id)]
+    effects = machine.handle(ev.RecordsDrained(E(2), {P: Offset(3)}, has_effects=False))
+    assert effects == [fx.ResumeRecordDelivery(machine.attempt_id)]
     assert machine.commit_epoch == 2
 
 
 def test_sends_without_a_record_are_committed_with_unmoved_offsets():
     machine = opened(P)
     machine.handle(ev.CommitDue(ev.CommitReason.INTERVAL))
-    machine.handle(ev.GateDrained(E(2), {P: Offset(3)}, has_effects=True))
-    assert sent(machine.handle(ev.EpochSealed(E(2)))) == {P: (3, marker(2))}
+    machine.handle(ev.RecordsDrained(E(2), {P: Offset(3)}, has_effects=True))
+    assert sent(machine.handle(ev.EpochOutputsProduced(E(2)))) == {P: (3, marker(2))}
 
 
 def test_an_offset_that_goes_back_breaks_inv_epoch_2():
     machine = opened(P)
     machine.handle(ev.CommitDue(ev.CommitReason.INTERVAL))
     with pytest.raises(InvariantViolation, match="INV-EPOCH-2"):
-        machine.handle(ev.GateDrained(E(2), {P: Offset(2)}, has_effects=False))
+        machine.handle(ev.RecordsDrained(E(2), {P: Offset(2)}, has_effects=False))
 
 
 def test_a_missing_partition_breaks_inv_epoch_5():
     machine = opened(P, Q)
     machine.handle(ev.CommitDue(ev.CommitReason.INTERVAL))
     with pytest.raises(InvariantViolation, match="INV-EPOCH-5"):
-        machine.handle(ev.GateDrained(E(2), {P: Offset(4)}, has_effects=False))
+        machine.handle(ev.RecordsDrained(E(2), {P: Offset(4)}, has_effects=False))
 
 
 def test_an_empty_or_negative_list_of_offsets_breaks_inv_epoch_5():
-    for positions in ({}, {P: ClaimedPosition(Offset(-1))}):
+    for positions in ({}, {P: OwnedPartitionPosition(Offset(-1))}):
         with pytest.raises(InvariantViolation, match="INV-EPOCH-5"):
-            build_commit_offsets(PendingTransaction(EpochKind.RECORDS, E(2), positions), OWN, {})
+            build_commit_offsets(
+                PendingTransaction(TransactionPurpose.RECORDS, E(2), positions), OWN, {}
+            )
 
 
 def test_a_revoke_drains_and_releases_only_the_revoked_partitions():
     machine = opened(P, Q)
-    assert machine.handle(ev.RevokeRequested(frozenset([P]))) == [fx.CloseGate()]
-    machine.handle(ev.GateDrained(E(2), {P: Offset(5), Q: Offset(4)}, has_effects=False))
-    effects = machine.handle(ev.EpochSealed(E(2)))
+    assert machine.handle(ev.RevokeRequested(frozenset([P]))) == [fx.PauseAndDrainRecords()]
+    machine.handle(ev.RecordsDrained(E(2), {P: Offset(5), Q: Offset(4)}, has_effects=False))
+    effects = machine.handle(ev.EpochOutputsProduced(E(2)))
     assert sent(effects) == {
-        P: (5, marker(2, released=ReleaseState.RELEASED)),
+        P: (5, marker(2, released=PartitionReleaseState.RELEASED)),
         Q: (4, marker(2)),
     }
     machine.handle(ev.TransactionEnded(E(2), ev.CommitOutcome.COMMITTED))
     before = machine.attempt_id
-    effects = machine.handle(ev.EpochApplied(E(2)))
+    effects = machine.handle(ev.EpochWrittenToStores(E(2)))
     assert kinds(effects) == [
-        "ForgetPartitions", "FinishRevoke", "BeginTransaction", "OpenGate"
+        "DropLostPartitions", "FinishRevoke", "BeginTransaction", "ResumeRecordDelivery"
     ]  # fmt: skip
     assert machine.attempt_id.assignment > before.assignment
     assert machine.committed_offsets == {Q: 4}
@@ -169,10 +174,10 @@ def test_a_revoke_after_the_offsets_were_sent_gets_a_release_of_its_own():
     deciding(machine, p=5)
     assert machine.handle(ev.RevokeRequested(frozenset([P]))) == []
     machine.handle(ev.TransactionEnded(E(2), ev.CommitOutcome.COMMITTED))
-    effects = machine.handle(ev.EpochApplied(E(2)))
-    assert sent(effects) == {P: (5, marker(3, released=ReleaseState.RELEASED))}
+    effects = machine.handle(ev.EpochWrittenToStores(E(2)))
+    assert sent(effects) == {P: (5, marker(3, released=PartitionReleaseState.RELEASED))}
     effects = machine.handle(ev.TransactionEnded(E(3), ev.CommitOutcome.COMMITTED))
-    assert kinds(effects) == ["ForgetPartitions", "FinishRevoke"]
+    assert kinds(effects) == ["DropLostPartitions", "FinishRevoke"]
     assert machine.state is EpochState.UNASSIGNED
 
 
@@ -180,9 +185,9 @@ def test_a_drain_beyond_the_revoke_timeout_aborts_and_hands_over_unreleased():
     machine = opened(P)
     machine.handle(ev.RevokeRequested(frozenset([P])))
     effects = machine.handle(ev.RevokeTimedOut())
-    assert kinds(effects) == ["DropAttempt", "AbortTransaction"]
+    assert kinds(effects) == ["DiscardUncommittedWork", "AbortTransaction"]
     effects = machine.handle(ev.AbortCompleted(E(2)))
-    assert kinds(effects) == ["ForgetPartitions", "FinishRevoke"]
+    assert kinds(effects) == ["DropLostPartitions", "FinishRevoke"]
 
 
 def test_a_commit_in_flight_at_the_revoke_timeout_is_neither_awaited_nor_applied():
@@ -191,31 +196,36 @@ def test_a_commit_in_flight_at_the_revoke_timeout_is_neither_awaited_nor_applied
     machine.handle(ev.RevokeRequested(frozenset([P])))
     assert machine.handle(ev.RevokeTimedOut()) == [fx.FinishRevoke()]
     assert machine.handle(ev.TransactionEnded(E(2), ev.CommitOutcome.COMMITTED)) == [
-        fx.ApplyToStores(E(2), frozenset([Q]))
+        fx.WriteEpochToStores(E(2), frozenset([Q]))
     ]
-    assert kinds(machine.handle(ev.EpochApplied(E(2))))[0] == "ForgetPartitions"
+    assert kinds(machine.handle(ev.EpochWrittenToStores(E(2))))[0] == "DropLostPartitions"
 
 
 def test_lost_partitions_are_aborted_and_never_committed():
     machine = opened(P, Q)
     effects = machine.handle(ev.PartitionsLost(frozenset([P])))
-    assert kinds(effects) == ["CloseGate", "DropAttempt", "AbortTransaction"]
+    assert kinds(effects) == ["PauseAndDrainRecords", "DiscardUncommittedWork", "AbortTransaction"]
     effects = machine.handle(ev.AbortCompleted(E(2)))
-    assert kinds(effects) == ["ForgetPartitions", "RewindConsumer", "BeginTransaction", "OpenGate"]
+    assert kinds(effects) == [
+        "DropLostPartitions",
+        "RewindConsumer",
+        "BeginTransaction",
+        "ResumeRecordDelivery",
+    ]
     assert effects[1] == fx.RewindConsumer({Q: Offset(3)})
 
 
 def test_an_assignment_first_ends_the_open_epoch_with_the_old_group_metadata():
     machine = opened(P)
-    assert machine.handle(ev.PartitionsAssigned(frozenset([Q]), 2)) == [fx.CloseGate()]
-    machine.handle(ev.GateDrained(E(2), {P: Offset(5)}, has_effects=False))
-    effects = machine.handle(ev.EpochSealed(E(2)))
+    assert machine.handle(ev.PartitionsAssigned(frozenset([Q]), 2)) == [fx.PauseAndDrainRecords()]
+    machine.handle(ev.RecordsDrained(E(2), {P: Offset(5)}, has_effects=False))
+    effects = machine.handle(ev.EpochOutputsProduced(E(2)))
     assert [each.membership for each in effects if isinstance(each, fx.CommitTransaction)] == [1]
     machine.handle(ev.TransactionEnded(E(2), ev.CommitOutcome.COMMITTED))
-    (begin,) = machine.handle(ev.EpochApplied(E(2)))
-    assert begin == fx.BeginTakeover(machine.attempt_id.assignment, frozenset([Q]))
+    (begin,) = machine.handle(ev.EpochWrittenToStores(E(2)))
+    assert begin == fx.BeginPartitionTakeover(machine.attempt_id.assignment, frozenset([Q]))
     effects = machine.handle(
-        ev.TakeoverCompleted(begin.assignment, {Q: ev.StartPosition(Offset(0), 2)})
+        ev.TakeoverCompleted(begin.assignment, {Q: ev.PartitionStartPosition(Offset(0), 2)})
     )
     assert [each.membership for each in effects if isinstance(each, fx.CommitTransaction)] == [2]
     assert sent(effects) == {P: (5, marker(3)), Q: (0, marker(3, attempts=2))}
@@ -227,9 +237,11 @@ def test_a_rebalance_cancels_a_takeover_and_ignores_its_late_reports():
     machine = CommitStateMachine(OWN)
     (first,) = machine.handle(ev.PartitionsAssigned(frozenset([P]), 1))
     effects = machine.handle(ev.PartitionsAssigned(frozenset([Q]), 2))
-    assert kinds(effects) == ["CancelTakeover", "BeginTakeover"]
+    assert kinds(effects) == ["CancelTakeover", "BeginPartitionTakeover"]
     assert (
-        machine.handle(ev.TakeoverCompleted(first.assignment, {P: ev.StartPosition(Offset(0))}))
+        machine.handle(
+            ev.TakeoverCompleted(first.assignment, {P: ev.PartitionStartPosition(Offset(0))})
+        )
         == []
     )
     assert machine.handle(ev.PartitionsLost(frozenset([P, Q]))) == [fx.CancelTakeover()]
@@ -251,7 +263,7 @@ def test_a_report_sent_just_before_a_takeover_was_cancelled_is_ignored(event):
     (begun,) = machine.handle(ev.PartitionsAssigned(frozenset([P, Q]), 1))
     machine.handle(event)
     state = machine.state
-    starts = {P: ev.StartPosition(Offset(0)), Q: ev.StartPosition(Offset(0))}
+    starts = {P: ev.PartitionStartPosition(Offset(0)), Q: ev.PartitionStartPosition(Offset(0))}
     assert machine.handle(ev.TakeoverCompleted(begun.assignment, starts)) == []
     assert machine.state is state
 
@@ -259,7 +271,7 @@ def test_a_report_sent_just_before_a_takeover_was_cancelled_is_ignored(event):
 def test_an_empty_assignment_adopts_its_metadata_without_a_takeover():
     machine = opened(P)
     machine.handle(ev.PartitionsAssigned(frozenset(), 7))
-    machine.handle(ev.GateDrained(E(2), {P: Offset(3)}, has_effects=False))
+    machine.handle(ev.RecordsDrained(E(2), {P: Offset(3)}, has_effects=False))
     effects = deciding(machine, p=4)
     assert [each.membership for each in effects if isinstance(each, fx.CommitTransaction)] == [7]
 
@@ -268,19 +280,21 @@ def test_rejected_offsets_abort_the_epoch_and_wait_for_a_group_update():
     machine = opened(P)
     deciding(machine, p=5)
     effects = machine.handle(ev.OffsetsRejected(E(2)))
-    assert kinds(effects) == ["DropAttempt", "AbortTransaction"]
+    assert kinds(effects) == ["DiscardUncommittedWork", "AbortTransaction"]
     effects = machine.handle(ev.AbortCompleted(E(2)))
     assert effects[0] == fx.RewindConsumer({P: Offset(3)})
-    assert effects[-1] == fx.OpenGate(machine.attempt_id, REFUSED_BACKOFF_S)
+    assert effects[-1] == fx.ResumeRecordDelivery(machine.attempt_id, REFUSED_BACKOFF_S)
 
 
 def test_a_rejected_claim_repeats_the_takeover_because_its_offsets_may_be_stale():
     machine = CommitStateMachine(OWN)
     (begin,) = machine.handle(ev.PartitionsAssigned(frozenset([P]), 1))
-    machine.handle(ev.TakeoverCompleted(begin.assignment, {P: ev.StartPosition(Offset(3))}))
+    machine.handle(
+        ev.TakeoverCompleted(begin.assignment, {P: ev.PartitionStartPosition(Offset(3))})
+    )
     machine.handle(ev.OffsetsRejected(E(1)))
     (again,) = machine.handle(ev.AbortCompleted(E(1)))
-    assert again == fx.BeginTakeover(
+    assert again == fx.BeginPartitionTakeover(
         machine.attempt_id.assignment, frozenset([P]), REFUSED_BACKOFF_S
     )
     assert machine.committed_offsets == {}
@@ -290,12 +304,12 @@ def unknown(machine: CommitStateMachine) -> CommitStateMachine:
     deciding(machine, p=5, q=3)
     effects = machine.handle(ev.TransactionEnded(E(2), ev.CommitOutcome.UNKNOWN))
     assert effects == [fx.ReplaceProducer()]
-    assert machine.handle(ev.ProducerReady()) == [fx.ReadMarkers(frozenset([P, Q]))]
+    assert machine.handle(ev.ProducerReady()) == [fx.ReadCommitMarkers(frozenset([P, Q]))]
     return machine
 
 
-def read(p: CommittedOffset, q: CommittedOffset) -> ev.MarkersRead:
-    return ev.MarkersRead({P: p, Q: q})
+def read(p: CommittedOffset, q: CommittedOffset) -> ev.CommitMarkersRead:
+    return ev.CommitMarkersRead({P: p, Q: q})
 
 
 def found(offset: int, of: CommitMarker | None) -> CommittedOffset:
@@ -305,13 +319,18 @@ def found(offset: int, of: CommitMarker | None) -> CommittedOffset:
 def test_an_unknown_outcome_is_committed_if_the_markers_name_it():
     machine = unknown(opened(P, Q))
     effects = machine.handle(read(found(5, marker(2)), found(3, marker(2))))
-    assert effects == [fx.ApplyToStores(E(2), frozenset([P, Q]))]
+    assert effects == [fx.WriteEpochToStores(E(2), frozenset([P, Q]))]
 
 
 def test_an_unknown_outcome_is_dropped_if_the_markers_name_the_epoch_before():
     machine = unknown(opened(P, Q))
     effects = machine.handle(read(found(3, marker(1)), found(3, marker(1))))
-    assert kinds(effects) == ["DropAttempt", "RewindConsumer", "BeginTransaction", "OpenGate"]
+    assert kinds(effects) == [
+        "DiscardUncommittedWork",
+        "RewindConsumer",
+        "BeginTransaction",
+        "ResumeRecordDelivery",
+    ]
     assert machine.commit_epoch == 3
 
 
@@ -319,7 +338,12 @@ def test_an_unknown_outcome_is_dropped_if_the_markers_name_the_epoch_before():
 def test_a_fenced_worker_takes_all_partitions_over_again_after_a_wait(ours):
     machine = unknown(opened(P, Q))
     effects = machine.handle(read(ours, found(3, marker(9, Incarnation("other")))))
-    assert kinds(effects) == ["LogFenced", "DropAttempt", "ForgetPartitions", "BeginTakeover"]
+    assert kinds(effects) == [
+        "LogWorkerFenced",
+        "DiscardUncommittedWork",
+        "DropLostPartitions",
+        "BeginPartitionTakeover",
+    ]
     assert effects[1].sends is fx.AbortedSendAction.UNKNOWN
     assert (effects[3].partitions, effects[3].after_s) == ({P, Q}, REFUSED_BACKOFF_S)
     assert kinds(machine.handle(ev.PartitionsLost(frozenset([P, Q])))) == ["CancelTakeover"]
@@ -328,7 +352,7 @@ def test_a_fenced_worker_takes_all_partitions_over_again_after_a_wait(ours):
 def test_pending_markers_of_an_unknown_outcome_are_read_again_without_lost_partitions():
     machine = unknown(opened(P, Q))
     machine.handle(ev.PartitionsLost(frozenset([Q])))
-    assert machine.handle(ev.MarkersPending()) == [fx.ReadMarkers(frozenset([P]))]
+    assert machine.handle(ev.CommitMarkerReadBlocked()) == [fx.ReadCommitMarkers(frozenset([P]))]
 
 
 @pytest.mark.parametrize(
@@ -352,20 +376,20 @@ def test_an_unusable_producer_is_replaced_and_the_marker_read_before_the_next_be
     machine = opened(P)
     deciding(machine, p=5)
     machine.handle(ev.TransactionEnded(E(2), ev.CommitOutcome.COMMITTED, is_producer_unusable=True))
-    assert machine.handle(ev.EpochApplied(E(2))) == [fx.ReplaceProducer()]
+    assert machine.handle(ev.EpochWrittenToStores(E(2))) == [fx.ReplaceProducer()]
     machine.handle(ev.ProducerReady())
-    effects = machine.handle(ev.MarkersRead({P: found(5, marker(2))}))
-    assert kinds(effects) == ["BeginTransaction", "OpenGate"]
+    effects = machine.handle(ev.CommitMarkersRead({P: found(5, marker(2))}))
+    assert kinds(effects) == ["BeginTransaction", "ResumeRecordDelivery"]
 
 
 def test_a_hanging_committed_transaction_is_ended_by_the_next_transaction():
     machine = opened(P)
     deciding(machine, p=5)
     machine.handle(ev.TransactionEnded(E(2), ev.CommitOutcome.COMMITTED, is_producer_unusable=True))
-    machine.handle(ev.EpochApplied(E(2)))
-    assert machine.handle(ev.ProducerReady()) == [fx.ReadMarkers(frozenset([P]))]
-    effects = machine.handle(ev.MarkersPending())
-    assert kinds(effects) == ["BeginTransaction", "OpenGate"]
+    machine.handle(ev.EpochWrittenToStores(E(2)))
+    assert machine.handle(ev.ProducerReady()) == [fx.ReadCommitMarkers(frozenset([P]))]
+    effects = machine.handle(ev.CommitMarkerReadBlocked())
+    assert kinds(effects) == ["BeginTransaction", "ResumeRecordDelivery"]
     assert machine.committed_offsets == {P: 5}
 
 
@@ -373,9 +397,9 @@ def test_a_commit_that_kafka_later_lost_is_detected_at_the_next_read():
     machine = opened(P)
     deciding(machine, p=5)
     machine.handle(ev.TransactionEnded(E(2), ev.CommitOutcome.COMMITTED, is_producer_unusable=True))
-    machine.handle(ev.EpochApplied(E(2)))
+    machine.handle(ev.EpochWrittenToStores(E(2)))
     machine.handle(ev.ProducerReady())
-    (fail,) = machine.handle(ev.MarkersRead({P: found(3, marker(1))}))
+    (fail,) = machine.handle(ev.CommitMarkersRead({P: found(3, marker(1))}))
     assert isinstance(fail, fx.FailWorker)
     assert fail.exit_code == 4
 
@@ -387,9 +411,9 @@ def test_an_abort_of_unknown_outcome_makes_the_producer_unusable():
         fx.ReplaceProducer()
     ]
     machine.handle(ev.ProducerReady())
-    effects = machine.handle(ev.MarkersRead({P: found(3, marker(1))}))
-    assert kinds(effects) == ["RewindConsumer", "BeginTransaction", "OpenGate"]
-    assert effects[-1] == fx.OpenGate(machine.attempt_id, 0.5)
+    effects = machine.handle(ev.CommitMarkersRead({P: found(3, marker(1))}))
+    assert kinds(effects) == ["RewindConsumer", "BeginTransaction", "ResumeRecordDelivery"]
+    assert effects[-1] == fx.ResumeRecordDelivery(machine.attempt_id, 0.5)
 
 
 def test_markers_read_without_a_fence_break_inv_epoch_7():
@@ -397,7 +421,7 @@ def test_markers_read_without_a_fence_break_inv_epoch_7():
     deciding(machine, p=5)
     machine.handle(ev.TransactionEnded(E(2), ev.CommitOutcome.UNKNOWN))
     with pytest.raises(InvariantViolation, match="INV-EPOCH-7"):
-        machine.handle(ev.MarkersRead({P: found(5, marker(2))}))
+        machine.handle(ev.CommitMarkersRead({P: found(5, marker(2))}))
 
 
 def test_sends_of_unknown_outcome_are_not_repeated():
@@ -406,21 +430,21 @@ def test_sends_of_unknown_outcome_are_not_repeated():
     machine.handle(ev.TransactionEnded(E(2), ev.CommitOutcome.UNKNOWN))
     machine.handle(ev.PartitionsLost(frozenset([P])))
     effects = machine.handle(ev.ProducerReady())
-    assert kinds(effects) == ["DropAttempt", "ForgetPartitions"]
+    assert kinds(effects) == ["DiscardUncommittedWork", "DropLostPartitions"]
     assert effects[0].sends is fx.AbortedSendAction.UNKNOWN
 
 
 def test_a_fatal_producer_is_replaced_without_an_abort():
     machine = opened(P)
-    effects = machine.handle(ev.SendFailed(E(2), ev.SendFailure.FATAL))
-    assert kinds(effects) == ["CloseGate", "DropAttempt", "ReplaceProducer"]
+    effects = machine.handle(ev.SendFailed(E(2), ev.SendFailureKind.FATAL))
+    assert kinds(effects) == ["PauseAndDrainRecords", "DiscardUncommittedWork", "ReplaceProducer"]
 
 
 def test_a_second_consecutive_abort_backs_off_before_reprocessing():
     machine = opened(P)
     waits = []
     for number in (2, 3):
-        machine.handle(ev.SendFailed(E(number), ev.SendFailure.ABORTABLE))
+        machine.handle(ev.SendFailed(E(number), ev.SendFailureKind.ABORTABLE))
         waits.append(machine.handle(ev.AbortCompleted(E(number)))[-1].after_s)
     assert waits == [0.0, REFUSED_BACKOFF_S]
 
@@ -429,10 +453,10 @@ def test_rejected_records_with_a_known_culprit_are_retried_immediately():
     machine = opened(P)
     waits = []
     for number in (2, 3):
-        machine.handle(ev.SendFailed(E(number), ev.SendFailure.BLAMED))
+        machine.handle(ev.SendFailed(E(number), ev.SendFailureKind.BLAMED))
         waits.append(machine.handle(ev.AbortCompleted(E(number)))[-1].after_s)
     assert waits == [0.0, 0.0]
-    machine.handle(ev.SendFailed(E(4), ev.SendFailure.BLAMED, "record 5 is refused"))
+    machine.handle(ev.SendFailed(E(4), ev.SendFailureKind.BLAMED, "record 5 is refused"))
     machine.handle(ev.AbortCompleted(E(4)))
     released = machine.handle(ev.TransactionEnded(E(5), ev.CommitOutcome.COMMITTED))
     assert released == [fx.FailWorker("record 5 is refused", exit_code=1)]
@@ -442,21 +466,21 @@ def test_a_failed_record_is_reprocessed_under_a_new_attempt_id():
     machine = opened(P)
     stamp = machine.attempt_id
     effects = machine.handle(ev.RecordFailed(stamp))
-    assert effects[1] == fx.DropAttempt(AttemptId(stamp.assignment, stamp.attempt + 1))
+    assert effects[1] == fx.DiscardUncommittedWork(AttemptId(stamp.assignment, stamp.attempt + 1))
     assert machine.handle(ev.RecordFailed(stamp)) == []
 
 
 @pytest.mark.parametrize("outcome", [ev.CommitOutcome.COMMITTED, ev.CommitOutcome.NOT_COMMITTED])
 def test_on_error_stop_releases_partitions_without_counting_a_crash_and_exits(outcome):
     machine = opened(P)
-    machine.handle(ev.IsolatedAttemptDue(P))
-    machine.handle(ev.GateDrained(E(2), {P: Offset(3)}, has_effects=False))
-    assert sent(machine.handle(ev.EpochSealed(E(2))))[P][1].attempts == 3
+    machine.handle(ev.SingleRecordAttemptDue(P))
+    machine.handle(ev.RecordsDrained(E(2), {P: Offset(3)}, has_effects=False))
+    assert sent(machine.handle(ev.EpochOutputsProduced(E(2))))[P][1].attempts == 3
     machine.handle(ev.TransactionEnded(E(2), ev.CommitOutcome.COMMITTED))
-    machine.handle(ev.EpochApplied(E(2)))
+    machine.handle(ev.EpochWrittenToStores(E(2)))
     machine.handle(ev.RecordFailed(machine.attempt_id, stop_message="record 3 cannot be processed"))
     assert sent(machine.handle(ev.AbortCompleted(E(3)))) == {
-        P: (3, marker(4, released=ReleaseState.RELEASED))
+        P: (3, marker(4, released=PartitionReleaseState.RELEASED))
     }
     effects = machine.handle(ev.TransactionEnded(E(4), outcome))
     if outcome is ev.CommitOutcome.NOT_COMMITTED:
@@ -466,13 +490,13 @@ def test_on_error_stop_releases_partitions_without_counting_a_crash_and_exits(ou
 
 def test_a_recorded_attempt_is_committed_before_its_record_and_cleared_by_progress():
     machine = opened(P, Q)
-    machine.handle(ev.IsolatedAttemptDue(P))
-    machine.handle(ev.GateDrained(E(2), {P: Offset(3), Q: Offset(3)}, has_effects=False))
-    assert sent(machine.handle(ev.EpochSealed(E(2)))) == {
+    machine.handle(ev.SingleRecordAttemptDue(P))
+    machine.handle(ev.RecordsDrained(E(2), {P: Offset(3), Q: Offset(3)}, has_effects=False))
+    assert sent(machine.handle(ev.EpochOutputsProduced(E(2)))) == {
         P: (3, marker(2, attempts=3)), Q: (3, marker(2))
     }  # fmt: skip
     machine.handle(ev.TransactionEnded(E(2), ev.CommitOutcome.COMMITTED))
-    machine.handle(ev.EpochApplied(E(2)))
+    machine.handle(ev.EpochWrittenToStores(E(2)))
     assert machine.committed_attempts == {P: 3, Q: 0}
     assert sent(deciding(machine, p=4, q=3))[P] == (4, marker(3))
 
@@ -481,19 +505,19 @@ def test_a_recorded_attempt_is_committed_before_its_record_and_cleared_by_progre
     "ended",
     [
         lambda machine: ev.RecordFailed(machine.attempt_id),
-        lambda machine: ev.SendFailed(machine.commit_epoch, ev.SendFailure.BLAMED),
+        lambda machine: ev.SendFailed(machine.commit_epoch, ev.SendFailureKind.BLAMED),
     ],
 )
 def test_a_failed_attempt_without_a_crash_is_no_crash_for_the_next_owner(ended):
     machine = opened(P, Q)
     for attempt in range(5):
-        machine.handle(ev.IsolatedAttemptDue(P))
+        machine.handle(ev.SingleRecordAttemptDue(P))
         read = {P: Offset(3), Q: Offset(3 + attempt)}
-        machine.handle(ev.GateDrained(machine.commit_epoch, read, has_effects=False))
-        effects = machine.handle(ev.EpochSealed(machine.commit_epoch))
+        machine.handle(ev.RecordsDrained(machine.commit_epoch, read, has_effects=False))
+        effects = machine.handle(ev.EpochOutputsProduced(machine.commit_epoch))
         assert sent(effects)[P] == (3, marker(machine.commit_epoch, attempts=3))
         machine.handle(ev.TransactionEnded(machine.commit_epoch, ev.CommitOutcome.COMMITTED))
-        machine.handle(ev.EpochApplied(machine.commit_epoch))
+        machine.handle(ev.EpochWrittenToStores(machine.commit_epoch))
         assert machine.committed_attempts[P] == 3 + attempt
         machine.handle(ended(machine))
         machine.handle(ev.AbortCompleted(machine.commit_epoch))
@@ -503,24 +527,28 @@ def test_a_failed_attempt_without_a_crash_is_no_crash_for_the_next_owner(ended):
 
 def test_a_recorded_attempt_that_never_began_is_no_crash_for_the_next_owner():
     machine = opened(P, Q)
-    machine.handle(ev.IsolatedAttemptDue(P))
-    machine.handle(ev.GateDrained(E(2), {P: Offset(3), Q: Offset(3)}, has_effects=False))
-    machine.handle(ev.EpochSealed(E(2)))
+    machine.handle(ev.SingleRecordAttemptDue(P))
+    machine.handle(ev.RecordsDrained(E(2), {P: Offset(3), Q: Offset(3)}, has_effects=False))
+    machine.handle(ev.EpochOutputsProduced(E(2)))
     machine.handle(ev.TransactionEnded(E(2), ev.CommitOutcome.COMMITTED))
-    machine.handle(ev.EpochApplied(E(2)))
+    machine.handle(ev.EpochWrittenToStores(E(2)))
     machine.handle(ev.RevokeRequested(frozenset([P])))
-    effects = machine.handle(ev.GateDrained(E(3), {P: Offset(3), Q: Offset(3)}, has_effects=False))
-    assert sent(effects)[P] == (3, marker(3, attempts=2, released=ReleaseState.RELEASED))
+    effects = machine.handle(
+        ev.RecordsDrained(E(3), {P: Offset(3), Q: Offset(3)}, has_effects=False)
+    )
+    assert sent(effects)[P] == (3, marker(3, attempts=2, released=PartitionReleaseState.RELEASED))
 
 
 def test_a_stop_releases_everything_and_then_stops():
     machine = opened(P, Q)
-    assert machine.handle(ev.StopRequested()) == [fx.CloseGate()]
-    effects = machine.handle(ev.GateDrained(E(2), {P: Offset(3), Q: Offset(3)}, has_effects=False))
-    released = {"released": ReleaseState.RELEASED}
+    assert machine.handle(ev.StopRequested()) == [fx.PauseAndDrainRecords()]
+    effects = machine.handle(
+        ev.RecordsDrained(E(2), {P: Offset(3), Q: Offset(3)}, has_effects=False)
+    )
+    released = {"released": PartitionReleaseState.RELEASED}
     assert sent(effects) == {P: (3, marker(2, **released)), Q: (3, marker(2, **released))}
     effects = machine.handle(ev.TransactionEnded(E(2), ev.CommitOutcome.COMMITTED))
-    assert kinds(effects) == ["ForgetPartitions", "StopWorker"]
+    assert kinds(effects) == ["DropLostPartitions", "StopWorker"]
     assert machine.handle(ev.RevokeRequested(frozenset([P]))) == [fx.FinishRevoke()]
 
 
@@ -528,9 +556,14 @@ def test_a_stop_during_a_revoke_finishes_both():
     machine = opened(P, Q)
     machine.handle(ev.RevokeRequested(frozenset([P])))
     machine.handle(ev.StopRequested())
-    machine.handle(ev.GateDrained(E(2), {P: Offset(3), Q: Offset(3)}, has_effects=False))
+    machine.handle(ev.RecordsDrained(E(2), {P: Offset(3), Q: Offset(3)}, has_effects=False))
     effects = machine.handle(ev.TransactionEnded(E(2), ev.CommitOutcome.COMMITTED))
-    assert kinds(effects) == ["ForgetPartitions", "FinishRevoke", "ForgetPartitions", "StopWorker"]
+    assert kinds(effects) == [
+        "DropLostPartitions",
+        "FinishRevoke",
+        "DropLostPartitions",
+        "StopWorker",
+    ]
 
 
 def test_an_owned_partition_cannot_be_assigned_again():
@@ -544,7 +577,7 @@ def test_a_partition_lost_and_given_back_is_taken_over_again():
     machine.handle(ev.PartitionsLost(frozenset([P])))
     machine.handle(ev.PartitionsAssigned(frozenset([P]), 2))
     effects = machine.handle(ev.AbortCompleted(E(2)))
-    assert kinds(effects) == ["ForgetPartitions", "BeginTakeover"]
+    assert kinds(effects) == ["DropLostPartitions", "BeginPartitionTakeover"]
 
 
 def test_only_a_pending_transaction_is_sealed_so_inv_epoch_1_holds():
@@ -554,13 +587,13 @@ def test_only_a_pending_transaction_is_sealed_so_inv_epoch_1_holds():
 
 
 def test_position_and_rebalance_request_helpers_work_without_the_state_machine():
-    committed = {P: ClaimedPosition(Offset(3)), Q: ClaimedPosition(Offset(4), 1)}
-    drained = ev.GateDrained(E(1), {P: Offset(3), Q: Offset(9)}, has_effects=False)
+    committed = {P: OwnedPartitionPosition(Offset(3)), Q: OwnedPartitionPosition(Offset(4), 1)}
+    drained = ev.RecordsDrained(E(1), {P: Offset(3), Q: Offset(9)}, has_effects=False)
     after = advance_positions(committed, drained, set())
     rests = OffsetBackupState(Offset(3), is_last=True)
     assert mark_positions_released(after, {P}) == {
-        P: ClaimedPosition(Offset(3), released=ReleaseState.RELEASED, backup=rests),
-        Q: ClaimedPosition(Offset(9)),
+        P: OwnedPartitionPosition(Offset(3), released=PartitionReleaseState.RELEASED, backup=rests),
+        Q: OwnedPartitionPosition(Offset(9)),
     }  # fmt: skip
     proof = determine_commit_outcome({P: found(3, marker(1))}, None, {P: committed[P]}, (OWN, E(1)))
     assert proof == TransactionOutcomeEvidence(TransactionVerdict.NOT_COMMITTED)
@@ -568,5 +601,5 @@ def test_position_and_rebalance_request_helpers_work_without_the_state_machine()
     wishes.on_assigned(frozenset([P]), 1, set())
     wishes.on_revoked(frozenset([P]), set())
     assert (wishes.joining, wishes.leaving) == (set(), frozenset([P]))
-    wishes.release_chance = PartitionReleaseStatus.ABANDONED
-    assert wishes.select_unreleased({P}, {P: ClaimedPosition(Offset(3))}) == set()
+    wishes.release_chance = CleanHandoverPossibility.ABANDONED
+    assert wishes.select_partitions_to_release({P}, {P: OwnedPartitionPosition(Offset(3))}) == set()

@@ -9,7 +9,7 @@ import pytest
 
 from onceflow.decisions.commit import effects as fx
 from onceflow.decisions.commit import events as ev
-from onceflow.decisions.commit.branch_state import BranchPhase
+from onceflow.decisions.commit.branch_state import SinkTxnPhase
 from onceflow.decisions.commit.epoch_states import IGNORED, EpochState
 from onceflow.decisions.commit.marker import CommitMarker, CommittedOffset
 from onceflow.decisions.commit.state_machine import CommitStateMachine
@@ -24,18 +24,18 @@ PAIRS = sorted(
 )
 REPORTS_OF_ONE_STATE = {
     ev.TakeoverCompleted: {EpochState.TAKING_OVER},
-    ev.GateDrained: {EpochState.DRAINING},
-    ev.EpochSealed: {EpochState.SEALING},
-    ev.BranchPrepared: {EpochState.PREPARING},
-    ev.PrepareFailed: {EpochState.PREPARING},
-    ev.BranchesTimedOut: {EpochState.AWAITING_BRANCH},
+    ev.RecordsDrained: {EpochState.DRAINING},
+    ev.EpochOutputsProduced: {EpochState.SEALING},
+    ev.SinkTxnPrepared: {EpochState.PREPARING},
+    ev.SinkPrepareFailed: {EpochState.PREPARING},
+    ev.EarlierSinkTxnsTimedOut: {EpochState.AWAITING_BRANCH},
     ev.OffsetsRejected: {EpochState.CLAIMING, EpochState.DECIDING},
     ev.TransactionEnded: {EpochState.CLAIMING, EpochState.DECIDING},
-    ev.EpochApplied: {EpochState.APPLYING},
+    ev.EpochWrittenToStores: {EpochState.APPLYING},
     ev.AbortCompleted: {EpochState.ABORTING},
     ev.ProducerReady: {EpochState.RESOLVING},
-    ev.MarkersRead: {EpochState.RESOLVING},
-    ev.MarkersPending: {EpochState.RESOLVING},
+    ev.CommitMarkersRead: {EpochState.RESOLVING},
+    ev.CommitMarkerReadBlocked: {EpochState.RESOLVING},
     ev.IncarnationReplaced: {EpochState.RESTARTING},
 }
 
@@ -56,50 +56,52 @@ def machine_in(state: EpochState) -> CommitStateMachine:
     events = [
         lambda: ev.PartitionsAssigned(frozenset([P]), 1),
         lambda: ev.TakeoverCompleted(
-            machine.attempt_id.assignment, {P: ev.StartPosition(Offset(3))}
+            machine.attempt_id.assignment, {P: ev.PartitionStartPosition(Offset(3))}
         ),
         lambda: ev.TransactionEnded(CommitEpoch(1), ev.CommitOutcome.COMMITTED),
         lambda: ev.CommitDue(ev.CommitReason.INTERVAL),
-        lambda: ev.GateDrained(CommitEpoch(2), {P: Offset(5)}, has_effects=True),
-        lambda: ev.EpochSealed(CommitEpoch(2)),
+        lambda: ev.RecordsDrained(CommitEpoch(2), {P: Offset(5)}, has_effects=True),
+        lambda: ev.EpochOutputsProduced(CommitEpoch(2)),
         lambda: ev.TransactionEnded(CommitEpoch(2), ev.CommitOutcome.COMMITTED),
     ]
     rows = ev.SinkRowPresence.SOME
     prepared = [
         *events[3:5],
-        lambda: ev.EpochSealed(CommitEpoch(2), rows),
-        lambda: ev.BranchPrepared(CommitEpoch(2)),
+        lambda: ev.EpochOutputsProduced(CommitEpoch(2), rows),
+        lambda: ev.SinkTxnPrepared(CommitEpoch(2)),
         lambda: ev.TransactionEnded(CommitEpoch(2), ev.CommitOutcome.COMMITTED),
-        lambda: ev.EpochApplied(CommitEpoch(2)),
+        lambda: ev.EpochWrittenToStores(CommitEpoch(2)),
     ]
     tails = {
         EpochState.PREPARING: prepared[:3],
         EpochState.AWAITING_BRANCH: [
             *prepared,
             lambda: ev.CommitDue(ev.CommitReason.INTERVAL),
-            lambda: ev.GateDrained(CommitEpoch(3), {P: Offset(6)}, has_effects=True),
-            lambda: ev.EpochSealed(CommitEpoch(3), rows),
+            lambda: ev.RecordsDrained(CommitEpoch(3), {P: Offset(6)}, has_effects=True),
+            lambda: ev.EpochOutputsProduced(CommitEpoch(3), rows),
         ],
         EpochState.FINISHING: [
             *prepared,
             ev.StopRequested,
-            lambda: ev.GateDrained(CommitEpoch(3), {P: Offset(5)}, has_effects=False),
+            lambda: ev.RecordsDrained(CommitEpoch(3), {P: Offset(5)}, has_effects=False),
         ],
         EpochState.ABORTING: [lambda: ev.RecordFailed(machine.attempt_id)],
         EpochState.RESOLVING: [
-            lambda: ev.SendFailed(machine.commit_epoch, ev.SendFailure.FATAL),
+            lambda: ev.SendFailed(machine.commit_epoch, ev.SendFailureKind.FATAL),
             ev.ProducerReady,
         ],
         EpochState.STOPPED: [
             ev.StopRequested,
-            lambda: ev.GateDrained(CommitEpoch(2), {P: Offset(3)}, has_effects=False),
+            lambda: ev.RecordsDrained(CommitEpoch(2), {P: Offset(3)}, has_effects=False),
             lambda: ev.TransactionEnded(CommitEpoch(2), ev.CommitOutcome.COMMITTED),
         ],
         EpochState.RESTARTING: [
             lambda: ev.PartitionsLost(frozenset([P])),
             lambda: ev.AbortCompleted(CommitEpoch(2)),
         ],
-        EpochState.FAILED: [lambda: ev.BranchMissing(CommitEpoch(1), "the branch is gone")],
+        EpochState.FAILED: [
+            lambda: ev.PreparedSinkTxnMissing(CommitEpoch(1), "the branch is gone")
+        ],
     }
     steps = events[: path[state]] if state in path else [*events[:3], *tails[state]]
     for step in steps:
@@ -116,34 +118,36 @@ def event_of(kind: type, machine: CommitStateMachine):
         ev.PartitionsLost: lambda: ev.PartitionsLost(frozenset([P])),
         ev.IncarnationReplaced: lambda: ev.IncarnationReplaced(Incarnation("next")),
         ev.TakeoverCompleted: lambda: ev.TakeoverCompleted(
-            machine.attempt_id.assignment, {P: ev.StartPosition(Offset(3))}
+            machine.attempt_id.assignment, {P: ev.PartitionStartPosition(Offset(3))}
         ),
         ev.CommitDue: lambda: ev.CommitDue(ev.CommitReason.BYTES),
-        ev.IsolatedAttemptDue: lambda: ev.IsolatedAttemptDue(P),
-        ev.GateDrained: lambda: ev.GateDrained(number, {P: Offset(5)}, has_effects=False),
+        ev.SingleRecordAttemptDue: lambda: ev.SingleRecordAttemptDue(P),
+        ev.RecordsDrained: lambda: ev.RecordsDrained(number, {P: Offset(5)}, has_effects=False),
         ev.DrainTimedOut: lambda: ev.DrainTimedOut(number),
         ev.RecordFailed: lambda: ev.RecordFailed(machine.attempt_id),
-        ev.EpochSealed: lambda: ev.EpochSealed(number),
-        ev.BranchPrepared: lambda: ev.BranchPrepared(number),
-        ev.PrepareFailed: lambda: ev.PrepareFailed(number, ev.PrepareFailure.UNAVAILABLE),
-        ev.BranchesTimedOut: lambda: ev.BranchesTimedOut(number),
-        ev.BranchFinished: lambda: ev.BranchFinished(machine.branch.number),
-        ev.BranchRolledBack: lambda: ev.BranchRolledBack(machine.branch.number),
-        ev.BranchMissing: lambda: ev.BranchMissing(number, "the branch is gone"),
-        ev.SendFailed: lambda: ev.SendFailed(number, ev.SendFailure.ABORTABLE),
+        ev.EpochOutputsProduced: lambda: ev.EpochOutputsProduced(number),
+        ev.SinkTxnPrepared: lambda: ev.SinkTxnPrepared(number),
+        ev.SinkPrepareFailed: lambda: ev.SinkPrepareFailed(
+            number, ev.SinkPrepareFailureKind.UNAVAILABLE
+        ),
+        ev.EarlierSinkTxnsTimedOut: lambda: ev.EarlierSinkTxnsTimedOut(number),
+        ev.SinkTxnCommitted: lambda: ev.SinkTxnCommitted(machine.branch.number),
+        ev.SinkTxnRolledBack: lambda: ev.SinkTxnRolledBack(machine.branch.number),
+        ev.PreparedSinkTxnMissing: lambda: ev.PreparedSinkTxnMissing(number, "the branch is gone"),
+        ev.SendFailed: lambda: ev.SendFailed(number, ev.SendFailureKind.ABORTABLE),
         ev.OffsetsRejected: lambda: ev.OffsetsRejected(number),
         ev.TransactionEnded: lambda: ev.TransactionEnded(number, ev.CommitOutcome.COMMITTED),
-        ev.EpochApplied: lambda: ev.EpochApplied(number),
+        ev.EpochWrittenToStores: lambda: ev.EpochWrittenToStores(number),
         ev.AbortCompleted: lambda: ev.AbortCompleted(number),
-        ev.MarkersRead: lambda: ev.MarkersRead({P: CommittedOffset(Offset(3), None)}),
+        ev.CommitMarkersRead: lambda: ev.CommitMarkersRead({P: CommittedOffset(Offset(3), None)}),
     }
     return samples[kind]() if kind in samples else kind()
 
 
 def is_expected_branch(machine: CommitStateMachine, event: object) -> bool:
     phases = {
-        ev.BranchFinished: BranchPhase.FINISHING,
-        ev.BranchRolledBack: BranchPhase.ROLLING_BACK,
+        ev.SinkTxnCommitted: SinkTxnPhase.FINISHING,
+        ev.SinkTxnRolledBack: SinkTxnPhase.ROLLING_BACK,
     }
     return type(event) not in phases or machine.branch.phase is phases[type(event)]
 
@@ -224,14 +228,16 @@ def next_report(machine: CommitStateMachine):
         EpochState.TAKING_OVER: ev.RevokeTimedOut,
         EpochState.CLAIMING: lambda: ev.TransactionEnded(number, ev.CommitOutcome.COMMITTED),
         EpochState.OPEN: lambda: ev.CommitDue(ev.CommitReason.INTERVAL),
-        EpochState.DRAINING: lambda: ev.GateDrained(number, committed, has_effects=False),
-        EpochState.SEALING: lambda: ev.EpochSealed(number),
-        EpochState.AWAITING_BRANCH: lambda: ev.BranchFinished(machine.branch.number),
-        EpochState.PREPARING: lambda: ev.BranchPrepared(number),
+        EpochState.DRAINING: lambda: ev.RecordsDrained(number, committed, has_effects=False),
+        EpochState.SEALING: lambda: ev.EpochOutputsProduced(number),
+        EpochState.AWAITING_BRANCH: lambda: ev.SinkTxnCommitted(machine.branch.number),
+        EpochState.PREPARING: lambda: ev.SinkTxnPrepared(number),
         EpochState.DECIDING: lambda: ev.TransactionEnded(number, ev.CommitOutcome.COMMITTED),
-        EpochState.APPLYING: lambda: ev.EpochApplied(number),
+        EpochState.APPLYING: lambda: ev.EpochWrittenToStores(number),
         EpochState.ABORTING: lambda: ev.AbortCompleted(number),
-        EpochState.RESOLVING: lambda: ev.MarkersRead({P: CommittedOffset(Offset(3), marker(1))}),
+        EpochState.RESOLVING: lambda: ev.CommitMarkersRead(
+            {P: CommittedOffset(Offset(3), marker(1))}
+        ),
         EpochState.RESTARTING: lambda: ev.IncarnationReplaced(Incarnation("next")),
     }[machine.state]()
 
@@ -243,10 +249,10 @@ def marker(number: int):
 def test_a_report_of_an_earlier_epoch_changes_nothing():
     machine = machine_in(EpochState.DRAINING)
     late = [
-        ev.GateDrained(CommitEpoch(1), {P: Offset(9)}, has_effects=True),
+        ev.RecordsDrained(CommitEpoch(1), {P: Offset(9)}, has_effects=True),
         ev.TransactionEnded(CommitEpoch(1), ev.CommitOutcome.COMMITTED),
         ev.AbortCompleted(CommitEpoch(1)),
-        ev.EpochApplied(CommitEpoch(1)),
+        ev.EpochWrittenToStores(CommitEpoch(1)),
         ev.RecordFailed(AttemptId(0, 0)),
     ]
     assert [machine.handle(event) for event in late] == [[]] * len(late)
@@ -256,4 +262,4 @@ def test_a_report_of_an_earlier_epoch_changes_nothing():
 def test_a_report_of_an_epoch_that_was_not_begun_is_a_bug():
     machine = machine_in(EpochState.OPEN)
     with pytest.raises(InvariantViolation, match="INV-EPOCH-6"):
-        machine.handle(ev.EpochSealed(CommitEpoch(99)))
+        machine.handle(ev.EpochOutputsProduced(CommitEpoch(99)))

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from onceflow.decisions.commit.events import GateDrained, StartPosition
+from onceflow.decisions.commit.events import PartitionStartPosition, RecordsDrained
 from onceflow.decisions.commit.marker import (
     CommitMarker,
     CommittedOffset,
@@ -16,12 +16,12 @@ from onceflow.decisions.commit.marker import (
     restore_offsets_from_backup,
 )
 from onceflow.decisions.commit.offset_tracking import (
-    ClaimedPosition,
-    EpochKind,
+    OwnedPartitionPosition,
     PendingTransaction,
+    TransactionPurpose,
     advance_positions,
-    build_claim_positions,
     build_commit_offsets,
+    build_first_commit_positions,
     mark_positions_released,
 )
 from onceflow.errors import InvariantViolation
@@ -34,7 +34,7 @@ MARKER = CommitMarker(OWN, CommitEpoch(3))
 
 def sent(positions, committed):
     return build_commit_offsets(
-        PendingTransaction(EpochKind.RECORDS, CommitEpoch(2), positions), OWN, committed
+        PendingTransaction(TransactionPurpose.RECORDS, CommitEpoch(2), positions), OWN, committed
     )
 
 
@@ -44,7 +44,9 @@ def test_inv_kept_1_a_backup_marked_as_last_equals_the_committed_offset(epochs):
     sees.
     """
     committed, topic = {}, {}
-    following = build_claim_positions({each: StartPosition(Offset(0)) for each in (P, Q)})
+    following = build_first_commit_positions(
+        {each: PartitionStartPosition(Offset(0)) for each in (P, Q)}
+    )
     for moves in [*epochs, None]:
         transaction = sent(following, committed)
         topic.update({each: at for each, at in transaction.items() if at.backup is not None})
@@ -56,17 +58,19 @@ def test_inv_kept_1_a_backup_marked_as_last_equals_the_committed_offset(epochs):
                 each: Offset(committed[each].offset + by)
                 for each, by in zip((P, Q), moves, strict=False)
             }
-            drained = GateDrained(CommitEpoch(1), offsets, has_effects=True, is_backup_due=moves[2])
+            drained = RecordsDrained(
+                CommitEpoch(1), offsets, has_effects=True, is_backup_due=moves[2]
+            )
             following = advance_positions(committed, drained, set())
     released = sent(mark_positions_released(committed, {P, Q}), committed)
     assert all(at.backup == OffsetBackupState(at.offset, is_last=True) for at in released.values())
 
 
 def test_an_epoch_writes_no_backup_for_partitions_without_records():
-    committed = build_claim_positions(
-        {each: StartPosition(Offset(3), attempts=2) for each in (P, Q)}
+    committed = build_first_commit_positions(
+        {each: PartitionStartPosition(Offset(3), attempts=2) for each in (P, Q)}
     )
-    drained = GateDrained(CommitEpoch(1), {P: Offset(4), Q: Offset(3)}, has_effects=True)
+    drained = RecordsDrained(CommitEpoch(1), {P: Offset(4), Q: Offset(3)}, has_effects=True)
     following = advance_positions(committed, drained, set())
     assert following[Q] is committed[Q]
     assert following[P].offset == 4
@@ -74,16 +78,18 @@ def test_an_epoch_writes_no_backup_for_partitions_without_records():
 
 
 def test_inv_kept_1_a_partition_does_not_advance_without_updating_its_backup():
-    moved = {P: ClaimedPosition(Offset(5), backup=OffsetBackupState(Offset(4), is_last=True))}
+    moved = {
+        P: OwnedPartitionPosition(Offset(5), backup=OffsetBackupState(Offset(4), is_last=True))
+    }
     with pytest.raises(InvariantViolation, match="INV-KEPT-1"):
         sent(moved, moved)
 
 
 def test_a_busy_partition_is_backed_up_only_at_periodic_checks():
-    committed = build_claim_positions({P: StartPosition(Offset(0))})
+    committed = build_first_commit_positions({P: PartitionStartPosition(Offset(0))})
     written = []
     for offset, is_look_due in [(1, False), (2, False), (3, True), (4, False), (4, True)]:
-        drained = GateDrained(CommitEpoch(1), {P: Offset(offset)}, False, is_look_due)
+        drained = RecordsDrained(CommitEpoch(1), {P: Offset(offset)}, False, is_look_due)
         following = advance_positions(committed, drained, set())
         written.append(sent(following, committed)[P].backup)
         committed = following

@@ -13,10 +13,10 @@ from onceflow.decisions.commit.marker import (
     WATERMARK_MS_MAX,
     CommitMarker,
     MarkerWatermark,
-    ReleaseState,
-    count_attempts_at_claim,
-    count_attempts_at_commit,
-    count_isolated_attempts,
+    PartitionReleaseState,
+    compute_attempt_count_on_commit,
+    compute_attempt_count_on_takeover,
+    count_single_record_attempts,
     parse_marker,
 )
 from onceflow.errors import DataAtRisk, InvariantViolation
@@ -29,7 +29,7 @@ MARKERS = st.builds(
     incarnation=st.from_regex(r"\A[A-Za-z0-9_-]{1,64}\Z").map(Incarnation),
     commit_epoch=st.integers(0, 10**18 - 1).map(CommitEpoch),
     with_participants=st.integers(0, 2**63 - 1).map(CommitEpoch),
-    released=st.sampled_from(ReleaseState),
+    released=st.sampled_from(PartitionReleaseState),
     attempts=st.integers(0, 10**9 - 1),
     participants=st.lists(st.from_regex(r"\A[a-z0-9_]{1,16}\Z"), max_size=7).map(tuple),
 )
@@ -43,9 +43,9 @@ def test_a_marker_round_trips_and_stays_within_its_size_limit(marker):
 
 
 def test_the_text_of_a_marker_is_stable_because_other_versions_read_it():
-    marker = CommitMarker(OWNER, CommitEpoch(12), CommitEpoch(3), ReleaseState.RELEASED, 2)
+    marker = CommitMarker(OWNER, CommitEpoch(12), CommitEpoch(3), PartitionReleaseState.RELEASED, 2)
     assert marker.encode() == "of1:7f3c:12:3:r:2"
-    left = CommitMarker(OWNER, CommitEpoch(12), CommitEpoch(12), ReleaseState.UNFINISHED)
+    left = CommitMarker(OWNER, CommitEpoch(12), CommitEpoch(12), PartitionReleaseState.UNFINISHED)
     assert left.encode() == "of1:7f3c:12:12:u:0"
     assert parse_marker("of1:7f3c:12:0:h:0") == CommitMarker(
         OWNER, CommitEpoch(12), NO_COMMIT_EPOCH
@@ -77,7 +77,9 @@ def test_a_watermark_round_trips_and_older_versions_still_read_the_marker(marker
 def test_the_longest_marker_has_space_for_a_watermark():
     names = tuple(f"{n:016}" for n in range(PARTICIPANTS_MAX))
     clock = MarkerWatermark(WATERMARK_MS_MAX)
-    longest = CommitMarker("x" * 64, 10**17, 10**18, ReleaseState.HELD, 10**8, names, clock)
+    longest = CommitMarker(
+        "x" * 64, 10**17, 10**18, PartitionReleaseState.HELD, 10**8, names, clock
+    )
     assert len(longest.encode()) == MARKER_BYTES_MAX
 
 
@@ -138,7 +140,7 @@ def test_an_incarnation_that_cannot_be_read_back_breaks_inv_marker(incarnation):
 def claimed(attempts: int, *, by: str = "next", **fields) -> int:
     """With how many attempts a partition is claimed after its owner's last marker."""
     marker = CommitMarker(OWNER, CommitEpoch(4), attempts=attempts, **fields)
-    return count_attempts_at_claim(marker, {Incarnation(by)})
+    return compute_attempt_count_on_takeover(marker, {Incarnation(by)})
 
 
 def test_an_owner_lost_without_progress_counts_as_an_attempt_up_to_probation():
@@ -147,8 +149,8 @@ def test_an_owner_lost_without_progress_counts_as_an_attempt_up_to_probation():
 
 
 def test_a_released_partition_keeps_its_attempt_count():
-    assert claimed(1, released=ReleaseState.RELEASED) == 1
-    assert count_attempts_at_claim(None, {OWNER}) == 0
+    assert claimed(1, released=PartitionReleaseState.RELEASED) == 1
+    assert compute_attempt_count_on_takeover(None, {OWNER}) == 0
 
 
 def test_an_owner_that_reclaims_its_partition_does_not_count_as_crashed():
@@ -156,10 +158,16 @@ def test_an_owner_that_reclaims_its_partition_does_not_count_as_crashed():
 
 
 def test_progress_clears_the_attempt_count_and_recorded_attempts_exceed_probation():
-    assert count_attempts_at_commit(3, moved=True, is_isolating=False) == 0
-    assert count_attempts_at_commit(2, moved=False, is_isolating=False) == 2
+    assert compute_attempt_count_on_commit(3, moved=True, is_isolating=False) == 0
+    assert compute_attempt_count_on_commit(2, moved=False, is_isolating=False) == 2
     noted = [
-        count_attempts_at_commit(each, moved=False, is_isolating=True) for each in (0, 1, 2, 3)
+        compute_attempt_count_on_commit(each, moved=False, is_isolating=True)
+        for each in (0, 1, 2, 3)
     ]
-    assert [count_isolated_attempts(each) for each in noted] == [1, 1, 1, 2]
-    assert count_isolated_attempts(count_attempts_at_commit(9, moved=True, is_isolating=True)) == 1
+    assert [count_single_record_attempts(each) for each in noted] == [1, 1, 1, 2]
+    assert (
+        count_single_record_attempts(
+            compute_attempt_count_on_commit(9, moved=True, is_isolating=True)
+        )
+        == 1
+    )

@@ -66,14 +66,14 @@ def test_the_longest_interval_is_a_setting():
 
 
 def test_an_early_commit_is_allowed_a_while_after_the_previous_one():
-    assert paced().early_at_s < 0
-    assert paced(0.01).early_at_s == pytest.approx(10.02)
+    assert paced().earliest_idle_commit_time_s < 0
+    assert paced(0.01).earliest_idle_commit_time_s == pytest.approx(10.02)
 
 
 def test_early_commits_are_off_when_commit_early_ms_equals_the_interval():
     settings = Settings.load({"commit_interval_ms": 50, "commit_early_ms": 50}, {})
     pace = CommitPacer(settings.commit_interval_ms / 1000, 2.0, settings.commit_early_ms / 1000)
-    assert pace.early_at_s == float("inf")
+    assert pace.earliest_idle_commit_time_s == float("inf")
 
 
 def commits_of(work_at_s):
@@ -83,7 +83,7 @@ def commits_of(work_at_s):
         if at_s <= last_s:
             continue  # committed together with an earlier one
         regular_s = pace.next_commit_time(last_s, last_s, is_behind=False)
-        last_s = max(at_s, min(pace.early_at_s, regular_s))
+        last_s = max(at_s, min(pace.earliest_idle_commit_time_s, regular_s))
         pace.record_commit(last_s, 0.1, 0.0)
         commits.append(last_s)
     return commits

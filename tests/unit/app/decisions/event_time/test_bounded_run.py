@@ -1,6 +1,10 @@
 from __future__ import annotations
 
-from onceflow.decisions.event_time.bounded_run import EACH_SECOND, BoundedRunTracker, ClosingTarget
+from onceflow.decisions.event_time.bounded_run import (
+    EACH_SECOND,
+    BoundedRunTracker,
+    WindowClosingTargetWatermark,
+)
 from onceflow.ids import Partition
 
 ORDERS, TOTALS = Partition("orders", 0), Partition("totals", 0)
@@ -26,7 +30,7 @@ def test_a_bounded_run_continues_while_the_application_sends_to_itself():
 
 
 def test_closing_pauses_at_the_second_in_which_a_callback_sent_to_an_input_topic():
-    closing = ClosingTarget(90_500, {"totals": frozenset({EACH_SECOND})})
+    closing = WindowClosingTargetWatermark(90_500, {"totals": frozenset({EACH_SECOND})})
     closing.limit_after_callback(60_001, {"results"})
     assert closing.until_ms == 90_500
     closing.limit_after_callback(60_001, {"results", "totals"})
@@ -36,6 +40,6 @@ def test_closing_pauses_at_the_second_in_which_a_callback_sent_to_an_input_topic
 
 
 def test_closing_never_advances_past_its_previous_limit():
-    closing = ClosingTarget(90_500, {"totals": frozenset({EACH_SECOND})})
+    closing = WindowClosingTargetWatermark(90_500, {"totals": frozenset({EACH_SECOND})})
     closing.limit_after_callback(90_100, {"totals"})
     assert closing.until_ms == 90_500

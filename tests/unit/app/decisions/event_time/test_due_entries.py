@@ -2,7 +2,11 @@ from __future__ import annotations
 
 import pytest
 
-from onceflow.decisions.event_time.firing_order import DueEntryQueue, FiringPosition, FiringQueue
+from onceflow.decisions.event_time.firing_order import (
+    DueWindowOrTimerQueue,
+    FiringOrderKey,
+    FiringQueue,
+)
 from onceflow.errors import InvariantViolation
 
 
@@ -10,7 +14,7 @@ def entries(due, clock_ms=100, alarms=None):
     """Entries by key with their due times, with alarms that ring in time or earlier."""
     alarms = alarms or dict(due)
     rung = sorted((at_ms, key) for key, at_ms in alarms.items())
-    return DueEntryQueue(iter(rung), due.get, clock_ms)
+    return DueWindowOrTimerQueue(iter(rung), due.get, clock_ms)
 
 
 def drained(agenda, due):
@@ -47,9 +51,9 @@ def test_tables_fire_in_time_order_and_then_in_declaration_order():
         key = agenda.pop(turn)
         told.append(key)
         (first if key in first else second).pop(key)
-        assert agenda.callback_watermarks_ms()[agenda.now.rank] == agenda.now.due_ms
+        assert agenda.get_watermarks_during_callback_ms()[agenda.now.rank] == agenda.now.due_ms
         if key == "a":
-            assert agenda.callback_watermarks_ms()[1] == 9, (
+            assert agenda.get_watermarks_during_callback_ms()[1] == 9, (
                 "what is due at this moment in a later table is open"
             )
     assert told == ["a", "c", "d", "b"]
@@ -69,6 +73,6 @@ def test_an_entry_created_with_a_past_due_time_breaks_inv_due_1():
     due["b"] = 40
     found.requeue("b")
     turn = agenda.peek_next()
-    assert turn == FiringPosition(40, 0)
+    assert turn == FiringOrderKey(40, 0)
     with pytest.raises(InvariantViolation, match="INV-DUE-1"):
         agenda.pop(turn)

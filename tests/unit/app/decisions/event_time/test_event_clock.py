@@ -7,12 +7,12 @@ from hypothesis import strategies as st
 from harness.sampling import examples
 from onceflow.decisions.event_time.watermarks import (
     HOLD_MS_MAX,
-    BlockingPartition,
-    IdleTimeout,
+    EventTimeSummary,
     InputWatermark,
+    PartitionIdleTimeout,
     Progress,
-    TimestampSummary,
-    UpstreamProgress,
+    UpstreamWatermarkProgress,
+    WatermarkBlockingPartition,
     WatermarkState,
     summarize_timestamps,
 )
@@ -44,7 +44,7 @@ class Looked:
         self.now_ms = 0
 
     def patient(self, topic):
-        return self.patience.get(topic, IdleTimeout(5_000))
+        return self.patience.get(topic, PartitionIdleTimeout(5_000))
 
     def epoch(self, fast=None, slow=None, *, after_ms=SECOND_MS):
         self.now_ms += after_ms
@@ -60,11 +60,11 @@ class Looked:
 def test_a_table_watermark_follows_only_its_slowest_source_partition():
     task = Looked()
     assert task.epoch(fast=Progress(90_000)) is None
-    assert task.holder() == BlockingPartition(SLOW, None)
+    assert task.holder() == WatermarkBlockingPartition(SLOW, None)
     assert task.clock.table_watermarks == {frozenset({"clicks"}): 90_000}
     assert task.epoch(slow=Progress(20_000)) == 20_000
     assert task.epoch(fast=Progress(50_000), slow=Progress(10_000)) == 20_000
-    assert task.holder() == BlockingPartition(SLOW, 20_000)
+    assert task.holder() == WatermarkBlockingPartition(SLOW, 20_000)
 
 
 def test_the_watermark_of_live_data_advances_while_idle():
@@ -121,7 +121,7 @@ def test_an_idle_partition_of_historical_data_holds_back_the_watermark_for_an_ho
     task = Looked()
     task.epoch(last(DAY_MS, age_ms=0), last(0, age_ms=DAY_MS))
     assert task.epoch(last(DAY_MS + 2), QUIET, after_ms=HOLD_MS_MAX - 1) == 0
-    assert task.holder() == BlockingPartition(SLOW, 0)
+    assert task.holder() == WatermarkBlockingPartition(SLOW, 0)
     assert task.epoch(last(DAY_MS + 3), QUIET) == DAY_MS + 3
 
 
@@ -143,7 +143,7 @@ def test_an_unused_partition_gets_the_idle_timeout_of_the_data_in_other_partitio
 
 
 def test_an_idle_timeout_set_for_a_topic_is_applied_exactly():
-    task = Looked(patience={"orders": IdleTimeout(10 * MINUTE_MS, is_exact=True)})
+    task = Looked(patience={"orders": PartitionIdleTimeout(10 * MINUTE_MS, is_exact=True)})
     task.epoch(last(DAY_MS), last(0, age_ms=DAY_MS))
     assert task.epoch(last(DAY_MS), QUIET, after_ms=10 * MINUTE_MS - 1) == 0
     assert task.epoch(last(DAY_MS), QUIET) == DAY_MS
@@ -151,33 +151,37 @@ def test_an_idle_timeout_set_for_a_topic_is_applied_exactly():
 
 def test_a_partition_keeps_what_is_known_of_its_data_across_a_restart():
     live = InputWatermark.from_takeover(60_000, 2 * HOUR_MS + 200, 200)
-    live = live.after_epoch(QUIET, 0, IdleTimeout(5_000)).after_epoch(
-        QUIET, 4_999, IdleTimeout(5_000)
+    live = live.after_epoch(QUIET, 0, PartitionIdleTimeout(5_000)).after_epoch(
+        QUIET, 4_999, PartitionIdleTimeout(5_000)
     )
     assert live.watermark_ms == 60_000
     assert (
-        live.after_epoch(QUIET, 5_000, IdleTimeout(5_000)).watermark_ms
+        live.after_epoch(QUIET, 5_000, PartitionIdleTimeout(5_000)).watermark_ms
         == 60_000 + 2 * HOUR_MS + 4_600
     )
     past = InputWatermark.from_takeover(60_000, 2 * HOUR_MS, 2 * DAY_MS).after_epoch(
-        QUIET, 0, IdleTimeout(5_000)
+        QUIET, 0, PartitionIdleTimeout(5_000)
     )
-    assert past.after_epoch(QUIET, HOUR_MS, IdleTimeout(5_000)).watermark_ms == 60_000
+    assert past.after_epoch(QUIET, HOUR_MS, PartitionIdleTimeout(5_000)).watermark_ms == 60_000
     unknown = InputWatermark.from_takeover(60_000, 2 * HOUR_MS, None).after_epoch(
-        QUIET, 0, IdleTimeout(5_000)
+        QUIET, 0, PartitionIdleTimeout(5_000)
     )
-    assert unknown.after_epoch(QUIET, HOUR_MS, IdleTimeout(5_000)).watermark_ms == 60_000
+    assert unknown.after_epoch(QUIET, HOUR_MS, PartitionIdleTimeout(5_000)).watermark_ms == 60_000
 
 
 def test_a_topic_that_began_with_old_records_counts_as_live_after_some_minutes():
-    clock = InputWatermark().after_epoch(last(0, age_ms=DAY_MS), 0, IdleTimeout(5_000))
+    clock = InputWatermark().after_epoch(last(0, age_ms=DAY_MS), 0, PartitionIdleTimeout(5_000))
     for second in range(60 * 12):
-        clock = clock.after_epoch(last(DAY_MS + second), second * SECOND_MS, IdleTimeout(5_000))
+        clock = clock.after_epoch(
+            last(DAY_MS + second), second * SECOND_MS, PartitionIdleTimeout(5_000)
+        )
     assert clock.delay_ms == 0
 
 
 def test_a_partition_watermark_stops_at_its_limit_and_catches_up_with_it():
-    clock = InputWatermark().after_epoch(last(60_000)._replace(limit_ms=0), 0, IdleTimeout(5_000))
+    clock = InputWatermark().after_epoch(
+        last(60_000)._replace(limit_ms=0), 0, PartitionIdleTimeout(5_000)
+    )
     assert clock.watermark_ms is None
     for now_ms, limit_ms, clock_ms in (
         (1_000, 20_000, 20_000),
@@ -187,21 +191,27 @@ def test_a_partition_watermark_stops_at_its_limit_and_catches_up_with_it():
         (50_000, 90_000, 90_000),
         (51_000, None, 111_000),
     ):
-        clock = clock.after_epoch(QUIET._replace(limit_ms=limit_ms), now_ms, IdleTimeout(5_000))
+        clock = clock.after_epoch(
+            QUIET._replace(limit_ms=limit_ms), now_ms, PartitionIdleTimeout(5_000)
+        )
         assert clock.watermark_ms == clock_ms
 
 
 def test_a_downstream_partition_takes_the_watermark_of_its_sources():
     clock = InputWatermark(50_000)
-    before = clock.after_epoch(Progress(99_000, upstream=UpstreamProgress()), 0, IdleTimeout(5_000))
+    before = clock.after_epoch(
+        Progress(99_000, upstream=UpstreamWatermarkProgress()), 0, PartitionIdleTimeout(5_000)
+    )
     assert before.watermark_ms == 50_000
-    assert before.is_holding_back(HOUR_MS, IdleTimeout(5_000), 0)
+    assert before.is_holding_back(HOUR_MS, PartitionIdleTimeout(5_000), 0)
     behind = clock.after_epoch(
-        Progress(99_000, upstream=UpstreamProgress(60_000, 0)), 0, IdleTimeout(5_000)
+        Progress(99_000, upstream=UpstreamWatermarkProgress(60_000, 0)),
+        0,
+        PartitionIdleTimeout(5_000),
     )
     assert behind.watermark_ms == 60_000
-    assert behind.is_holding_back(HOUR_MS - 1, IdleTimeout(5_000), 0)
-    assert not behind.is_holding_back(HOUR_MS, IdleTimeout(5_000), 0)
+    assert behind.is_holding_back(HOUR_MS - 1, PartitionIdleTimeout(5_000), 0)
+    assert not behind.is_holding_back(HOUR_MS, PartitionIdleTimeout(5_000), 0)
 
 
 def test_table_watermarks_are_raised_together_and_lowered_only_to_what_was_read():
@@ -223,9 +233,9 @@ def test_a_regressing_watermark_breaks_inv_clock_1():
 
 
 def test_an_implausible_timestamp_does_not_advance_the_watermark():
-    assert summarize_timestamps([5, 90, 7], 50) == TimestampSummary(7, 1, 5)
-    assert summarize_timestamps([90, 91], 50) == TimestampSummary(None, 2)
-    assert summarize_timestamps([-1, -1], 50) == TimestampSummary(None, 0)
+    assert summarize_timestamps([5, 90, 7], 50) == EventTimeSummary(7, 1, 5)
+    assert summarize_timestamps([90, 91], 50) == EventTimeSummary(None, 2)
+    assert summarize_timestamps([-1, -1], 50) == EventTimeSummary(None, 0)
 
 
 PROGRESS = st.builds(

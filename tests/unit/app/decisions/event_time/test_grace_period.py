@@ -11,10 +11,10 @@ from onceflow.decisions.event_time.grace_period import (
     LATE_TABLE_HEADER,
     LATE_WINDOWS_HEADER,
     NOTHING_LATE,
-    GraceWindows,
+    WindowsWithGracePeriod,
     build_late_headers,
     lateness_watermark_ms,
-    split_by_lateness,
+    split_open_and_missed_windows,
 )
 from onceflow.errors import ConfigError
 
@@ -25,11 +25,11 @@ TIMES_MS = st.integers(-60_000, 60_000)
 
 @given(SMALL, SMALL, GRACE, TIMES_MS, TIMES_MS)
 def test_a_window_closes_at_its_end_plus_the_grace_period(size, step, grace, clock_ms, at_ms):
-    windows = GraceWindows(HoppingWindows(size, step), grace)
+    windows = WindowsWithGracePeriod(HoppingWindows(size, step), grace)
     bounds = windows.bounds(clock_ms)
     ranges = windows.windows.find_windows(at_ms / 1000)
     closed = [each for each in ranges if clock_ms >= (each[0] + size) * 1000 + grace]
-    found = split_by_lateness(ranges, bounds)
+    found = split_open_and_missed_windows(ranges, bounds)
     assert found.missed == closed
     assert found.missed + found.open == ranges
     assert closed == [each for each in ranges if clock_ms >= windows.due_ms(each[0])]
@@ -39,20 +39,20 @@ def test_a_window_closes_at_its_end_plus_the_grace_period(size, step, grace, clo
 
 @given(SMALL, SMALL, GRACE, TIMES_MS, st.integers(-60, 60))
 def test_a_window_of_another_step_is_due_when_it_is_closed(size, step, grace, clock_ms, start):
-    windows = GraceWindows(HoppingWindows(size, step), grace)
+    windows = WindowsWithGracePeriod(HoppingWindows(size, step), grace)
     is_closed = start < windows.bounds(clock_ms).first_open_s
     assert is_closed == (clock_ms >= windows.due_ms(start))
 
 
 def test_nothing_is_late_while_the_watermark_is_unknown():
-    windows = GraceWindows(HoppingWindows(10, 10))
+    windows = WindowsWithGracePeriod(HoppingWindows(10, 10))
     assert windows.bounds(None) == NOTHING_LATE
-    assert split_by_lateness([(0.0, 9.9)], NOTHING_LATE).open == [(0.0, 9.9)]
+    assert split_open_and_missed_windows([(0.0, 9.9)], NOTHING_LATE).open == [(0.0, 9.9)]
 
 
 def test_a_negative_grace_is_rejected():
     with pytest.raises(ConfigError, match="is negative"):
-        GraceWindows(HoppingWindows(10, 10), -1)
+        WindowsWithGracePeriod(HoppingWindows(10, 10), -1)
 
 
 def test_a_late_record_names_the_windows_that_it_missed_as_the_table_does():

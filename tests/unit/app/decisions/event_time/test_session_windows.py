@@ -11,7 +11,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from onceflow.decisions.event_time import session_windows
-from onceflow.decisions.event_time.session_windows import HEAD_PAGE, SessionPages, SessionWindows
+from onceflow.decisions.event_time.session_windows import (
+    HEAD_PAGE,
+    PagedSessionRows,
+    SessionWindows,
+)
 from onceflow.decisions.event_time.timer_index import TimerOrSession, TimerOrSessionRow
 from onceflow.errors import ConfigError
 
@@ -45,7 +49,7 @@ class Key:
         return self.rows.get(end_ms)
 
     def pages(self):
-        return SessionPages(self.windows, self.ends_ms, self.row)
+        return PagedSessionRows(self.windows, self.ends_ms, self.row)
 
     def change(self, gone, added):
         over = self.windows.closed_until_ms(self.clock)

@@ -8,14 +8,14 @@ from onceflow.decisions.event_time.watermark_propagation import (
 )
 from onceflow.decisions.event_time.watermarks import (
     HOLD_MS_MAX,
-    BlockingPartition,
-    IdleTimeout,
-    UpstreamProgress,
+    PartitionIdleTimeout,
+    UpstreamWatermarkProgress,
+    WatermarkBlockingPartition,
 )
 from onceflow.ids import Partition
 
 ONE, TWO = Partition("orders", 0), Partition("orders", 1)
-PATIENCE = IdleTimeout(5_000)
+PATIENCE = PartitionIdleTimeout(5_000)
 
 
 class Looked:
@@ -28,7 +28,7 @@ class Looked:
     def look(self, one, two, *, age_ms=0, after_ms=1_000):
         self.now_ms += after_ms
         looks = {ONE: one, TWO: two}
-        self.clocks = self.clocks.after_poll(looks, self.now_ms, lambda _: age_ms, PATIENCE)
+        self.clocks = self.clocks.with_poll_result(looks, self.now_ms, lambda _: age_ms, PATIENCE)
         return self.clocks.watermark_ms
 
 
@@ -40,7 +40,7 @@ def test_a_source_with_a_stalled_watermark_holds_the_others_back_for_an_hour():
     )
     assert sources.look(busy, quiet) == 1_000
     assert sources.look(busy, quiet, after_ms=HOLD_MS_MAX - 1) == 1_000
-    assert sources.clocks.find_blocking_source() == BlockingPartition(TWO, 1_000)
+    assert sources.clocks.find_blocking_source() == WatermarkBlockingPartition(TWO, 1_000)
     assert sources.look(busy, quiet) == 90_000
 
 
@@ -85,8 +85,8 @@ def test_sources_count_as_idle_from_the_last_change_of_any_of_them():
     sources.look(one, two)
     sources.look(one, two)
     assert sources.clocks.idle_since_ms == 2_000
-    assert sources.clocks.after_failed_poll().idle_since_ms is None
-    assert sources.clocks.after_failed_poll().watermark_ms == 1_000
+    assert sources.clocks.with_failed_poll().idle_since_ms is None
+    assert sources.clocks.with_failed_poll().watermark_ms == 1_000
 
 
 def known(clock_ms, since_ms=None):
@@ -98,23 +98,23 @@ def test_an_upstream_watermark_applies_once_its_end_offset_is_passed():
     marks.add(10, known(1_000))
     marks.add(20, known(2_000))
     marks.add(30, known(2_000, 7_000))
-    assert marks.progress_at(9) == UpstreamProgress()
-    assert marks.progress_at(19) == UpstreamProgress(1_000)
-    assert marks.progress_at(20) == UpstreamProgress(2_000)
-    assert marks.progress_at(30) == UpstreamProgress(2_000, 7_000)
+    assert marks.progress_at(9) == UpstreamWatermarkProgress()
+    assert marks.progress_at(19) == UpstreamWatermarkProgress(1_000)
+    assert marks.progress_at(20) == UpstreamWatermarkProgress(2_000)
+    assert marks.progress_at(30) == UpstreamWatermarkProgress(2_000, 7_000)
     marks.clear_idle_state()
-    assert marks.progress_at(30) == UpstreamProgress(2_000)
+    assert marks.progress_at(30) == UpstreamWatermarkProgress(2_000)
     marks.discard_reached_watermarks(2_000)
-    assert marks.progress_at(29) == UpstreamProgress()
+    assert marks.progress_at(29) == UpstreamWatermarkProgress()
 
 
 def test_a_truncated_log_replaces_the_end_offsets_recorded_beyond_its_new_end():
     marks = PendingWatermarks()
     for end, clock_ms in ((10, 1_000), (20, 2_000), (30, 3_000), (15, 3_000), (18, 4_000)):
         marks.add(end, known(clock_ms))
-    assert marks.progress_at(14) == UpstreamProgress(1_000)
-    assert marks.progress_at(15) == UpstreamProgress(3_000)
-    assert marks.progress_at(18) == UpstreamProgress(4_000)
+    assert marks.progress_at(14) == UpstreamWatermarkProgress(1_000)
+    assert marks.progress_at(15) == UpstreamWatermarkProgress(3_000)
+    assert marks.progress_at(18) == UpstreamWatermarkProgress(4_000)
 
 
 def test_a_lagging_partition_stores_a_limited_number_of_end_offsets():

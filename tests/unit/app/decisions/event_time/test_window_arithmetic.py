@@ -52,7 +52,7 @@ def test_windows_expire_when_their_end_is_older_than_expires(size, step, expires
     windows = HoppingWindows(size, step, expires)
     starts = [start for start in range(-300, 101) if (start + size) % step == 0 and start <= at]
     kept = [start for start in starts if start + size > at - expires]
-    assert [start for start in starts if start >= windows.expiry_horizon_s(at)] == kept
+    assert [start for start in starts if start >= windows.compute_expiry_cutoff_s(at)] == kept
     assert [start for start, _ in windows.iter_retained_windows(at)] == kept[::-1]
 
 

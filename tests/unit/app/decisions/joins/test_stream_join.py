@@ -11,7 +11,7 @@ from onceflow.decisions.joins.stream_join import (
     JoinKind,
     JoinSide,
     block_starts_between,
-    find_aligned_range,
+    find_block_aligned_range,
 )
 from onceflow.errors import ConfigError
 
@@ -67,7 +67,7 @@ def test_records_of_one_time_range_search_the_same_blocks(interval, at, distance
         found = [block_starts_between(first, last, length) for length in lengths]
         return moment // interval.block_ms, *map(list, found)
 
-    since, until = find_aligned_range(at, distances, lengths)
+    since, until = find_block_aligned_range(at, distances, lengths)
     assert since <= at < until
     other = at + distance
     if since <= other < until:

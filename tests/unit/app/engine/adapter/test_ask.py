@@ -14,7 +14,7 @@ from faust.agents.replies import BarrierState, ReplyPromise
 import onceflow
 from onceflow.engine.adapter.replies import ReplyConsumer
 from onceflow.engine.adapter.router import Router
-from onceflow.engine.execution.gate import Cursor, Gate
+from onceflow.engine.execution.gate import RecordDeliveryGate, SubscriptionCursor
 from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.errors import ConfigError, OutcomeUnknown, Unreachable
 from onceflow.ids import AttemptId, Partition
@@ -179,9 +179,9 @@ def batch_of(partition, offsets, stamp):
 
 @pytest.fixture
 def gate():
-    made = Gate(AttemptId(1, 1))
+    made = RecordDeliveryGate(AttemptId(1, 1))
     for partition in (OTHER, ASKED):
-        cursor = Cursor(made, lambda batch: None)
+        cursor = SubscriptionCursor(made, lambda batch: None)
         made.add(cursor)
         cursor.done[partition] = 10
     made.open()
@@ -197,7 +197,7 @@ async def test_a_closing_gate_lets_the_request_topic_flow_until_the_reply_arrive
     gate.close([OTHER, ASKED])
     with gate.awaiting_reply("asked"):
         answers.push(batch_of(ASKED, [10, 11], gate.attempt_id))
-        assert answers.ready_batch() is not None
+        assert answers.get_readable_batch() is not None
         answers.index = 2
         answers.finish_batch(answers.batch)
         asking.in_progress = 0
@@ -211,21 +211,21 @@ async def test_other_topics_do_not_flow_while_a_reply_is_awaited(gate):
     gate.close([OTHER, ASKED])
     with gate.awaiting_reply("asked"):
         asking.push(batch_of(OTHER, [10], gate.attempt_id))
-        assert asking.ready_batch() is None
+        assert asking.get_readable_batch() is None
 
 
 async def test_a_reader_waiting_at_the_gate_rechecks_when_a_request_arrives(gate):
     _, answers = gate.cursors
     waiting = batch_of(ASKED, [10], gate.attempt_id)
     answers.push(waiting)
-    answers.ready_batch()
+    answers.get_readable_batch()
     gate.close([OTHER, ASKED])
-    admitted = asyncio.ensure_future(gate.wait_for_admission(answers, waiting))
+    admitted = asyncio.ensure_future(gate.wait_until_record_allowed(answers, waiting))
     await asyncio.sleep(0)
     assert not admitted.done()
     with gate.awaiting_reply("asked"):
         assert await admitted is False
-        assert await gate.wait_for_admission(answers, waiting)
+        assert await gate.wait_until_record_allowed(answers, waiting)
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from onceflow.engine.adapter.worker import (
 )
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.supervisor.embedded_coordinator import COORDINATOR_PROGRAM, EXIT_NOT_NEEDED
-from onceflow.supervisor.parent_watchdog import open_lifeline_pipe
+from onceflow.supervisor.parent_watchdog import open_supervisor_liveness_pipe
 
 
 def app_with(tmp_path, sinks, **settings):
@@ -59,7 +59,7 @@ def test_the_hosted_coordinator_exits_if_the_app_does_not_need_it(tmp_path, path
             """
         )
     )
-    lifeline, _writer = open_lifeline_pipe()
+    lifeline, _writer = open_supervisor_liveness_pipe()
     done = subprocess.run(
         [*COORDINATOR_PROGRAM, f"--app={path}", "--port=1", f"--lifeline={lifeline}"],
         cwd=tmp_path,

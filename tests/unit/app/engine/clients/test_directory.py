@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from onceflow.decisions.commit.marker import OffsetBackupRecord, restore_offsets_from_backup
-from onceflow.decisions.topic_identity import KnownTopic
+from onceflow.decisions.topic_identity import RecordedTopicIdentity
 from onceflow.engine.clients.offset_backup import (
-    WorkerDirectory,
+    QueryRoutingDirectory,
     WorkerEndpoint,
     apply_backup_records,
     encode_backup_record,
-    encode_scattered_table_record,
+    encode_not_key_partitioned_record,
     encode_topic_record,
     encode_topic_tombstone,
     encode_worker_record,
@@ -39,8 +39,8 @@ def test_the_last_start_of_a_worker_is_found_by_its_incarnation():
         WorkerEndpoint("w-2", "three", "", "", ("log",)),
     )
     notes = [encode_worker_record(each) for each in (first, other, again)]
-    found = WorkerDirectory.from_metadata(
-        kept(POSITION, *notes, encode_scattered_table_record("total"))
+    found = QueryRoutingDirectory.from_metadata(
+        kept(POSITION, *notes, encode_not_key_partitioned_record("total"))
     )
     assert found.workers == {"two": again, "three": other}
     assert found.scattered == {"total"}
@@ -48,15 +48,15 @@ def test_the_last_start_of_a_worker_is_found_by_its_incarnation():
 
 def test_earlier_versions_skip_metadata_records():
     place = WorkerEndpoint("w-1", "id", "https://a:1", "")
-    topic = encode_topic_record("orders", KnownTopic("id", 2))
+    topic = encode_topic_record("orders", RecordedTopicIdentity("id", 2))
     found = kept(
-        encode_worker_record(place), POSITION, encode_scattered_table_record("orders"), topic
+        encode_worker_record(place), POSITION, encode_not_key_partitioned_record("orders"), topic
     )
     assert restore_offsets_from_backup(found, {"orders": "id"}).keys() == {ORDERS}
 
 
 def test_a_topic_is_known_until_its_metadata_record_is_deleted():
-    orders, log = KnownTopic("id-1", 2), KnownTopic("id-2", 4)
+    orders, log = RecordedTopicIdentity("id-1", 2), RecordedTopicIdentity("id-2", 4)
     notes = [encode_topic_record("orders", orders), encode_topic_record("log", log), POSITION]
     assert find_known_topics(kept(*notes)) == {"orders": orders, "log": log}
     assert find_known_topics(kept(*notes, encode_topic_tombstone("log"))) == {"orders": orders}

@@ -8,7 +8,7 @@ import pytest
 
 from onceflow.engine.clients.end_offsets import EndOffsetTracker
 from onceflow.ids import Partition
-from onceflow.kafka.admin import LogOffsets
+from onceflow.kafka.admin import LogStartAndEndOffsets
 
 IN = Partition("in", 0)
 
@@ -26,10 +26,10 @@ async def test_only_remaining_data_records_count_as_unread(log_start, next_ms, p
         last_stable_offsets = fetch_end_offsets
 
         async def fetch_watermarks(self, _):
-            return {IN: LogOffsets(log_start, 10)}
+            return {IN: LogStartAndEndOffsets(log_start, 10)}
 
     makers = SimpleNamespace(next_timestamps=lambda *_: {IN: next_ms})
     ends = EndOffsetTracker(SimpleNamespace(admin=Admin(), config=None, factories=makers))
     for _ in range(2):
         await ends.fetch_end_offsets({IN: 3})
-    assert ends.skip_empty_tail(IN, 3) == passed
+    assert ends.skip_offsets_without_records(IN, 3) == passed

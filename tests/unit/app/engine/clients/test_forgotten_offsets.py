@@ -18,7 +18,7 @@ from harness.sinks.sqlite_participant import SqliteParticipant
 from onceflow.engine.clients import offset_backup
 from onceflow.engine.delivery import branch_resolution
 from onceflow.ids import Partition
-from onceflow.operate.reset.planning import ResetRequest, StartAt, TableResetMode
+from onceflow.operate.reset.planning import ResetRequest, ResetStartPosition, TableResetMode
 from onceflow.sinks import SQLite
 from onceflow.testing import TopologyDriver, WorkerFailed
 from onceflow.testing.memory_clients import MemoryAdmin, PendingRecord
@@ -154,7 +154,7 @@ async def test_an_application_killed_while_processing_does_not_guess_its_offsets
     message = await refused(world)
     assert "of words[0]" in message
     assert "onceflow reset MODULE:APP --keep-tables --to kept --execute" in message
-    wish = ResetRequest(StartAt.KEPT, tables=TableResetMode.KEPT)
+    wish = ResetRequest(ResetStartPosition.KEPT, tables=TableResetMode.KEPT)
     await reset(world.start()._app, world.log, tmp_path / "stores", monkeypatch, wish)
     world.arrives(b"b")
     await run(world, until=["a1", "a2", "b1"] if kind == "tables" else ["a", "a", "b"])
@@ -167,10 +167,10 @@ async def test_an_application_killed_while_idle_resumes_from_the_offset_backup(
     world = World(tmp_path)
     async with world.start() as driver:
         await feed(driver, b"a", b"a")
-        await driver._end_epoch()
+        await driver._commit_current_epoch()
         left = world.killed()
         written = len(world.log.records(POSITIONS))
-        await driver._end_epoch()
+        await driver._commit_current_epoch()
         assert len(world.log.records(POSITIONS)) == written, "nothing is kept twice"
     world.log = left
     world.forget()
@@ -247,10 +247,10 @@ async def test_offsets_are_committed_again_before_they_expire(tmp_path, monkeypa
     async with world.start() as driver:
         await feed(driver, b"a")
         before = world.log.committed(Partition("words", 0))
-        await driver._end_epoch()
+        await driver._commit_current_epoch()
         assert world.log.committed(Partition("words", 0)) == before
         monkeypatch.setattr(offset_backup, "OFFSETS_RENEWED_S", -1.0)
-        await driver._end_epoch()
+        await driver._commit_current_epoch()
         after = world.log.committed(Partition("words", 0))
     assert (after.offset, after.metadata != before.metadata) == (before.offset, True)
 

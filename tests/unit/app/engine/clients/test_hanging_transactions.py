@@ -65,8 +65,8 @@ async def test_unrelated_successful_reads_do_not_delay_the_hanging_transaction_c
         patch.setattr(hanging_transactions.env, "monotonic", lambda: now_s[0])
         for now_s[0] in range(0, 45, 5):
             with pytest.raises(OffsetsPending):
-                await clients.hanging_txns.read_with_repair(pending(), read)
-            await clients.hanging_txns.read_with_repair(answered(), OTHERS)
+                await clients.hanging_txns.read_and_repair_if_blocked(pending(), read)
+            await clients.hanging_txns.read_and_repair_if_blocked(answered(), OTHERS)
     assert times_s == [5, 35]
     assert asked == [{topic}, {topic}]
 

@@ -7,7 +7,12 @@ from dataclasses import replace
 import orjson
 import pytest
 
-from onceflow.decisions.rescale import CopyProgress, RescaledTopic, RescaleStage, RescaleState
+from onceflow.decisions.rescale import (
+    PartitionCopyProgress,
+    RescaledTopic,
+    RescaleStage,
+    RescaleState,
+)
 from onceflow.engine.clients.rescale_state import decode_rescale_state, encode_rescale_state
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
@@ -22,7 +27,7 @@ GROWTH = RescaleState(
     7,
     {"log": RescaledTopic("a", 2, 6, 2)},
     {"totals": "text"},
-    {Partition("log", 1): CopyProgress(5, 9)},
+    {Partition("log", 1): PartitionCopyProgress(5, 9)},
 )
 
 

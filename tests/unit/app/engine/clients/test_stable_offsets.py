@@ -11,7 +11,7 @@ from onceflow.decisions.commit.marker import CommitMarker
 from onceflow.engine.clients.kafka_clients import read_offsets_by_owner
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import CommitEpoch, Incarnation, Partition
-from onceflow.kafka.offsets import OffsetAndMetadata, OffsetsPending, OffsetStability
+from onceflow.kafka.offsets import OffsetAndMetadata, OffsetReadConsistency, OffsetsPending
 
 OURS, THEIRS = Partition("words", 0), Partition("words", 1)
 
@@ -26,7 +26,7 @@ class Offsets:
     async def fetch_committed(self, group, partitions, stability, timeout_s):
         wanted = frozenset(partitions)
         self.asked.append((stability, wanted))
-        if stability is OffsetStability.STABLE and self.pending:
+        if stability is OffsetReadConsistency.STABLE and self.pending:
             self.pending -= 1
             raise OffsetsPending(group, wanted, timeout_s)
         owners = {OURS: "ours", THEIRS: "theirs"}
@@ -53,13 +53,15 @@ def clients(offsets):
 async def test_offsets_are_read_together_and_retried_until_stable(clients, offsets):
     found = await clients.read_stable_offsets([OURS, THEIRS])
     assert {partition: at.offset for partition, at in found.items()} == {OURS: 7, THEIRS: 7}
-    assert offsets.asked == [(OffsetStability.STABLE, {OURS, THEIRS})] * 3
+    assert offsets.asked == [(OffsetReadConsistency.STABLE, {OURS, THEIRS})] * 3
 
 
 async def test_offsets_of_many_owners_are_read_owner_by_owner(clients, offsets):
     offsets.pending = 0
     assert (await read_offsets_by_owner(clients, [OURS, THEIRS])).keys() == {OURS, THEIRS}
-    assert {asked for stability, asked in offsets.asked if stability is OffsetStability.STABLE} == {
+    assert {
+        asked for stability, asked in offsets.asked if stability is OffsetReadConsistency.STABLE
+    } == {
         frozenset({OURS}),
         frozenset({THEIRS}),
     }

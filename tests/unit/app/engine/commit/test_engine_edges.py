@@ -52,8 +52,8 @@ async def test_an_error_in_a_delayed_gate_opening_stops_the_worker():
     def broken(_effect):
         raise RuntimeError("cannot open")
 
-    runtime.epochs._open_gate_now = broken
-    runtime.epochs._open_gate(fx.OpenGate(runtime.inbox.machine.attempt_id, 0.01))
+    runtime.epochs._resume_delivery_now = broken
+    runtime.epochs._resume_delivery(fx.ResumeRecordDelivery(runtime.inbox.machine.attempt_id, 0.01))
     await until(lambda: left)
     [(error, code)] = left
     assert (str(error), code) == ("cannot open", 1)
@@ -62,8 +62,8 @@ async def test_an_error_in_a_delayed_gate_opening_stops_the_worker():
 async def test_a_delayed_gate_opening_can_be_cancelled():
     epochs = worker().epochs
     opened = []
-    epochs._open_gate_now = opened.append
-    epochs._open_gate(fx.OpenGate(epochs.machine.attempt_id, 0.01))
+    epochs._resume_delivery_now = opened.append
+    epochs._resume_delivery(fx.ResumeRecordDelivery(epochs.machine.attempt_id, 0.01))
     await epochs._cancel_wait_task()
     await asyncio.sleep(0.05)
     assert opened == []
@@ -151,7 +151,7 @@ def dead_letter(refusals):
     runtime.inbox.post = posted.append
     run = RecordRun(P0, [5], [b"k"], [b"v"], [0], None, 2, 0)
     runtime.failures.dead_letters.store_error(P0, 5, "agent", ValueError("no"))
-    runtime.failures.dead_letters.apply_action(FailureAction.DEAD_LETTER, run, 0, "agent")
+    runtime.failures.dead_letters.apply_failure_action(FailureAction.DEAD_LETTER, run, 0, "agent")
     return runtime, posted
 
 
@@ -194,7 +194,7 @@ async def test_a_store_whose_closing_was_cancelled_is_waited_for_before_it_is_op
     async def identified():
         return SimpleNamespace()
 
-    runtime.stores.fetch_identity = identified
+    runtime.stores.fetch_cluster_and_topic_ids = identified
     restoring = asyncio.ensure_future(tasks.restore([]))
     await asyncio.sleep(0.05)
     assert not restoring.done()

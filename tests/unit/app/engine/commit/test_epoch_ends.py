@@ -15,7 +15,7 @@ from onceflow.decisions.commit.epoch_states import EpochState
 from onceflow.decisions.commit.state_machine import CommitStateMachine
 from onceflow.decisions.error_policy import FailureOptions, FailurePolicy
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.stores.epoch_seal import SealedRows, seal_epoch
+from onceflow.engine.stores.epoch_seal import PartitionRowChanges, produce_epoch_changelogs
 from onceflow.errors import OutsideRecord, TransactionAborted
 from onceflow.ids import Incarnation, Offset, Partition
 from onceflow.kafka.errors import ProducerFull
@@ -62,7 +62,7 @@ async def test_a_send_from_outside_does_not_join_a_transaction_that_may_become_a
     runtime = worker()
     transaction = Transaction()
     runtime.sender.attach_transaction(transaction)
-    runtime.epochs._report_drained()
+    runtime.epochs._report_in_flight_records_done()
     sent = runtime.sender.send("out", None, b"tick")
     assert transaction.produced == []
     runtime.sender.attach_transaction(transaction)
@@ -86,12 +86,12 @@ async def test_a_broken_transaction_ends_and_its_send_is_repeated_in_the_next():
 
 
 async def test_a_queue_that_is_full_at_the_last_changelog_record_is_waited_for():
-    rows = SealedRows()
+    rows = PartitionRowChanges()
     rows.store_keys = rows.changelog_keys = [b"a", b"b"]
     rows.values = [b"1", b"2"]
     source = SimpleNamespace(name="t", changelog_topic_name="log", seal=lambda: {0: rows})
     transaction = Transaction(ProducerFull("full"), ProducerFull("full"))
-    sealed = await seal_epoch([source], transaction)
+    sealed = await produce_epoch_changelogs([source], transaction)
     assert transaction.produced == [("log", b"1"), ("log", b"2")]
     assert sealed.positions == {("t", 0): 42}
 
@@ -121,7 +121,9 @@ def opened(machine):
     """Claim a partition and open the gate."""
     machine.handle(ev.PartitionsAssigned(frozenset({P0}), 1))
     machine.handle(
-        ev.TakeoverCompleted(machine.attempt_id.assignment, {P0: ev.StartPosition(Offset(0))})
+        ev.TakeoverCompleted(
+            machine.attempt_id.assignment, {P0: ev.PartitionStartPosition(Offset(0))}
+        )
     )
     machine.handle(
         ev.TransactionEnded(
@@ -136,21 +138,21 @@ def test_a_begun_transaction_ends_when_all_partitions_are_lost_during_a_takeover
     machine = CommitStateMachine(Incarnation("own"))
     opened(machine)
     machine.handle(ev.PartitionsAssigned(frozenset({P1}), 2))
-    machine.handle(ev.GateDrained(machine.commit_epoch, {P0: Offset(0)}, has_effects=False))
+    machine.handle(ev.RecordsDrained(machine.commit_epoch, {P0: Offset(0)}, has_effects=False))
     assert machine.state is EpochState.TAKING_OVER
     effects = machine.handle(ev.PartitionsLost(frozenset({P0, P1})))
     assert fx.AbortTransaction(machine.commit_epoch) in effects
     effects = machine.handle(ev.AbortCompleted(machine.commit_epoch, is_producer_unusable=False))
     assert machine.state is EpochState.UNASSIGNED
-    assert any(isinstance(effect, fx.ForgetPartitions) for effect in effects)
+    assert any(isinstance(effect, fx.DropLostPartitions) for effect in effects)
 
 
 def test_partitions_with_a_failed_claim_do_not_block_commits_of_others():
     policy = FailurePolicy({}, FailureOptions())
-    start = ev.StartPosition(Offset(5), attempts=3)
-    policy.on_claimed({P0: start, P1: start})
+    start = ev.PartitionStartPosition(Offset(5), attempts=3)
+    policy.on_partitions_taken_over({P0: start, P1: start})
     policy.on_commit({P0: Offset(9)}, {P0: 0})
-    policy.on_claimed({P1: start})
+    policy.on_partitions_taken_over({P1: start})
     policy.plan_isolation({P0: Offset(9)}, {P0: Offset(9)})
     policy.on_commit({P0: Offset(4_000)}, {P0: 0})
 
@@ -162,8 +164,8 @@ def test_partitions_lost_before_their_revoke_was_handled_may_be_assigned_again()
     machine = CommitStateMachine(Incarnation("own"))
     opened(machine)
     machine.handle(ev.CommitDue(ev.CommitReason.INTERVAL))
-    machine.handle(ev.GateDrained(machine.commit_epoch, {P0: Offset(3)}, has_effects=True))
-    machine.handle(ev.EpochSealed(machine.commit_epoch))
+    machine.handle(ev.RecordsDrained(machine.commit_epoch, {P0: Offset(3)}, has_effects=True))
+    machine.handle(ev.EpochOutputsProduced(machine.commit_epoch))
     machine.handle(ev.RevokeRequested(frozenset({P0})))
     machine.handle(ev.PartitionsLost(frozenset({P0})))
     machine.handle(ev.PartitionsAssigned(frozenset({P0}), 2))
@@ -173,8 +175,8 @@ def test_partitions_lost_before_their_revoke_was_handled_may_be_assigned_again()
             machine.commit_epoch, ev.CommitOutcome.COMMITTED, is_producer_unusable=False
         )
     )
-    effects = machine.handle(ev.EpochApplied(machine.commit_epoch))
-    begun = [effect for effect in effects if isinstance(effect, fx.BeginTakeover)]
+    effects = machine.handle(ev.EpochWrittenToStores(machine.commit_epoch))
+    begun = [effect for effect in effects if isinstance(effect, fx.BeginPartitionTakeover)]
     assert [effect.partitions for effect in begun] == [frozenset({P0})]
 
 

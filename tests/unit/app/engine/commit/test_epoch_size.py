@@ -42,7 +42,7 @@ def world(tmp_path):
 def finish_a_batch(world, size_bytes=0):
     nothing = [None]
     run = RecordRun(Partition(SOURCE, 0), [0], nothing, nothing, [0], None, size_bytes, 0)
-    world.runtime.intake.on_run_finished(run)
+    world.runtime.intake.on_records_finished(run)
     return [event.reason for event in world.posted]
 
 

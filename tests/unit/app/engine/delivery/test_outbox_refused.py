@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from onceflow.engine.delivery import outbox_applier
-from onceflow.engine.delivery.outbox_applier import OutboxDeadLetters
+from onceflow.engine.delivery.outbox_applier import OutboxDeadLetterSender
 from onceflow.errors import OutcomeUnknown, OutsideRecord, ParticipantUnavailable
 from onceflow.sinks.outbox import RefusedMessage
 from onceflow.sinks.sql_outbox import encode_outbox_messages
@@ -62,7 +62,7 @@ class Target:
             identity=b"me",
         )
         context = SimpleNamespace(is_stopping=False, dead_letter_topic="dead")
-        copier = OutboxDeadLetters(context, self, applier)
+        copier = OutboxDeadLetterSender(context, self, applier)
         copier.request_rescan()
         return copier
 

@@ -9,7 +9,7 @@ from harness.awaiting import until
 from harness.sinks.small_apps import copy_into, new_app
 from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
 from onceflow.decisions.commit import events as ev
-from onceflow.decisions.commit.marker import ReleaseState, parse_marker
+from onceflow.decisions.commit.marker import PartitionReleaseState, parse_marker
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver
@@ -58,7 +58,7 @@ async def test_a_worker_hands_over_cleanly_while_a_sink_hangs_and_then_continues
         await revoked
         marker = parse_marker(driver._log.committed(FIRST).metadata)
         assert marker is not None
-        assert marker.released is ReleaseState.RELEASED
+        assert marker.released is PartitionReleaseState.RELEASED
         runtime.intake.poll.owned = frozenset([SECOND])
         sink.let_go.set()
         await settling

@@ -17,23 +17,26 @@ from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows, 
 from onceflow.coordinator.client import CoordinatorClient
 from onceflow.coordinator.messages import (
     Begun,
-    ChangeBatch,
-    ChangeResult,
     Leased,
     TxnCategory,
     TxnDecision,
+    TxnLogChangeResult,
+    TxnLogCommand,
 )
 from onceflow.decisions.commit import branch_recovery as bs
 from onceflow.decisions.commit import takeover as td
-from onceflow.decisions.commit.effects import BeginTakeover
-from onceflow.decisions.commit.marker import CommitMarker, ReleaseState
+from onceflow.decisions.commit.effects import BeginPartitionTakeover
+from onceflow.decisions.commit.marker import CommitMarker, PartitionReleaseState
 from onceflow.engine.delivery import branch_resolution
-from onceflow.engine.delivery.branch_resolution import close_abandoned_transactions, scan_branches
+from onceflow.engine.delivery.branch_resolution import (
+    close_abandoned_transactions,
+    resolve_orphaned_sink_txns,
+)
 from onceflow.engine.delivery.participants import TwoPhaseSinkSet
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import OnceflowError, ParticipantUnavailable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
-from onceflow.kafka.offsets import OffsetAndMetadata, OffsetsPending, OffsetStability
+from onceflow.kafka.offsets import OffsetAndMetadata, OffsetReadConsistency, OffsetsPending
 from onceflow.operate.resolve_transaction import fetch_committed_epochs
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.participant import Standing as RowStanding
@@ -124,7 +127,7 @@ async def recorded_by(app, driver, folder, scope, told):
     """A client of a group that was told something, and that the driver's worker tells too."""
     async with coordinator_group(folder) as port, AsyncExitStack() as closing:
         client = await closing.enter_async_context(CoordinatorClient(build_client_options(port)))
-        await client.submit_changes(ChangeBatch(scope, "sinks", 7, told))
+        await client.submit_changes(TxnLogCommand(scope, "sinks", 7, told))
         runtime = get_runtime(app)
         runtime.context.settings = runtime.context.settings.model_copy(
             update={"coordinator": f"127.0.0.1:{port}", "coordinator_cluster": CLUSTER}
@@ -133,7 +136,7 @@ async def recorded_by(app, driver, folder, scope, told):
         yield client
 
 
-def marker(k, released=ReleaseState.HELD, incarnation=DEAD, commit_epoch=9):
+def marker(k, released=PartitionReleaseState.HELD, incarnation=DEAD, commit_epoch=9):
     of_k = ("lite",)
     return CommitMarker(
         incarnation, CommitEpoch(commit_epoch), CommitEpoch(k), released, participants=of_k
@@ -163,7 +166,8 @@ async def test_a_branch_that_no_marker_names_is_rolled_back_after_a_fence(tmp_pa
 
 
 @pytest.mark.parametrize(
-    ("handover", "in_doubt"), [(ReleaseState.HELD, []), (ReleaseState.RELEASED, [3, 4])]
+    ("handover", "in_doubt"),
+    [(PartitionReleaseState.HELD, []), (PartitionReleaseState.RELEASED, [3, 4])],
 )
 async def test_an_owner_that_left_no_branch_leaves_nothing_in_doubt_in_the_transaction_log(
     tmp_path, path, handover, in_doubt
@@ -176,7 +180,7 @@ async def test_an_owner_that_left_no_branch_leaves_nothing_in_doubt_in_the_trans
     begun = [Begun(DEAD, each, [("words", [0])], ["lite"]) for each in (3, 4)]
     async with coordinator_group(tmp_path / "group") as port, AsyncExitStack() as closing:
         client = await closing.enter_async_context(CoordinatorClient(build_client_options(port)))
-        await client.submit_changes(ChangeBatch(scope, "sinks", 7, begun))
+        await client.submit_changes(TxnLogCommand(scope, "sinks", 7, begun))
         runtime = get_runtime(app)
         runtime.context.settings = runtime.context.settings.model_copy(
             update={"coordinator": f"127.0.0.1:{port}", "coordinator_cluster": CLUSTER}
@@ -204,7 +208,7 @@ async def test_logged_transactions_stay_open_while_their_owner_may_be_alive(tmp_
     async with coordinator_group(tmp_path / "group") as port, AsyncExitStack() as closing:
         client = await closing.enter_async_context(CoordinatorClient(build_client_options(port)))
         lease = Leased("leased", "w", "host", 1, 600_000)
-        await client.submit_changes(ChangeBatch(scope, "sinks", 7, [*told, lease]))
+        await client.submit_changes(TxnLogCommand(scope, "sinks", 7, [*told, lease]))
         runtime = get_runtime(app)
         runtime.context.settings = runtime.context.settings.model_copy(
             update={"coordinator": f"127.0.0.1:{port}", "coordinator_cluster": CLUSTER}
@@ -269,7 +273,7 @@ async def test_a_report_that_arrives_after_its_owner_was_settled_is_still_record
     async with recorded_by(app, driver, tmp_path / "group", scope, begun) as client:
         get_runtime(app).context.partition_counts["others"] = 1
         driver._log.create("others", 1, {})
-        proof = OffsetAndMetadata(0, marker(5, ReleaseState.RELEASED).encode())
+        proof = OffsetAndMetadata(0, marker(5, PartitionReleaseState.RELEASED).encode())
         driver._log.add([], {Partition("others", 0): proof})
         assert await close_abandoned_transactions(get_runtime(app).branches) == {DEAD}
         await get_runtime(app).coordinator_reports.reporter.flush(20)
@@ -278,8 +282,8 @@ async def test_a_report_that_arrives_after_its_owner_was_settled_is_still_record
         decisions = {each.transaction.commit_epoch: each.transaction.decision for each in ended}
         assert decisions == {3: TxnDecision.NONE, 4: TxnDecision.NONE, 5: TxnDecision.COMMIT}
         later = Begun("dead", 6, [("words", [0])], ["lite"])
-        assert await client.submit_changes(ChangeBatch(scope, "sinks", 8, [later])) == [
-            ChangeResult.APPLIED
+        assert await client.submit_changes(TxnLogCommand(scope, "sinks", 8, [later])) == [
+            TxnLogChangeResult.APPLIED
         ]
         [row] = await client.transactions(scope, TxnCategory.OPEN)
         assert row.transaction.commit_epoch == 6
@@ -288,7 +292,7 @@ async def test_a_report_that_arrives_after_its_owner_was_settled_is_still_record
 async def test_an_owner_that_released_is_left_to_resolve_its_own_branches(tmp_path, path, fenced):
     left = left_behind(path, 4, committed=3)
     app, _ = new_app(path)
-    async with await worker(app, tmp_path, marker(3, ReleaseState.RELEASED)) as driver:
+    async with await worker(app, tmp_path, marker(3, PartitionReleaseState.RELEASED)) as driver:
         await driver.feed("words", "next")
         await driver.settle()
         assert of_the_dead(path) == [4]
@@ -302,9 +306,9 @@ async def test_a_scan_resolves_branches_that_no_takeover_covers(tmp_path, path, 
     async with await worker(app, tmp_path) as driver:
         await driver.feed("words", "next")
         await driver.settle()
-        assert await scan_branches(get_runtime(app).branches) == 1
+        assert await resolve_orphaned_sink_txns(get_runtime(app).branches) == 1
         assert prepared_branches(path) == []
-        assert await scan_branches(get_runtime(app).branches) == 0
+        assert await resolve_orphaned_sink_txns(get_runtime(app).branches) == 0
     assert sorted(fenced) == ["sinks.dead.0", "sinks.dead.1"]
 
 
@@ -315,7 +319,7 @@ async def test_a_scan_leaves_what_a_living_worker_has_prepared(tmp_path, path, f
         get_runtime(app).context.partition_counts["others"] = 1
         driver._log.create("others", 1, {})
         driver._log.add([], {Partition("others", 0): OffsetAndMetadata(0, marker(3).encode())})
-        assert await scan_branches(get_runtime(app).branches) == 0
+        assert await resolve_orphaned_sink_txns(get_runtime(app).branches) == 0
         assert of_the_dead(path) == [4]
     assert fenced == []
 
@@ -323,8 +327,8 @@ async def test_a_scan_leaves_what_a_living_worker_has_prepared(tmp_path, path, f
 @pytest.mark.parametrize(
     ("shown", "k", "says", "contradiction"),
     [
-        (2, 5, "restored from a backup", bs.SinkMismatch.BEHIND),
-        (7, 5, "Kafka lost commits", bs.SinkMismatch.AHEAD),
+        (2, 5, "restored from a backup", bs.SinkKafkaMismatchKind.BEHIND),
+        (7, 5, "Kafka lost commits", bs.SinkKafkaMismatchKind.AHEAD),
     ],
 )
 async def test_a_sink_that_contradicts_kafka_stops_the_worker(
@@ -364,9 +368,11 @@ async def test_a_rebalance_does_not_save_a_worker_that_found_a_contradiction(pat
 
     monkeypatch.setattr(runtime.coordinator_reports, "report_contradiction", contradicted)
     monkeypatch.setattr(runtime.context, "fail", failures.append)
-    takeover = runtime.create_epoch_driver().take_over(BeginTakeover(1, frozenset({IN_WORDS})))
+    takeover = runtime.create_epoch_driver().take_over(
+        BeginPartitionTakeover(1, frozenset({IN_WORDS}))
+    )
     behind = BranchId(DEAD, CommitEpoch(5))
-    found = bs.HeuristicOutcomeFound("set back", "lite", behind, bs.SinkMismatch.BEHIND)
+    found = bs.SinkKafkaMismatchFound("set back", "lite", behind, bs.SinkKafkaMismatchKind.BEHIND)
     failed = td.TakeoverFailed("set back", 4, found)
     task = asyncio.create_task(takeover._perform_effect(failed))
     await telling.wait()
@@ -393,7 +399,7 @@ async def test_a_marker_row_locked_by_a_late_prepare_is_fenced_after_that_branch
         assert left.marker_row(DEAD).raised is RowStanding.RAISED
 
 
-@pytest.mark.parametrize("released", list(ReleaseState))
+@pytest.mark.parametrize("released", list(PartitionReleaseState))
 async def test_inv_2pc_2_a_marker_of_a_topic_that_is_read_no_more_proves_its_epoch(
     tmp_path, path, fenced, released
 ):
@@ -404,7 +410,7 @@ async def test_inv_2pc_2_a_marker_of_a_topic_that_is_read_no_more_proves_its_epo
     proof = OffsetAndMetadata(0, marker(4, released).encode())
     driver._log.add([], {Partition("refunds", 0): proof})
     async with driver:
-        assert await scan_branches(get_runtime(app).branches) == 0
+        assert await resolve_orphaned_sink_txns(get_runtime(app).branches) == 0
     assert of_the_dead(path) == [4]
 
 
@@ -438,12 +444,12 @@ async def test_markers_are_read_although_one_of_many_owners_always_has_a_transac
             some = frozenset(partitions) & frozenset(owners.values())
             is_first = some not in asked
             asked.add(some)
-            if stability is OffsetStability.STABLE and (len(some) > 1 or (some and is_first)):
+            if stability is OffsetReadConsistency.STABLE and (len(some) > 1 or (some and is_first)):
                 raise OffsetsPending("sinks", some, 5.0)
             return await read_offsets(partitions, stability)
 
         monkeypatch.setattr(clients, "read_offsets", read)
-        found = await get_runtime(app).branches.perform(bs.ReadAllMarkers())
+        found = await get_runtime(app).branches.perform(bs.ReadAllCommitMarkers())
         asked.clear()
         proven = await fetch_committed_epochs(get_runtime(app))
     named = {each: found.markers[each].marker.incarnation for each in owners.values()}
@@ -460,20 +466,22 @@ async def test_resolution_steps_return_their_findings(path, tmp_path):
         runtime = get_runtime(app)
         assert isinstance(runtime.participants, TwoPhaseSinkSet)
         branch = ("lite", BranchId(DEAD, CommitEpoch(4)))
-        listed = await runtime.branches.perform(bs.ListBranches(None))
-        assert listed == bs.BranchesListed(frozenset({branch}))
-        nobody = bs.ListBranches(frozenset({Incarnation("other")}))
-        assert await runtime.branches.perform(nobody) == bs.BranchesListed(frozenset())
-        read = await runtime.branches.perform(bs.ReadAllMarkers())
+        listed = await runtime.branches.perform(bs.ListPreparedSinkTxns(None))
+        assert listed == bs.PreparedSinkTxnsListed(frozenset({branch}))
+        nobody = bs.ListPreparedSinkTxns(frozenset({Incarnation("other")}))
+        assert await runtime.branches.perform(nobody) == bs.PreparedSinkTxnsListed(frozenset())
+        read = await runtime.branches.perform(bs.ReadAllCommitMarkers())
         assert IN_WORDS in read.markers
         rows = await runtime.branches.perform(
-            bs.ReadMarkerRows(frozenset({DEAD, runtime.context.incarnation}))
+            bs.ReadLastSinkCommits(frozenset({DEAD, runtime.context.incarnation}))
         )
         own = ("lite", runtime.context.incarnation)
-        assert rows == bs.MarkerRowsRead({("lite", DEAD): CommitEpoch(3), own: CommitEpoch(0)})
-        refused = await runtime.branches.perform(bs.FenceMarkerRows(frozenset({DEAD})))
-        assert refused == bs.MarkerFenceRejected()
+        assert rows == bs.LastSinkCommitsRead({("lite", DEAD): CommitEpoch(3), own: CommitEpoch(0)})
+        refused = await runtime.branches.perform(bs.FenceIncarnationsInSinks(frozenset({DEAD})))
+        assert refused == bs.SinkFenceRejected()
         lost = ("lite", BranchId(DEAD, CommitEpoch(8)))
-        finished = await runtime.branches.perform(bs.FinishBranches(frozenset({lost}), frozenset()))
-        assert finished == bs.BranchesFinished(frozenset({lost}))
+        finished = await runtime.branches.perform(
+            bs.CommitOrRollBackSinkTxns(frozenset({lost}), frozenset())
+        )
+        assert finished == bs.SinkTxnsCommittedOrRolledBack(frozenset({lost}))
         sink.fail = []

@@ -6,7 +6,7 @@ import pytest
 
 from harness.sinks.small_apps import copy_into, new_app
 from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
-from onceflow.decisions.commit.marker import ReleaseState, parse_marker
+from onceflow.decisions.commit.marker import PartitionReleaseState, parse_marker
 from onceflow.engine.delivery import branch_resolution
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ParticipantUnavailable
@@ -67,7 +67,7 @@ def handover(log):
 async def test_a_sink_that_holds_rows_of_a_stopped_worker_cannot_be_removed(tmp_path, caplog):
     path = tmp_path / "sink.db"
     log = await run(tmp_path, None, [CannotCommit(path)], "a", stop_s=0.4)
-    assert handover(log) is ReleaseState.HELD
+    assert handover(log) is PartitionReleaseState.HELD
     assert "the worker is exiting with prepared transactions in its sinks" in caplog.text
     assert len(prepared_branches(path)) == 1
     for others in ([], [SqliteParticipant(tmp_path / "other.db", "other")]):
@@ -77,13 +77,13 @@ async def test_a_sink_that_holds_rows_of_a_stopped_worker_cannot_be_removed(tmp_
     log = await run(tmp_path, log, [SqliteParticipant(path)])
     assert committed_rows(path) == [{"word": "a"}]
     assert prepared_branches(path) == []
-    assert handover(log) is ReleaseState.RELEASED
+    assert handover(log) is PartitionReleaseState.RELEASED
     await run(tmp_path, log, [])
 
 
 async def test_a_sink_that_has_finished_can_be_removed_after_a_stop(tmp_path):
     path = tmp_path / "sink.db"
     log = await run(tmp_path, None, [SqliteParticipant(path)], "a")
-    assert handover(log) is ReleaseState.RELEASED
+    assert handover(log) is PartitionReleaseState.RELEASED
     await run(tmp_path, log, [])
     assert committed_rows(path) == [{"word": "a"}]

@@ -18,7 +18,7 @@ from onceflow.engine.clients.upgrade_role import UpgradeState
 from onceflow.engine.delivery import branch_resolution
 from onceflow.engine.delivery.participants import EpochRowBuffer
 from onceflow.engine.delivery.two_phase import SinkPausedPartitions
-from onceflow.engine.execution.engine_loop import EngineLoop
+from onceflow.engine.execution.engine_loop import WorkerEventLoop
 from onceflow.engine.execution.input_partition import InputPartitions
 from onceflow.engine.execution.stream_reader import (
     DeliveredRecords,
@@ -38,7 +38,7 @@ from onceflow.errors import (
 from onceflow.ids import CommitEpoch, Partition
 from onceflow.limits import PARTICIPANT_ROWS_BYTES_MAX
 from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLine
+from onceflow.observe.logs import StructuredLogMessage
 from onceflow.sinks.participant import EncodedRows
 from onceflow.testing import TopologyDriver
 
@@ -250,7 +250,7 @@ async def test_rows_of_an_aborted_attempt_are_dropped(tmp_path, path):
 def buffered(gate=None, stamp=None, *, is_finished=False):
     """A buffer with one open participant, and a reader that was handed a record."""
     gate = gate or SimpleNamespace(attempt_id=object(), excluded_records=set(), is_committing=False)
-    gate.loop = EngineLoop()
+    gate.loop = WorkerEventLoop()
     rows = EpochRowBuffer(gate, UpgradeState(()))
     sized = SimpleNamespace(
         name="p", encode=lambda value: EncodedRows(1, value, None), attempt_id=gate.attempt_id
@@ -592,7 +592,9 @@ async def test_a_sink_that_is_down_stops_the_partitions_that_need_it_and_no_othe
         assert copied() == [b'"x"', b'"y"']
     assert committed_rows(path) == rows_of("a")
     assert LogEvent.PARTITIONS_HELD_BACK in {
-        record.msg.event for record in caplog.records if isinstance(record.msg, EventLine)
+        record.msg.event
+        for record in caplog.records
+        if isinstance(record.msg, StructuredLogMessage)
     }
 
 

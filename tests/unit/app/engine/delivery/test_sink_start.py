@@ -106,7 +106,9 @@ async def test_heuristic_outcomes_are_reported_to_the_coordinator(tmp_path, path
     await runtime.coordinator_reports.report_missing([("lite", branch)], "it is lost")
     lost = ("report_heuristic", branch, "lite", Finding.BRANCH_MISSING, "it is lost")
     assert told.calls == [lost, ("flush",)]
-    behind = bs.HeuristicOutcomeFound("it is behind", "lite", branch, bs.SinkMismatch.BEHIND)
+    behind = bs.SinkKafkaMismatchFound(
+        "it is behind", "lite", branch, bs.SinkKafkaMismatchKind.BEHIND
+    )
     await runtime.coordinator_reports.report_contradiction(behind)
     found = ("report_heuristic", branch, "lite", Finding.ROW_BEHIND, "it is behind")
     assert told.calls[2:] == [found, ("flush",)]
@@ -116,7 +118,7 @@ def configured(*agents):
     app = SimpleNamespace(agents=dict(enumerate(agents)))
     return TwoPhaseSinkSet(
         SimpleNamespace(app=app, upgrade=None), None, None, None
-    )._collect_participants()
+    )._collect_two_phase_sinks()
 
 
 def test_sinks_are_identified_by_name(path):

@@ -247,7 +247,7 @@ async def test_a_takeover_keeps_the_backlog_flag_until_the_backlog_is_gone(tmp_p
     async with TopologyDriver(app, tmp_path) as driver:
         await order(driver, range(0, 1900, 50))
         await driver._wait_for_processing()
-        await driver._end_epoch()
+        await driver._commit_current_epoch()
         await group.revoke(orders, Partition("minutes", 0))
         released = marker_of_orders(driver)
         group.assign(orders, Partition("minutes", 0))
@@ -267,7 +267,7 @@ async def test_the_backlog_flag_is_cleared_if_nothing_was_left_after_all(tmp_pat
         await order(driver, [10, 100], partition=0)
         await order(driver, [100], partition=1)
         await driver._wait_for_processing()
-        await driver._end_epoch()  # It has no time left to search partition 1.
+        await driver._commit_current_epoch()  # It has no time left to search partition 1.
         assert marker_of_orders(driver, 1).clock.has_due_left
         await driver.settle()
         assert not marker_of_orders(driver, 1).clock.has_due_left

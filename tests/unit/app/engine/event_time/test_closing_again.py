@@ -8,8 +8,8 @@ import pytest
 
 import onceflow
 from onceflow.engine.delivery import branch_resolution
-from onceflow.engine.stores.epoch_seal import SealedRows
-from onceflow.engine.stores.expiry import ClosedWindowsRecord
+from onceflow.engine.stores.epoch_seal import PartitionRowChanges
+from onceflow.engine.stores.expiry import WindowCloseTimeStore
 from onceflow.kafka.producer import TxnEndOutcome, TxnEndResult
 from onceflow.testing import TopologyDriver, WorkerFailed
 from onceflow.testing.memory_clients import MemoryTransactionalProducer
@@ -101,12 +101,12 @@ async def test_windows_left_by_an_interrupted_closing_are_counted_after_a_restar
 
 
 def test_windows_closed_by_an_aborted_epoch_are_not_recorded_as_closed():
-    grace = ClosedWindowsRecord(SimpleNamespace(get=lambda *_: None), "counts", b"key", 5)
+    grace = WindowCloseTimeStore(SimpleNamespace(get=lambda *_: None), "counts", b"key", 5)
     grace.lateness_watermark_ms(100)
     for is_aborted, noted in ((True, b"[5,null]"), (False, b"[5,195]")):
         grace.record_closed(200)
         if is_aborted:
             grace.on_abort()
-        rows = SealedRows()
+        rows = PartitionRowChanges()
         grace.add_to(rows, b"key")
         assert rows.values == [noted]

@@ -18,7 +18,7 @@ from onceflow.engine.clients.context import wall_ms
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
-from onceflow.observe.logs import EventLine
+from onceflow.observe.logs import StructuredLogMessage
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 ORDERS = Partition("orders", 0)
@@ -196,7 +196,7 @@ async def test_records_that_are_late_because_of_an_idle_timeout_are_logged_once(
         [warning] = [
             each.msg.keys
             for each in caplog.records
-            if isinstance(each.msg, EventLine) and each.msg.event == "late_after_silence"
+            if isinstance(each.msg, StructuredLogMessage) and each.msg.event == "late_after_silence"
         ]
         assert (warning["records"], warning["topics"]) == (2, ["orders"])
         assert "idle_after=" in warning["action"]

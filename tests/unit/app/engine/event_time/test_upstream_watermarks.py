@@ -10,7 +10,7 @@ import json
 import onceflow
 from onceflow.decisions.commit.marker import parse_marker
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.topology.dataflow_graph import graph_of
+from onceflow.engine.topology.dataflow_graph import get_dataflow_graph
 from onceflow.errors import Unreachable
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver
@@ -83,9 +83,12 @@ async def test_windows_wait_for_every_topic_of_two_repartitions(tmp_path):
     app = make_app(regroup)
     async with TopologyDriver(app, tmp_path) as driver:
         await feed(driver, (0, 1000.0))
-        graph = graph_of(app)
+        graph = get_dataflow_graph(app)
         assert len(graph.origins) == 2
-        assert graph.get_feeding_topics(app.tables["minute"]) == {"orders", *graph.origins}
+        assert graph.get_topics_that_update_table(app.tables["minute"]) == {
+            "orders",
+            *graph.origins,
+        }
 
 
 async def test_downstream_windows_stay_closed_after_a_restart(tmp_path):
@@ -268,9 +271,9 @@ async def test_inspecting_the_graph_before_all_topics_are_known_hides_none_later
         async for ride in stream:
             minute[ride] += 1
 
-    graph = graph_of(app)
+    graph = get_dataflow_graph(app)
     assert not graph.find_internal_topic_sources()
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.settle()
         assert graph.find_internal_topic_sources()["priced"].topics == {"rides"}
-        assert graph.get_feeding_topics(app.tables["minute"]) == {"priced"}
+        assert graph.get_topics_that_update_table(app.tables["minute"]) == {"priced"}

@@ -93,9 +93,9 @@ async def test_an_agent_gets_a_result_again_as_the_call_returned_it(tmp_path, ki
 
 def test_an_object_that_was_not_changed_stays_the_same_one():
     result = AsyncCallResult(NOBODY, 0)
-    assert result.get_original() is result.get_original() is NOBODY
+    assert result.get_unmodified_value() is result.get_unmodified_value() is NOBODY
     NOBODY.discounts.append(5)
-    assert result.get_original() == Account([10])
+    assert result.get_unmodified_value() == Account([10])
     NOBODY.discounts.pop()
 
 

@@ -402,7 +402,7 @@ async def test_a_record_that_began_just_before_a_drain_timed_out_is_not_blamed(t
         await driver.feed("orders", 7)
         await until(lambda: runtime.gate.cursors[0].in_progress)
         runtime.failures.check_timeouts()
-        runtime.failures.on_drain_timeout(runtime.inbox.machine.commit_epoch)
+        runtime.failures.on_commit_wait_timeout(runtime.inbox.machine.commit_epoch)
         released.set()
         await driver.settle()
         assert values(driver, "out") == [7]
@@ -421,10 +421,10 @@ async def test_a_record_that_hangs_from_just_after_the_gate_closed_is_blamed(tmp
         failures = get_runtime(app).failures
         await driver.feed("orders", 1)
         await until(lambda: get_runtime(app).gate.cursors[0].in_progress)
-        failures.on_drain_started()
+        failures.on_commit_wait_started()
         failures.at_closing.clear()  # as if the record had begun only now
         await until(lambda: failures.at_closing)
-        failures.on_drain_timeout(get_runtime(app).inbox.machine.commit_epoch)
+        failures.on_commit_wait_timeout(get_runtime(app).inbox.machine.commit_epoch)
         assert failures.policy.get_exhausted_records(ORDERS) == {0: {forward.name}}
         await process(driver, 2)
         assert values(driver, "out") == [2]

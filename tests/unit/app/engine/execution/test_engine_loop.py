@@ -11,7 +11,7 @@ import pytest
 
 import onceflow
 from onceflow.engine.execution import engine_loop
-from onceflow.engine.execution.engine_loop import WrongThread
+from onceflow.engine.execution.engine_loop import WrongThreadError
 from onceflow.errors import ApplicationEnded, OutsideRecord, SerializationError
 from onceflow.testing import TopologyDriver
 
@@ -213,7 +213,7 @@ async def test_a_thread_acknowledges_records_and_is_rejected_direct_access(tmp_p
     table, refused = app.Table("t"), []
 
     def work():
-        with pytest.raises(WrongThread, match="another thread") as raised:
+        with pytest.raises(WrongThreadError, match="another thread") as raised:
             table.part_for_write()
         refused.append(raised.value)
         faust.current_event().ack()

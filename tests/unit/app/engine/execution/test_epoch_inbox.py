@@ -7,13 +7,13 @@ import pytest
 from onceflow.decisions.commit import events as ev
 from onceflow.decisions.commit.epoch_states import EpochState
 from onceflow.decisions.commit.state_machine import CommitStateMachine
-from onceflow.engine.execution.epoch_inbox import EpochInbox
-from onceflow.engine.execution.gate import Gate
+from onceflow.engine.execution.epoch_inbox import CommitEventInbox
+from onceflow.engine.execution.gate import RecordDeliveryGate
 from onceflow.ids import AttemptId, Incarnation
 
 
 def test_a_process_without_the_protocol_has_no_state_to_show():
-    inbox = EpochInbox(Gate(AttemptId(0, 0)), print, print)
+    inbox = CommitEventInbox(RecordDeliveryGate(AttemptId(0, 0)), print, print)
     assert not inbox.is_running
     with pytest.raises(RuntimeError, match="start the worker first"):
         _ = inbox.machine
@@ -22,7 +22,7 @@ def test_a_process_without_the_protocol_has_no_state_to_show():
 
 
 def test_posted_events_are_queued_in_order_and_wake_the_commit_loop():
-    inbox = EpochInbox(Gate(AttemptId(0, 0)), print, print)
+    inbox = CommitEventInbox(RecordDeliveryGate(AttemptId(0, 0)), print, print)
     inbox.settled.set()
     events = [ev.CommitDue(ev.CommitReason.RECORDS), ev.StopRequested()]
     for event in events:
@@ -33,8 +33,8 @@ def test_posted_events_are_queued_in_order_and_wake_the_commit_loop():
 
 
 def test_records_are_processed_while_the_epoch_and_the_gate_are_open():
-    gate = Gate(AttemptId(0, 0))
-    inbox = EpochInbox(gate, print, print)
+    gate = RecordDeliveryGate(AttemptId(0, 0))
+    inbox = CommitEventInbox(gate, print, print)
     machine = CommitStateMachine(Incarnation("own"))
     inbox.start(machine)
     gate.open()

@@ -196,7 +196,7 @@ async def test_an_unacknowledged_record_is_blamed_when_the_drain_times_out(world
     await opened(world, 0, 1, 2)
     world.gate.close([PARTITION])
     assert not world.gate.is_drained()
-    world.runtime.failures.on_drain_timeout(1)
+    world.runtime.failures.on_commit_wait_timeout(1)
     assert aborts(world), "the policy decides, as for any failing record"
     plan = world.runtime.failures.policy.plan_isolation({PARTITION: 0}, {PARTITION: 0})
     assert plan.offset == 1
@@ -240,7 +240,7 @@ async def test_a_late_acknowledgement_lets_the_gate_drain(world):
 async def test_a_drain_timeout_without_a_culprit_reports_what_it_waited_for(world, caplog):
     world.gate.targets[PARTITION] = 9
     world.gate.close([PARTITION])
-    world.runtime.failures.on_drain_timeout(1)
+    world.runtime.failures.on_commit_wait_timeout(1)
     assert world.posted == [ev.DrainTimedOut(1)]
     [line] = [r.msg.keys for r in caplog.records if r.msg.event == "epoch_aborted"]
     assert line["positions"] == {"source-0": {"read_up_to": 0, "wanted": 9}}

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from onceflow.engine.execution import reader_lockstep as room
-from onceflow.engine.execution.batch_slicing import split_run
-from onceflow.engine.execution.gate import Cursor, Gate
+from onceflow.engine.execution.batch_slicing import split_record_run
+from onceflow.engine.execution.gate import RecordDeliveryGate, SubscriptionCursor
 from onceflow.engine.execution.input_partition import InputPartition
 from onceflow.ids import AttemptId, Partition
 from onceflow.kafka.records import RecordRun
@@ -36,7 +36,7 @@ class Reading:
 
     def read_on(self):
         while self.left and self.at.piece is None:
-            piece, self.left = split_run(self.left, self.at.piece_records)
+            piece, self.left = split_record_run(self.left, self.at.piece_records)
             room.start_lockstep_slice(self.at, piece)
             self.pieces.append(piece)
 
@@ -133,8 +133,8 @@ def test_time_spent_on_another_partition_does_not_count_for_a_chunk(reading):
 
 
 def test_a_reader_that_is_moved_first_no_longer_waits_for_the_previous_first():
-    gate, partition = Gate(AttemptId(0, 0)), Partition("in", 0)
-    one, other = readers = [Cursor(gate, print), Cursor(gate, print)]
+    gate, partition = RecordDeliveryGate(AttemptId(0, 0)), Partition("in", 0)
+    one, other = readers = [SubscriptionCursor(gate, print), SubscriptionCursor(gate, print)]
     for first in readers:
         first.first_until_s = max(one.first_until_s, room.env.monotonic()) + 60
         room.make_readers_wait_for_priority(partition, readers)

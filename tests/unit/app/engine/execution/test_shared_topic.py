@@ -47,7 +47,7 @@ async def test_a_slow_agent_beside_a_quick_one_blames_no_record_and_both_are_exa
         turns.release()
         await until(lambda: len(begun) == 2)
         # As the timer of the bound does.
-        runtime.failures.on_drain_timeout(runtime.inbox.machine.commit_epoch)
+        runtime.failures.on_commit_wait_timeout(runtime.inbox.machine.commit_epoch)
         for _ in range(10 * len(WORDS)):
             turns.release()
         await settling

@@ -29,7 +29,7 @@ def test_records_are_counted_once_whatever_is_aborted_and_wherever_offsets_have_
                 run = log[read : read + chance.randint(1, 20)]
                 counted.add_run(run_of(run))
                 read += len(run)
-            left = [offset for run in counted.get_runs() for offset in run.offsets]
+            left = [offset for run in counted.get_record_runs() for offset in run.offsets]
             assert left == [offset for offset in log[:read] if offset >= committed], seed
             if chance.random() < 0.3:  # read again from somewhere on
                 read = chance.randint(read - len(left), read)
@@ -43,12 +43,12 @@ def test_records_are_counted_once_whatever_is_aborted_and_wherever_offsets_have_
 
 def test_unfinished_records_are_counted_with_the_timestamp_of_the_first():
     counted = UncommittedRecords()
-    assert counted.count_below(9) == (0, None)
+    assert counted.count_records_before(9) == (0, None)
     counted.add_run(run_of([1, 2, 5], [10, 20, 50]))
     counted.add_run(run_of([7, 9], [70, 90]))
-    assert counted.count_below(9) == (4, 10)
+    assert counted.count_records_before(9) == (4, 10)
     assert counted.discard_committed(2) == 1
-    assert counted.count_below(9) == (3, 20)
+    assert counted.count_records_before(9) == (3, 20)
 
 
 def test_waiting_records_are_counted_without_scanning_each_run(monkeypatch):
@@ -59,8 +59,8 @@ def test_waiting_records_are_counted_without_scanning_each_run(monkeypatch):
     counted = UncommittedRecords()
     for offset in range(1_000):
         counted.add_run(run_of([offset * 2], [offset]))
-    assert counted.count_below(2_000) == (1_000, 0)
-    assert counted.count_below(1_996) == (998, 0)
+    assert counted.count_records_before(2_000) == (1_000, 0)
+    assert counted.count_records_before(1_996) == (998, 0)
     assert counted.discard_committed(1_000) == 500
-    assert counted.count_below(2_000) == (500, 500)
+    assert counted.count_records_before(2_000) == (500, 500)
     assert len(searched) < 5

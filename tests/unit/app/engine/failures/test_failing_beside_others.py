@@ -156,7 +156,7 @@ async def test_suspects_that_delayed_other_partitions_wait_until_those_have_caug
         await driver.feed("clicks", 1)
         await until(lambda: get_runtime(app).intake.isolation.plan)
         for _ in range(5):
-            await driver._end_epoch()
+            await driver._commit_current_epoch()
         assert app.tried == [1], "the order has not had its time yet"
         app.answers.set()
         await driver.settle()
@@ -182,7 +182,7 @@ async def test_the_retry_of_a_single_record_waits_until_other_partitions_have_ca
         await until(lambda: get_runtime(app).intake.isolation.plan)
         for _ in range(5):
             await asyncio.sleep(0.02)
-            await driver._end_epoch()
+            await driver._commit_current_epoch()
         assert app.tried == [1]
         await driver.feed("bulk", 2)
         await driver.settle()
@@ -223,7 +223,7 @@ async def test_a_record_that_fails_while_the_epoch_ends_waits_for_its_next_attem
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("clicks", 1)
         await until(lambda: tried)
-        ending = asyncio.ensure_future(driver._end_epoch())
+        ending = asyncio.ensure_future(driver._commit_current_epoch())
         await until(lambda: gate.closed)
         answers.set()
         await ending

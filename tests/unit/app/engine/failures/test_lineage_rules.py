@@ -29,7 +29,7 @@ from onceflow.engine.failures.dead_letters import (
     resolve_recipients,
 )
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.runtime.upgrade_dead_letters import read_version_lineage
+from onceflow.engine.runtime.upgrade_dead_letters import read_version_history
 from onceflow.ids import Partition
 from onceflow.kafka.records import RecordRun
 from onceflow.testing import TopologyDriver
@@ -71,12 +71,12 @@ def test_a_repair_is_processed_only_in_shadow_mode_and_until_a_reset():
     succession, repair = UpgradeState(()), get_shadow_replay_id("v2", {})
     succession.lineage.set_identity("v2", [], {})
     succession.lineage.add_former_versions({"v1": {}})
-    assert "v1" in succession.predecessors
-    assert repair not in succession.predecessors
+    assert "v1" in succession.predecessor_app_ids
+    assert repair not in succession.predecessor_app_ids
     succession.role = UpgradeRole(UpgradeStage.SHADOW, "v1")
-    assert repair in succession.predecessors
+    assert repair in succession.predecessor_app_ids
     succession.lineage.set_identity("v2", [], dict([build_standby_reset_record({})]))
-    assert repair not in succession.predecessors
+    assert repair not in succession.predecessor_app_ids
 
 
 async def test_a_lineage_without_records_of_its_own_follows_the_predecessors():
@@ -89,7 +89,7 @@ async def test_a_lineage_without_records_of_its_own_follows_the_predecessors():
     async def read(version):
         return dict([build_version_info_record(begun[version])])
 
-    found = await read_version_lineage(read, "v3", await read("v3"), {})
+    found = await read_version_history(read, "v3", await read("v3"), {})
     assert [*found] == ["v3", "v2", "v1"]
     assert found["v1"].agents["a"] == "c"
 

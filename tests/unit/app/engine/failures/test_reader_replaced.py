@@ -9,7 +9,7 @@ import faust
 import pytest
 
 import onceflow
-from onceflow.engine.execution.gate import Gate
+from onceflow.engine.execution.gate import RecordDeliveryGate
 from onceflow.engine.failures.failure_handler import list_in_flight_records
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
@@ -39,7 +39,7 @@ def pass_bound(monkeypatch, holds_up):
                 raise TimeoutError
             await asyncio.sleep(0.001)
 
-    monkeypatch.setattr(Gate, "wait_drained", wait_drained)
+    monkeypatch.setattr(RecordDeliveryGate, "wait_drained", wait_drained)
 
 
 def pass_bound_of_the_lost(monkeypatch, app):
@@ -171,13 +171,13 @@ async def test_a_task_that_is_too_slow_for_a_record_does_not_hold_up_the_worker(
         await feed(driver, "a")
         await driver.until(read.wait())
         failures = get_runtime(app).failures
-        overdue = failures.on_drain_timeout
+        overdue = failures.on_commit_wait_timeout
 
         def blame(commit_epoch):
             overdue(commit_epoch)
             is_blamed.set()
 
-        monkeypatch.setattr(failures, "on_drain_timeout", blame)
+        monkeypatch.setattr(failures, "on_commit_wait_timeout", blame)
         pass_bound(monkeypatch, lambda at_work: at_work == [1])
         await feed(driver, "slow", "b")
         await driver.settle()

@@ -16,7 +16,7 @@ from onceflow.decisions.error_policy import (
     FailureOptions,
     FailurePolicy,
     PauseSuspectPartitions,
-    ProcessInIsolation,
+    ProcessRecordsInOwnEpoch,
     ReadUntilSuspectRecord,
     RecordFailure,
 )
@@ -55,7 +55,7 @@ def test_a_waiting_suspect_is_read_up_to_but_not_tried():
         P, Offset(7), frozenset()
     )
     assert policy.plan_isolation(there, there, waiting) == PauseSuspectPartitions(waiting, waiting)
-    assert policy.plan_isolation(there, there) == ProcessInIsolation(P, 1)
+    assert policy.plan_isolation(there, there) == ProcessRecordsInOwnEpoch(P, 1)
 
 
 async def test_other_partitions_are_committed_while_one_waits_for_its_retry(tmp_path, long_waits):

@@ -19,7 +19,7 @@ from onceflow.decisions.error_policy import (
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver
-from onceflow.testing.memory_clients import MemoryPoll
+from onceflow.testing.memory_clients import MemoryConsumer
 
 BAD = 7
 
@@ -54,7 +54,7 @@ async def test_a_suspect_whose_run_has_not_come_yet_is_waited_for(tmp_path, monk
     app = onceflow.App("late", topic_partitions=1, retry_backoff_ms=1, run_records=5)
     copies = app.topic("copies", value_type=int)
     runtime = get_runtime(app)
-    deliver = MemoryPoll._deliver
+    deliver = MemoryConsumer._deliver
     held_s = []
 
     def late(poll):
@@ -67,9 +67,9 @@ async def test_a_suspect_whose_run_has_not_come_yet_is_waited_for(tmp_path, monk
         if isinstance(runtime.intake.isolation.plan, ReadUntilSuspectRecord) and not held_s:
             held_s.append(loop.time() + 0.05)
             loop.call_later(0.01, runtime.inbox.post, ev.CommitDue(ev.CommitReason.INTERVAL))
-            loop.call_later(0.06, poll._deliver_soon)
+            loop.call_later(0.06, poll._schedule_record_delivery)
 
-    monkeypatch.setattr(MemoryPoll, "_deliver", late)
+    monkeypatch.setattr(MemoryConsumer, "_deliver", late)
 
     @app.agent(app.topic("numbers", value_type=int))
     async def copy(stream):

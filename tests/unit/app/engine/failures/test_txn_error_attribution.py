@@ -9,7 +9,7 @@ import onceflow
 from onceflow.engine.failures import txn_error_attribution
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError, SerializationError, TransactionAborted
-from onceflow.kafka.broker_probe import TopicFacts
+from onceflow.kafka.broker_probe import TopicInspectionResult
 from onceflow.kafka.errors import classify_error
 from onceflow.kafka.producer import TxnEndOutcome, TxnEndResult
 from onceflow.testing import TopologyDriver
@@ -281,7 +281,9 @@ async def test_a_missing_acl_stops_the_worker_and_is_reported(tmp_path, monkeypa
 
     async def examined(_admin, names):
         operations = {name: {"READ", *(["WRITE"] if name == "seen" else [])} for name in names}
-        return {n: TopicFacts(n, False, operations=frozenset(operations[n])) for n in names}
+        return {
+            n: TopicInspectionResult(n, False, operations=frozenset(operations[n])) for n in names
+        }
 
     monkeypatch.setattr(txn_error_attribution, "examine_topics", examined)
     async with TopologyDriver(app, tmp_path) as driver:

@@ -12,7 +12,7 @@ import pytest
 import onceflow
 from harness.awaiting import until
 from harness.driver.rebalancing import RebalanceDriver
-from onceflow.engine.execution.input_partition import HoldReason
+from onceflow.engine.execution.input_partition import DeliveryWaitReason
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
@@ -77,12 +77,15 @@ async def test_a_call_blocks_only_its_partition_and_no_epoch(tmp_path):
             await driver.feed(orders, order, partition=partition)
         await until(
             lambda: (
-                [at.queued_records for at in runtime.intake.get_held_partitions(HoldReason.CALLS)]
+                [
+                    at.queued_records
+                    for at in runtime.intake.get_waiting_partitions(DeliveryWaitReason.CALLS)
+                ]
                 == [2]
             )
         )
         await until(lambda: runtime.gate.cursors[0].done.get(SECOND) == 1)
-        await driver._end_epoch()
+        await driver._commit_current_epoch()
         assert values(driver) == [["other", 1]]
         runtime.measure()
         metrics = runtime.context.metrics.render_prometheus().decode()
@@ -622,7 +625,9 @@ async def test_records_waiting_for_calls_are_limited_and_the_rest_is_read_later(
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed_many(orders, [(None, n) for n in range(1000)])
         await until(lambda: inflow.inputs[FIRST].paused_at)
-        assert [at.queued_records for at in inflow.get_held_partitions(HoldReason.CALLS)] == [151]
+        assert [
+            at.queued_records for at in inflow.get_waiting_partitions(DeliveryWaitReason.CALLS)
+        ] == [151]
         turn.set()
         await driver.settle()
         assert values(driver) == [[n, 0] for n in range(1000)]

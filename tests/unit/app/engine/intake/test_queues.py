@@ -6,7 +6,7 @@ import asyncio
 
 import onceflow
 from harness.awaiting import until
-from onceflow.engine.execution.input_partition import HoldReason
+from onceflow.engine.execution.input_partition import DeliveryWaitReason
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import Partition
 from onceflow.limits import PIECE_RECORDS_FIRST
@@ -41,7 +41,8 @@ async def test_a_slow_reader_blocks_only_its_partition_and_an_abort_empties_the_
             await driver.feed("words", word, partition=0)
         await until(lambda: len(seen) == PIECE_RECORDS_FIRST)
         assert {
-            at.partition: at.queued_records for at in inflow.get_held_partitions(HoldReason.READERS)
+            at.partition: at.queued_records
+            for at in inflow.get_waiting_partitions(DeliveryWaitReason.READERS)
         } == {FIRST: 2 * PIECE_RECORDS_FIRST}
         await driver.feed("words", "other", partition=1)
         await until(lambda: "other" in seen)
@@ -79,9 +80,9 @@ async def test_a_paused_agent_gets_nothing_and_the_others_continue(tmp_path):
         await driver.feed("words", "b")
         await driver.feed("others", "c")
         await until(lambda: others)
-        assert [at.partition.topic for at in inflow.get_held_partitions(HoldReason.PAUSED)] == [
-            "words"
-        ]
+        assert [
+            at.partition.topic for at in inflow.get_waiting_partitions(DeliveryWaitReason.PAUSED)
+        ] == ["words"]
         assert asked == read == ["a"]
         inflow.set_paused_agents(frozenset())
         await driver.settle()

@@ -12,7 +12,7 @@ import pytest
 
 import onceflow
 from harness.driver.rebalancing import RebalanceDriver
-from onceflow.engine.intake.record_intake import HoldReason
+from onceflow.engine.intake.record_intake import DeliveryWaitReason
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver, WorkerFailed
 
@@ -94,7 +94,9 @@ async def test_a_record_waits_until_the_table_reaches_its_time_or_the_wait_times
         await driver.feed("a-orders", 1, key="a", timestamp=1001)
         await driver.feed("a-orders", 2, key="a", timestamp=999)
         await driver._wait_for_processing()
-        assert [at.queued_records for at in inflow.get_held_partitions(HoldReason.TABLES)] == [2]
+        assert [
+            at.queued_records for at in inflow.get_waiting_partitions(DeliveryWaitReason.TABLES)
+        ] == [2]
         app.transport.runtime.measure()
         metrics = app.transport.runtime.context.metrics.render_prometheus().decode()
         assert 'onceflow_records_waiting{topic="a-orders"} 2.0' in metrics
@@ -102,7 +104,7 @@ async def test_a_record_waits_until_the_table_reaches_its_time_or_the_wait_times
         why = "waiting for a table materialized from b-changes[0]"
         assert shown == {"a-orders": why, "b-changes": ""}
         watch = app.transport.runtime.stall_detector
-        watch._credit_indirect_progress({Partition("b-changes", 0): 17})
+        watch._count_progress_of_awaited_partitions({Partition("b-changes", 0): 17})
         assert inflow.inputs[Partition("a-orders", 0)].moved == 17, (
             "they stand only if the table does"
         )
@@ -141,10 +143,14 @@ async def test_a_table_end_counts_only_once_all_earlier_changes_are_applied(tmp_
         # The client tells the end, while the last change is on its way to a busy event loop.
         inflow.progress.on_statistics(at_end(changes, 1))
         inflow._recheck_table_waits()
-        assert [at.queued_records for at in inflow.get_held_partitions(HoldReason.TABLES)] == [1]
+        assert [
+            at.queued_records for at in inflow.get_waiting_partitions(DeliveryWaitReason.TABLES)
+        ] == [1]
         await driver.feed(changes, 5, key="a", timestamp=999)
         await driver._wait_for_processing()
-        assert [at.queued_records for at in inflow.get_held_partitions(HoldReason.TABLES)] == [1]
+        assert [
+            at.queued_records for at in inflow.get_waiting_partitions(DeliveryWaitReason.TABLES)
+        ] == [1]
         [(call, what)] = told
         call(what)
         await driver.settle()
@@ -167,10 +173,12 @@ async def test_a_table_end_observed_before_the_record_arrived_does_not_release_i
         await driver._wait_for_processing()
         inflow.progress.on_statistics(at_end(changes, 0, ts=before_us))
         inflow._recheck_table_waits()
-        assert [at.queued_records for at in inflow.get_held_partitions(HoldReason.TABLES)] == [1]
+        assert [
+            at.queued_records for at in inflow.get_waiting_partitions(DeliveryWaitReason.TABLES)
+        ] == [1]
         inflow.progress.on_statistics(at_end(changes, 0, ts=time.monotonic() * 1_000_000))
         inflow._recheck_table_waits()
-        assert inflow.get_held_partitions(HoldReason.TABLES) == []
+        assert inflow.get_waiting_partitions(DeliveryWaitReason.TABLES) == []
 
 
 async def test_unsupported_table_waits_are_rejected(tmp_path):

@@ -122,9 +122,9 @@ async def test_a_change_to_a_referenced_entry_updates_all_its_matches_across_a_k
         await driver.settle()
         await driver.feed("customers", Customer("Anna"), key="a")
         await driver._wait_for_processing()
-        await driver._end_epoch()
+        await driver._commit_current_epoch()
         await driver._wait_for_processing()
-        await driver._end_epoch()
+        await driver._commit_current_epoch()
         counts = get_runtime(driver._app).context.metrics.render_prometheus().decode()
         assert 'onceflow_rows_untold{store="orders-customers",task="1_0"} 1.0' in counts
         driver._on_worker_exit(RuntimeError("killed"), 9)

@@ -9,7 +9,7 @@ import pytest
 
 import onceflow
 from onceflow.engine.adapter.topic import Topic
-from onceflow.engine.output.sender import Sender
+from onceflow.engine.output.sender import OutputRecordSender
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import SerializationError
 from onceflow.testing import TopologyDriver
@@ -128,7 +128,7 @@ async def test_records_with_schemas_go_where_single_ones_go(tmp_path, options, k
 
 async def test_columns_of_a_batch_are_sent_as_they_are(tmp_path, monkeypatch):
     """No single record is sent."""
-    monkeypatch.delattr(Sender, "send")
+    monkeypatch.delattr(OutputRecordSender, "send")
 
     async def copy(out, batch):
         sent = await out.send_batch(batch.values, keys=batch.keys, timestamps=batch.timestamps)

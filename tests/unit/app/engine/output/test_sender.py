@@ -8,11 +8,11 @@ import types
 
 import pytest
 
-from onceflow.engine.execution.event import RecordEvent, RecordRef, current_event_ref
-from onceflow.engine.execution.gate import Cursor, Gate
+from onceflow.engine.execution.event import CurrentRecordWeakRef, RecordEvent, current_event_ref
+from onceflow.engine.execution.gate import RecordDeliveryGate, SubscriptionCursor
 from onceflow.engine.execution.stream_reader import InFlightBatch
-from onceflow.engine.output.pending_sends import AcceptedSend
-from onceflow.engine.output.sender import Sender
+from onceflow.engine.output.pending_sends import AcceptedSendResult
+from onceflow.engine.output.sender import OutputRecordSender
 from onceflow.errors import (
     ApplicationEnded,
     ConfigError,
@@ -79,7 +79,7 @@ class Plain:
 @pytest.fixture
 def sender():
     plain = Plain()
-    made = Sender(Gate(AttemptId(1, 1)), lambda _: plain, Declarations())
+    made = OutputRecordSender(RecordDeliveryGate(AttemptId(1, 1)), lambda _: plain, Declarations())
     made.in_worker = True
     made.plain = plain
     return made
@@ -96,9 +96,9 @@ def record(sender):
         keys=[None],
         headers=None,
     )
-    channel = types.SimpleNamespace(cursor=Cursor(sender.gate, lambda batch: None))
+    channel = types.SimpleNamespace(cursor=SubscriptionCursor(sender.gate, lambda batch: None))
     event = RecordEvent(channel, InFlightBatch(run, sender.gate.attempt_id, 1), 0, None)
-    token = current_event_ref.set(RecordRef(event))
+    token = current_event_ref.set(CurrentRecordWeakRef(event))
     yield event
     current_event_ref.reset(token)
 
@@ -107,7 +107,7 @@ async def test_a_send_for_a_record_joins_the_epoch_immediately(sender, record):
     transaction = Transaction()
     sender.attach_transaction(transaction)
     sent = sender.send("out", b"k", b"v")
-    assert isinstance(sent, AcceptedSend)
+    assert isinstance(sent, AcceptedSendResult)
     assert (await sent).offset == -1
     assert [row[:2] for row in transaction.records] == [("out", b"v")]
     assert sender.has_effects
@@ -310,7 +310,7 @@ async def test_a_rejected_send_for_a_channel_value_stops_the_worker_unless_other
     entry.abort_flag, entry.rejection = sender.gate.abort_flag, SerializationError("too large")
     missed = []
     sender.on_send_lost = missed.append
-    assert sender.check_pending_rejected(is_alone=is_alone)
+    assert sender.check_for_rejected_pending_sends(is_alone=is_alone)
     assert missed == [entry.rejection] * is_alone
 
 

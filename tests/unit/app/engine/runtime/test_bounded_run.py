@@ -379,7 +379,7 @@ async def test_a_run_continues_while_a_foreign_key_join_propagates_a_change(tmp_
         run = get_runtime(app).bounded_run
         for _ in range(3):
             await driver._wait_for_processing()
-            await driver._end_epoch()
+            await driver._commit_current_epoch()
         left = await run._count_unread_records(await run._fetch_end_offsets())
         assert left["join orders-customers"] == 1
         await driver.settle()

@@ -10,8 +10,8 @@ import faust
 import pytest
 
 import onceflow
-from onceflow.decisions.query_routing import OwnershipProof
-from onceflow.engine.clients.offset_backup import WorkerDirectory, WorkerEndpoint
+from onceflow.decisions.query_routing import PartitionOwnershipStatus
+from onceflow.engine.clients.offset_backup import QueryRoutingDirectory, WorkerEndpoint
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import OutsideRecord, Unanswered
 from onceflow.http.query_api import InputPosition, StateQuery
@@ -155,7 +155,7 @@ async def test_a_response_reports_its_position_and_waits_for_a_requested_one(app
 async def test_an_unclaimed_store_answers_no_query(app, monkeypatch):
     """It has rows before the worker knows the committed positions that belong to them."""
     assert (await ask(app, "spent", "dan"))["as_of"]["after"]
-    monkeypatch.setattr(get_runtime(app).inbox.machine, "has_claimed", lambda _: False)
+    monkeypatch.setattr(get_runtime(app).inbox.machine, "owns_partitions", lambda _: False)
     with pytest.raises(Unanswered, match="is being reassigned") as caught:
         await ask(app, "spent", "dan", wait=0)
     assert caught.value.status == 503
@@ -188,11 +188,13 @@ class Moving:
 async def test_one_query_polls_for_a_moving_partition_and_the_others_wait(app, monkeypatch):
     queries, workers = get_runtime(app).queries, Moving()
     monkeypatch.setattr(queries, "workers", workers)
-    monkeypatch.setattr(queries, "is_local", lambda *_: False)
-    monkeypatch.setattr(queries, "evaluate_marker", lambda _: OwnershipProof.OTHER_OWNER)
+    monkeypatch.setattr(queries, "is_partition_local", lambda *_: False)
+    monkeypatch.setattr(
+        queries, "get_ownership_from_marker", lambda _: PartitionOwnershipStatus.OTHER_OWNER
+    )
     owner = get_runtime(app).context.incarnation
     place = WorkerEndpoint("other", owner, "http://other", "")
-    queries.directory = WorkerDirectory({owner: place}, frozenset())
+    queries.directory = QueryRoutingDirectory({owner: place}, frozenset())
     asked = [asyncio.create_task(ask(app, "spent", "ann", partition=0)) for _ in range(50)]
     await asyncio.sleep(10 * STATE_OWNER_CHECK_S)
     assert len(workers.questions) < 70, "each has asked once, and one of them again"
@@ -207,11 +209,11 @@ async def test_an_owner_without_an_address_is_looked_up_again(app, monkeypatch):
     queries, workers, owners = get_runtime(app).queries, Moving(), ["former", "present"]
     workers.has_them = True
     monkeypatch.setattr(queries, "workers", workers)
-    monkeypatch.setattr(queries, "is_local", lambda *_: False)
+    monkeypatch.setattr(queries, "is_partition_local", lambda *_: False)
     present = {"present": WorkerEndpoint("other", "present", "http://other", "")}
 
     async def look():
-        queries.directory = WorkerDirectory(present, frozenset())
+        queries.directory = QueryRoutingDirectory(present, frozenset())
 
     async def find(tasks):
         for task in tasks:

@@ -14,7 +14,7 @@ from harness.driver.table_driver import make_app
 from onceflow.decisions.commit import effects as fx
 from onceflow.decisions.commit import events as ev
 from onceflow.engine.commit import unassigned_sends
-from onceflow.engine.commit.transaction_jobs import CommitCallState
+from onceflow.engine.commit.transaction_jobs import KafkaCommitCallState
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import Fenced, InvariantViolation, OutcomeUnknown
 from onceflow.ids import CommitEpoch
@@ -22,7 +22,7 @@ from onceflow.kafka.membership import PartitionAssignment
 from onceflow.kafka.producer import TxnEndOutcome, TxnEndResult
 from onceflow.observe.health import TaskState, WorkerState
 from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLine
+from onceflow.observe.logs import StructuredLogMessage
 from onceflow.testing import TopologyDriver
 
 
@@ -42,7 +42,7 @@ def new_app(**options):
 
 
 def lines(caplog, event):
-    lines = [r.msg for r in caplog.records if isinstance(r.msg, EventLine)]
+    lines = [r.msg for r in caplog.records if isinstance(r.msg, StructuredLogMessage)]
     return [line.keys for line in lines if line.event == event]
 
 
@@ -193,7 +193,7 @@ def worker(ending):
 
 def decide(epochs):
     jobs = epochs.transactions
-    return jobs.flush_and_commit(CommitCallState(CommitEpoch(7), jobs.clients.transaction))
+    return jobs.flush_and_commit(KafkaCommitCallState(CommitEpoch(7), jobs.clients.transaction))
 
 
 def outcome(app, name):
@@ -213,7 +213,7 @@ async def test_a_fenced_commit_is_logged_and_counted_once_it_is_dropped(caplog):
     decide(epochs)
     assert lines(caplog, LogEvent.FENCED)[0]["error"] == "another one"
     assert outcome(app, "fenced") == 0, "the markers may still prove that it was committed"
-    await epochs._drop_attempt(fx.DropAttempt(epochs.machine.attempt_id))
+    await epochs._drop_attempt(fx.DiscardUncommittedWork(epochs.machine.attempt_id))
     assert (outcome(app, "fenced"), outcome(app, "aborted")) == (1, 0)
     await epochs.transactions.begin(fx.BeginTransaction(CommitEpoch(8)))
     assert outcome(app, "fenced") == 1
@@ -222,7 +222,7 @@ async def test_a_fenced_commit_is_logged_and_counted_once_it_is_dropped(caplog):
 async def test_a_fenced_claim_is_counted_although_it_drops_no_attempt():
     app, epochs = worker(Ending(TxnEndOutcome.COMMITTED, flush_error=Fenced("another one")))
     failed = decide(epochs)
-    assert failed.kind is ev.SendFailure.FATAL
+    assert failed.kind is ev.SendFailureKind.FATAL
     await epochs.transactions.begin(fx.BeginTransaction(CommitEpoch(8)))
     assert outcome(app, "fenced") == 1
 
@@ -237,7 +237,7 @@ async def test_an_aborted_attempt_is_counted_once():
 
     get_runtime(app).clients.transaction_thread = SimpleNamespace(run=run)
     get_runtime(app).clients.transaction = SimpleNamespace(abort_transaction=None)
-    await epochs._drop_attempt(fx.DropAttempt(epochs.machine.attempt_id))
+    await epochs._drop_attempt(fx.DiscardUncommittedWork(epochs.machine.attempt_id))
     await epochs.transactions.abort(fx.AbortTransaction(CommitEpoch(1)))
     assert outcome(app, "aborted") == 1
 

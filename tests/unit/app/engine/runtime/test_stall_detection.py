@@ -21,7 +21,7 @@ from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ParticipantUnavailable, StandsStill, TransactionAborted, Unreachable
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver, WorkerFailed
-from onceflow.testing.memory_clients import MemoryAdmin, MemoryPoll, MemoryTransactionalProducer
+from onceflow.testing.memory_clients import MemoryAdmin, MemoryConsumer, MemoryTransactionalProducer
 
 WORDS = Partition("words", 0)
 RED_S = compute_stall_timeout_s(record_bound_s=15, retries_max=3)
@@ -109,7 +109,7 @@ async def test_a_stall_of_unknown_cause_is_reported_and_stops_the_worker(tmp_pat
     """The client says that records wait, and delivers none."""
     watched = Watched().copy()
     async with TopologyDriver(watched.app, tmp_path, sinks="real") as driver:
-        monkeypatch.setattr(MemoryPoll, "_deliver", lambda _: None)
+        monkeypatch.setattr(MemoryConsumer, "_deliver", lambda _: None)
         await driver.feed("words", "a")
         watched.runtime.intake.inputs[WORDS].lag = 1, 0.0
         await watched.during(RED_S)
@@ -215,8 +215,8 @@ async def test_unavailable_brokers_are_waited_for(tmp_path, monkeypatch):
 
     watched = Watched().copy()
     async with TopologyDriver(watched.app, tmp_path, sinks="real") as driver:
-        deliver = MemoryPoll._deliver
-        monkeypatch.setattr(MemoryPoll, "_deliver", lambda _: None)
+        deliver = MemoryConsumer._deliver
+        monkeypatch.setattr(MemoryConsumer, "_deliver", lambda _: None)
         monkeypatch.setattr(MemoryAdmin, "fetch_end_offsets", away)
         await driver.feed("words", "a")
         watched.runtime.intake.inputs[WORDS].lag = 1, 0.0
@@ -225,7 +225,7 @@ async def test_unavailable_brokers_are_waited_for(tmp_path, monkeypatch):
         await watched.during(LEAVES_S)
         assert "no broker answers" in watched.why()
         assert driver._failure is None
-        monkeypatch.setattr(MemoryPoll, "_deliver", deliver)
+        monkeypatch.setattr(MemoryConsumer, "_deliver", deliver)
         watched.runtime.intake.poll._deliver()
         watched.runtime.intake.inputs[WORDS].lag = None
         await driver.settle()

@@ -94,11 +94,15 @@ async def test_a_dead_letter_of_an_aborted_attempt_is_not_counted(tmp_path):
     async with TopologyDriver(app, tmp_path, sinks="real") as driver:
         runtime = get_runtime(app)
         run = RecordRun(Partition("words", 0), [5], [b"k"], [b"v"], [0], None, 2, 0)
-        runtime.failures.dead_letters.apply_action(FailureAction.DEAD_LETTER, run, 0, "count")
+        runtime.failures.dead_letters.apply_failure_action(
+            FailureAction.DEAD_LETTER, run, 0, "count"
+        )
         await runtime.epochs.abort_and_reprocess()
         assert shown(app).dead_letters_total == 0
         assert sample(app, "onceflow_dead_letters_total", topic="words") == 0
-        runtime.failures.dead_letters.apply_action(FailureAction.DEAD_LETTER, run, 0, "count")
+        runtime.failures.dead_letters.apply_failure_action(
+            FailureAction.DEAD_LETTER, run, 0, "count"
+        )
         await driver.settle()
         assert shown(app).dead_letters_total == 1
         assert sample(app, "onceflow_dead_letters_total", topic="words") == 1

@@ -110,7 +110,7 @@ async def test_an_old_version_leaves_the_input_that_no_agent_has_begun(tmp_path)
         await until(lambda: counted)
         runtime.context.upgrade.latest_role = UpgradeRole(UpgradeStage.DRAINING, "shop-v2", 1)
         goes_on.set()
-        await driver._end_epoch()
+        await driver._commit_current_epoch()
         undelivered = ["the delivery of output to topics and sinks"]
         work = runtime.epochs.work
         await until(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from onceflow.engine.runtime.status_collector import summarize_consumer_group
 from onceflow.ids import Partition
 from onceflow.kafka.admin import ABSENT, ConsumerGroupInfo, GroupMember
-from onceflow.observe.status_snapshot import WorkerRow
+from onceflow.observe.status_snapshot import GroupMemberStatusRow
 
 ORDERS = [Partition("orders", number) for number in range(5)]
 LEADER = Partition("shop-__assignor-__leader", 0)
@@ -22,8 +22,8 @@ def group(state: str) -> ConsumerGroupInfo:
 def test_workers_are_distinguished_and_unassigned_partitions_are_listed():
     crew = summarize_consumer_group(group("stable"), ORDERS, [ORDERS[0], ORDERS[1]], None)
     assert crew.workers.rows == (
-        WorkerRow("", "faust", "10.0.0.1", 2, is_own=True),
-        WorkerRow("w-2", "faust", "10.0.0.2", 1, is_own=False),
+        GroupMemberStatusRow("", "faust", "10.0.0.1", 2, is_own=True),
+        GroupMemberStatusRow("w-2", "faust", "10.0.0.2", 1, is_own=False),
     )
     assert crew.without_worker.rows == ("orders[3]", "orders[4]")
 

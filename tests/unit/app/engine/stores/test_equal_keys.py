@@ -159,7 +159,7 @@ async def results_of(app, step, keys, directory, *, forgets):
             if forgets:
                 await driver.settle()
                 for table in app.tables.values():
-                    table.parts[0].clear_cells()
+                    table.parts[0].clear_cache_entries()
         await driver.settle()
     return results
 

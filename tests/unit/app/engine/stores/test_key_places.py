@@ -9,7 +9,7 @@ from harness.commands.in_memory import CommandAdmin, MemoryReader
 from onceflow.engine.stores.key_warnings import find_misplaced_key
 from onceflow.ids import Partition
 from onceflow.kafka import changelog_reader
-from onceflow.kafka.broker_probe import TopicFacts
+from onceflow.kafka.broker_probe import TopicInspectionResult
 from onceflow.kafka.partitioner import partition_for
 from onceflow.kafka.records import RecordRun
 from onceflow.operate.check.key_placement import check_key_placement
@@ -47,7 +47,9 @@ async def test_a_worker_and_the_check_report_a_misplaced_key(
     monkeypatch.setattr(
         changelog_reader, "ChangelogReader", lambda _, at, **_how: MemoryReader(log, at)
     )
-    [found] = await check_key_placement(CommandAdmin(log), None, [TopicFacts("orders", False, 2)])
+    [found] = await check_key_placement(
+        CommandAdmin(log), None, [TopicInspectionResult("orders", False, 2)]
+    )
     assert found.level is (FindingLevel.OK if is_right else FindingLevel.WARNING)
     assert found.subject == ("" if is_right else "orders")
 
@@ -75,7 +77,9 @@ async def test_internal_topics_are_exempt_from_the_partitioner_check(tmp_path, c
 
 
 async def test_a_topic_with_one_partition_has_no_misplaced_keys():
-    [found] = await check_key_placement(CommandAdmin(None), None, [TopicFacts("orders", False, 1)])
+    [found] = await check_key_placement(
+        CommandAdmin(None), None, [TopicInspectionResult("orders", False, 1)]
+    )
     assert found.level is FindingLevel.OK
 
 

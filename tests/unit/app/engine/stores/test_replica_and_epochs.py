@@ -9,7 +9,7 @@ from onceflow.engine.stores.global_replica import GlobalTableReplica, ReplicaSpe
 from onceflow.ids import Partition
 from onceflow.kafka.records import RecordRun
 from onceflow.state.database import StoreMemoryBudget
-from onceflow.state.restore import KeyLayout
+from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.task_store import StoreIdentity, TableChanges, TaskStore
 
 
@@ -24,7 +24,7 @@ def replica(tmp_path):
         now_ms=1_000,
         trusted_for_ms=TRUSTED_FOR_MS,
     )
-    yield GlobalTableReplica(ReplicaSpec("limits", "changelog", 1, KeyLayout.PLAIN), store)
+    yield GlobalTableReplica(ReplicaSpec("limits", "changelog", 1, StoreKeyLayout.PLAIN), store)
     store.close()
 
 

@@ -28,7 +28,7 @@ from faust.models.fields import IntegerField
 from pydantic import BaseModel, Field, PrivateAttr, SecretStr
 
 import onceflow
-from onceflow.columns.model_decoding import DataOrigin, ModelReader, to_stored_form
+from onceflow.columns.model_decoding import ModelDataOrigin, ModelReader, to_table_storage_form
 from onceflow.engine.serde.json_codec import write_json
 from onceflow.engine.serde.typed_json import read_trailing_hint, write_with_type_hint
 from onceflow.engine.stores.value_codec import ValueCodec
@@ -344,9 +344,9 @@ def test_attribute_that_the_class_recomputes_is_accepted():
 @pytest.mark.parametrize("value", [ORDER, Renamed(5, [ORDER]), Aliased(Cents=5), account()])
 def test_earlier_release_finds_the_json_that_it_wrote(value):
     row = codec_of(type(value)).encode_value(value)
-    assert json.loads(row) == json.loads(write_json(to_stored_form(value)))
+    assert json.loads(row) == json.loads(write_json(to_table_storage_form(value)))
     assert row == row.strip()
-    ModelReader(type(value), DataOrigin.STORED).read(row)
+    ModelReader(type(value), ModelDataOrigin.STORED).read(row)
 
 
 @pytest.mark.parametrize("value", [AUTUMN, (AUTUMN,), Growing(5)])
@@ -458,12 +458,12 @@ def test_annotation_that_cannot_be_evaluated_loses_nothing():
 
 def test_typed_json_is_parsed_in_its_displayed_form():
     declared = codec_of(Account).declared
-    assert declared.parse_operator_json(b'{"totalCents": 7}').cents == 7
+    assert declared.parse_user_entered_json(b'{"totalCents": 7}').cents == 7
     for text in (b'{"Cents": 7}', b'{"cents": 7}'):
-        assert codec_of(Aliased).declared.parse_operator_json(text).cents in (7, 8)
+        assert codec_of(Aliased).declared.parse_user_entered_json(text).cents in (7, 8)
     for text in (b'{"cents": []}', b'{"token": "**********"}'):
         with pytest.raises(ValueError, match=r"cents|masked"):
-            declared.parse_operator_json(text)
+            declared.parse_user_entered_json(text)
 
 
 # -- kinds of tables --

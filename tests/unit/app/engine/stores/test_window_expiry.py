@@ -16,6 +16,6 @@ def test_expiry_does_not_skip_rows_that_were_not_read_yet(monkeypatch):
     monkeypatch.setattr(by_clock, "EXPIRED_ROWS_PER_EPOCH", 1)
     expiry = ExpiryScanner(Store(), "table")
     assert [key for key, _ in expiry.scan_expired(b"z")] == [b"a"]
-    expiry.resume_at(b"y")
+    expiry.resume_next_scan_at(b"y")
     expiry.on_commit()
     assert [key for key, _ in expiry.scan_expired(b"z")] == [b"b"]

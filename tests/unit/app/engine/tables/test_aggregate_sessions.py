@@ -11,7 +11,10 @@ import onceflow
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.row_layouts import create_row_decoder
 from onceflow.errors import ConfigError
-from onceflow.operate.state.table_reader import TableChangelogSource, materialize_rows
+from onceflow.operate.state.table_reader import (
+    TableChangelogSource,
+    materialize_entries_from_changelog,
+)
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 
@@ -82,7 +85,9 @@ async def test_sessions_continue_after_a_restart_and_are_shown(tmp_path):
             "visits", visits.changelog_topic_name, create_row_decoder(visits), (0,)
         )
         records = first.outputs(visits.changelog_topic_name)
-        rows = materialize_rows(source, 0, [([each.key], [each.value]) for each in records], 9)
+        rows = materialize_entries_from_changelog(
+            source, 0, [([each.key], [each.value]) for each in records], 9
+        )
         shown = {"count": 1, "sum": 1, "mean": 1.0}
         assert [(row.key, *row.window, row.value) for row in rows] == [
             ("ann", 1_000_000, 1_005_000, shown),

@@ -238,8 +238,12 @@ async def test_a_table_whose_kind_changed_before_the_check_existed_keeps_working
 ):
     log, *_ = await live(tmp_path, None, first, 10, 1000.0)
     with monkeypatch.context() as unchecked:
-        unchecked.setattr("onceflow.engine.stores.stored_table.has_other_kind", lambda *_: False)
-        unchecked.setattr(onceflow.WindowedAggregate, "_check_stored_state", lambda *_, **_kw: None)
+        unchecked.setattr(
+            "onceflow.engine.stores.stored_table.is_written_by_other_table_kind", lambda *_: False
+        )
+        unchecked.setattr(
+            onceflow.WindowedAggregate, "_check_stored_state_is_compatible", lambda *_, **_kw: None
+        )
         await live(tmp_path, log, second, 10, 1001.0)
     await live(tmp_path, log, second, 10, 1002.0, 1100.0)
 

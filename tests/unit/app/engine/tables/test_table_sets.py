@@ -6,7 +6,7 @@ import pytest
 
 from harness.driver.table_driver import TableDriver, make_app
 from onceflow.errors import ConfigError, DeserializationError, OutsideRecord
-from onceflow.state.set_rows import fold_set_operations, set_prefix
+from onceflow.state.set_rows import build_set_key_prefix, set_operations_to_rows
 from onceflow.state.task_store import TableChanges
 
 
@@ -183,9 +183,9 @@ def test_serializers_that_are_not_json_are_rejected(app):
 
 def test_a_record_that_is_no_operation_is_an_error():
     with pytest.raises(DeserializationError, match="not a set operation"):
-        fold_set_operations([b'"plain"'], [b"1"], windowed=False)
+        set_operations_to_rows([b'"plain"'], [b"1"], windowed=False)
     with pytest.raises(DeserializationError, match="not a set operation"):
-        fold_set_operations([b'[1,"k"]'], [None], windowed=False)
+        set_operations_to_rows([b'[1,"k"]'], [None], windowed=False)
 
 
 async def test_a_global_set_is_the_union_over_partitions(app, tmp_path):
@@ -233,7 +233,7 @@ async def test_members_and_keys_of_bytes_are_restored_from_logs_of_both_forms(ap
 async def test_rows_of_bytes_that_an_earlier_version_stored_are_found(app, tmp_path):
     seen = app.SetTable("seen")
     driver = TableDriver(app, tmp_path).open()
-    row = set_prefix(b"ann") + b"old"
+    row = build_set_key_prefix(b"ann") + b"old"
     driver.stores[0].apply({"seen": TableChanges([(row, b"")], (), 1)}, now_ms=1_000)
     with driver.record():
         assert seen[b"ann"] == {b"old"}

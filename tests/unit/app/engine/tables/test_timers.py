@@ -14,7 +14,7 @@ from onceflow.engine.event_time import callbacks
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.timers import Timer
 from onceflow.errors import ConfigError
-from onceflow.state.timer_rows import timer_index_horizon
+from onceflow.state.timer_rows import due_timers_end_key
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 
@@ -99,7 +99,7 @@ async def test_an_idle_worker_steps_over_deleted_timers_once(tmp_path):
     app = make_app(clock="wall")
     async with TopologyDriver(app, tmp_path) as driver:
         [part] = app.tables["unpaid"].parts.values()
-        assert part.expiry.floor > timer_index_horizon(wall_ms() - 60_000)
+        assert part.expiry.floor > due_timers_end_key(wall_ms() - 60_000)
         await driver.feed("orders", 5, key="a", timestamp=1000.0)
         await driver.settle()
         assert reminded(driver) == [("a", 5)], "it is found although it rings before that"

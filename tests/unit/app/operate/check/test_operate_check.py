@@ -35,8 +35,8 @@ from onceflow.kafka import changelog_reader as changelog
 from onceflow.kafka.admin import ConsumerGroupInfo, GroupMember
 from onceflow.kafka.broker_probe import (
     BrokerAddress,
-    ClusterFacts,
-    TopicFacts,
+    ClusterInspectionResult,
+    TopicInspectionResult,
     TransactionProbeResult,
     TransactionProbeStep,
 )
@@ -55,8 +55,8 @@ from onceflow.operate.check.collect import (
 )
 from onceflow.operate.check.rules import (
     AppKafkaState,
+    CheckFindingFactory,
     CheckReport,
-    FindingFactory,
     FindingLevel,
     OverallCheckResult,
     check_api_versions,
@@ -81,7 +81,7 @@ BROKER = {
     "group.max.session.timeout.ms": "1800000",
     "offsets.retention.minutes": "10080",
 }
-CLUSTER = ClusterFacts("c", (BrokerAddress(1, "a:1"),), BROKER)
+CLUSTER = ClusterInspectionResult("c", (BrokerAddress(1, "a:1"),), BROKER)
 ALL = frozenset({"READ", "WRITE", "DELETE", "DESCRIBE", "DESCRIBE_CONFIGS"})
 DAYS_7 = {"cleanup.policy": "delete", "retention.ms": "604800000", "min.insync.replicas": "2"}
 COMPACT = {"cleanup.policy": "compact", "min.insync.replicas": "2"}
@@ -109,7 +109,7 @@ def settings(**arguments):
 
 
 def topic(name, partitions=4, **others):
-    return TopicFacts(name, is_denied=False, partition_count=partitions, **others)
+    return TopicInspectionResult(name, is_denied=False, partition_count=partitions, **others)
 
 
 def facts_of(topology=SHOP, **changed):
@@ -313,7 +313,7 @@ def test_a_materialized_topic_must_retain_its_latest_values(config, history_s, l
 def test_missing_acls_are_listed():
     topics = {
         "in": topic("in", operations=frozenset({"DESCRIBE", "DESCRIBE_CONFIGS"})),
-        CHANGELOG.name: TopicFacts(CHANGELOG.name, is_denied=True),
+        CHANGELOG.name: TopicInspectionResult(CHANGELOG.name, is_denied=True),
     }
     facts = facts_of(topics=topics, group=ConsumerGroupInfo("empty", (), frozenset({"DESCRIBE"})))
     finding = found(facts, "rights")
@@ -386,7 +386,7 @@ def test_replication_is_rated_by_the_effect_of_losing_brokers(changed, config, l
 
 
 def test_topics_of_kafka_itself_may_be_missing_or_hidden():
-    hidden = {"__consumer_offsets": TopicFacts("__consumer_offsets", is_denied=True)}
+    hidden = {"__consumer_offsets": TopicInspectionResult("__consumer_offsets", is_denied=True)}
     assert {each.level for each in check_system_topic_replication(hidden, {})} == {
         FindingLevel.SKIPPED
     }
@@ -559,15 +559,15 @@ def report(*findings):
     ("findings", "outcome", "exit_code"),
     [
         (
-            (FindingFactory("disk").ok("fine"), FindingFactory("clock").skipped("no")),
+            (CheckFindingFactory("disk").ok("fine"), CheckFindingFactory("clock").skipped("no")),
             OverallCheckResult.OK,
             0,
         ),
-        ((FindingFactory("disk").warning("low", "free some"),), OverallCheckResult.WARNING, 0),
+        ((CheckFindingFactory("disk").warning("low", "free some"),), OverallCheckResult.WARNING, 0),
         (
             (
-                FindingFactory("disk").failure("full", "free some"),
-                FindingFactory("x").warning("y", "z"),
+                CheckFindingFactory("disk").failure("full", "free some"),
+                CheckFindingFactory("x").warning("y", "z"),
             ),
             OverallCheckResult.FAILURE,
             1,
@@ -580,7 +580,7 @@ def test_the_outcome_is_the_worst_and_gives_the_exit_code(findings, outcome, exi
 
 
 def test_the_document_has_its_fields():
-    assert orjson.loads(orjson.dumps(report(FindingFactory("disk").ok("fine")))) == {
+    assert orjson.loads(orjson.dumps(report(CheckFindingFactory("disk").ok("fine")))) == {
         "app": "shop",
         "broker": "a:1",
         "cluster_id": "c",
@@ -594,7 +594,7 @@ def test_the_document_has_its_fields():
 
 def test_advice_is_printed_below_the_finding(capsys):
     findings = (
-        FindingFactory("disk", "/d").failure("full", "free some"),
+        CheckFindingFactory("disk", "/d").failure("full", "free some"),
         *report_skipped_sinks(
             [SinkNode("rows", "Files", "two_phase", "rows", "Files")], "not opened"
         ),
@@ -608,9 +608,9 @@ def test_advice_is_printed_below_the_finding(capsys):
 
 def test_identical_findings_are_merged():
     same = [
-        FindingFactory("topics", "a").ok("4 partitions"),
-        FindingFactory("disk").ok("fine"),
-        FindingFactory("topics", "b").ok("4 partitions"),
+        CheckFindingFactory("topics", "a").ok("4 partitions"),
+        CheckFindingFactory("disk").ok("fine"),
+        CheckFindingFactory("topics", "b").ok("4 partitions"),
     ]
     assert [(each.check, each.subject) for each in merge_duplicate_findings(same)] == [
         ("topics", "a, b"),
@@ -619,10 +619,12 @@ def test_identical_findings_are_merged():
 
 
 def test_an_error_is_a_failure_that_says_what_to_do():
-    assert FindingFactory("sinks", "rows").from_error(ConfigError("no such table")).action
+    assert CheckFindingFactory("sinks", "rows").from_error(ConfigError("no such table")).action
     assert (
         "hunter2"
-        not in FindingFactory("sinks", "rows").from_error(ConfigError("password=hunter2")).message
+        not in CheckFindingFactory("sinks", "rows")
+        .from_error(ConfigError("password=hunter2"))
+        .message
     )
     assert report_reachable_brokers(CLUSTER).message == "cluster c, brokers 1 at a:1"
 
@@ -676,7 +678,7 @@ async def test_dead_letters_that_may_not_be_read_are_skipped(monkeypatch):
         async def offsets_for_times(self, *_):
             raise ConfigError("not authorised")
 
-    for denied in (TopicFacts("d", is_denied=True), topic("d", 1)):
+    for denied in (TopicInspectionResult("d", is_denied=True), topic("d", 1)):
         [found] = await check_recent_dead_letters(Refusing(None), None, denied)
         assert found.level is FindingLevel.SKIPPED
     assert [each.level for each in await check_recent_dead_letters(Refusing(None), None, None)] == [

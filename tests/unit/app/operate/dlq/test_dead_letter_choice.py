@@ -11,7 +11,7 @@ from onceflow.kafka.records import RecordRun
 from onceflow.limits import REPLAY_BYTES_MAX, REPLAY_DEAD_LETTERS_MAX
 from onceflow.operate.dlq.dead_letters import (
     DeadLetterId,
-    RecordOrigin,
+    FailedRecordOrigin,
     RedriveReceipt,
     get_source_partition,
     parse_dead_letters,
@@ -45,7 +45,7 @@ def test_a_dead_letter_has_the_record_and_its_origin():
     found = letter([("trace", b"1"), *OURS])
     assert found.place == DeadLetterId(0, 5)
     assert str(found.place) == "0:5"
-    assert found.origin == RecordOrigin("orders", 3, 17, 1234)
+    assert found.origin == FailedRecordOrigin("orders", 3, 17, 1234)
     assert get_source_partition(found) == Partition("orders", 3)
     assert (found.agent, found.error, found.is_whole) == ("shop.add", "KeyError: 'cents'", True)
     sent = recover_original_record(None, found)
@@ -72,7 +72,7 @@ def test_a_record_that_somebody_else_wrote_has_no_origin():
 def test_rows_that_a_sink_rejected_are_dead_letters_too():
     refused = letter([*OURS[:3], ("onceflow-sink", b"pg"), ("onceflow-rows", b"[1]")])
     assert (refused.sink, refused.stack, refused.is_whole) == ("pg", "[1]", True)
-    assert refused.origin == RecordOrigin("orders", 3, 17, None)
+    assert refused.origin == FailedRecordOrigin("orders", 3, 17, None)
 
 
 @pytest.mark.parametrize(

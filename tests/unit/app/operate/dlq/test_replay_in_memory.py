@@ -7,7 +7,7 @@ import operator
 import pytest
 
 from harness.commands.in_memory import RestartableApp, topic
-from onceflow.operate.dlq.dead_letters import LateRecordOutcome, TableLateness
+from onceflow.operate.dlq.dead_letters import LateDeadLetterSummary, LateRecordOutcome
 
 broken = set()
 """Agents that fail."""
@@ -167,12 +167,12 @@ async def test_dead_letters_that_would_be_late_are_reported_with_a_way_to_count_
         assert late == ({}, [])
     else:
         assert [*late.tables] == [
-            TableLateness("alarms", 1, LateRecordOutcome.FIRES_AT_ONCE, None),
-            TableLateness("grouped", 1, LateRecordOutcome.ONLY_COUNTED, None),
-            TableLateness("minute", 1, LateRecordOutcome.LATE_TOPIC, "too-late"),
-            TableLateness("pairs", 1, LateRecordOutcome.ONLY_COUNTED, None),
-            TableLateness("spent", 1, LateRecordOutcome.ONLY_COUNTED, None),
-            TableLateness("visits", 1, LateRecordOutcome.ONLY_COUNTED, None),
+            LateDeadLetterSummary("alarms", 1, LateRecordOutcome.FIRES_AT_ONCE, None),
+            LateDeadLetterSummary("grouped", 1, LateRecordOutcome.ONLY_COUNTED, None),
+            LateDeadLetterSummary("minute", 1, LateRecordOutcome.LATE_TOPIC, "too-late"),
+            LateDeadLetterSummary("pairs", 1, LateRecordOutcome.ONLY_COUNTED, None),
+            LateDeadLetterSummary("spent", 1, LateRecordOutcome.ONLY_COUNTED, None),
+            LateDeadLetterSummary("visits", 1, LateRecordOutcome.ONLY_COUNTED, None),
         ]
     assert world.replay(time_ms)
     await world.live(advance=200)

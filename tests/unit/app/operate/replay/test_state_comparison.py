@@ -15,8 +15,8 @@ from onceflow.engine.tables.row_layouts import create_row_decoder
 from onceflow.ids import Partition
 from onceflow.operate.replay import state_comparison
 from onceflow.operate.replay.state_comparison import _is_same_value
-from onceflow.state.keys import window_key
-from onceflow.state.timer_rows import ROWS_FROM, pack_timed_row
+from onceflow.state.keys import build_window_store_key
+from onceflow.state.timer_rows import ROWS_FROM, pack_timer_or_session_row
 from onceflow.testing import TopologyDriver
 
 PLAIN = b'{"cents":5}'
@@ -52,12 +52,14 @@ NOW_S = 1_700_000_400
 
 
 def window(start_s):
-    return window_key(b'"ann"', float(start_s), start_s + 59.9)
+    return build_window_store_key(b'"ann"', float(start_s), start_s + 59.9)
 
 
 def timer(due_s, alarm_s=0):
     span = TimerOrSession(due_s * 1000, due_s * 1000, None)
-    return {ROWS_FROM + b'"ann"': pack_timed_row(TimerOrSessionRow(alarm_s * 1000, (span,)))}
+    return {
+        ROWS_FROM + b'"ann"': pack_timer_or_session_row(TimerOrSessionRow(alarm_s * 1000, (span,)))
+    }
 
 
 @pytest.mark.parametrize(

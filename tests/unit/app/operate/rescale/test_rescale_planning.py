@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from onceflow.decisions.commit.marker import CommitMarker, ReleaseState
+from onceflow.decisions.commit.marker import CommitMarker, PartitionReleaseState
 from onceflow.decisions.rescale import (
-    CopyProgress,
-    KeyPlacementCheck,
+    KeyPartitioningChecker,
+    PartitionCopyProgress,
     RescaledTopic,
     RescaleStage,
     RescaleState,
@@ -19,7 +19,7 @@ from onceflow.ids import CommitEpoch, Incarnation, Partition
 from onceflow.kafka.admin import TopicDescription
 from onceflow.kafka.offsets import OffsetAndMetadata
 from onceflow.operate.rescale.planning import (
-    ProducerState,
+    InputProducerRunState,
     RescaleDirection,
     RescaleFacts,
     RescaleRequest,
@@ -30,10 +30,10 @@ from onceflow.operate.rescale.planning import (
 )
 from onceflow.operate.reset.planning import RESCALE_GUARD, StoppedAppState, strip_offset_guard
 
-MARKER = CommitMarker(Incarnation("one"), CommitEpoch(1), released=ReleaseState.RELEASED)
+MARKER = CommitMarker(Incarnation("one"), CommitEpoch(1), released=PartitionReleaseState.RELEASED)
 ORDERS = {"orders": RescaledTopic("id", 2, 6, 2)}
 WISH = RescaleRequest("orders", 6)
-STOPPED = replace(WISH, producers=ProducerState.STOPPED)
+STOPPED = replace(WISH, producers=InputProducerRunState.STOPPED)
 
 
 def facts(marker=MARKER, **known):
@@ -64,7 +64,7 @@ def table(**known):
 
 
 def placed(keys, number=1):
-    placing = KeyPlacementCheck(["text"], 2)
+    placing = KeyPartitioningChecker(["text"], 2)
     placing.check_key_partitions("text", 0, keys, [number] * len(keys))
     return placing
 
@@ -80,10 +80,14 @@ def test_a_rescale_takes_two_runs_with_live_producers_and_one_without():
 @pytest.mark.parametrize(
     ("wish", "found", "way_out"),
     [
-        (STOPPED, facts(replace(MARKER, released=ReleaseState.HELD)), "stop them gracefully"),
         (
             STOPPED,
-            facts(replace(MARKER, released=ReleaseState.UNFINISHED)),
+            facts(replace(MARKER, released=PartitionReleaseState.HELD)),
+            "stop them gracefully",
+        ),
+        (
+            STOPPED,
+            facts(replace(MARKER, released=PartitionReleaseState.UNFINISHED)),
             "its sinks had all rows",
         ),
         (WISH, facts(taken=["clicks"]), "Choose another partition count"),
@@ -120,7 +124,9 @@ def test_a_migration_can_be_undone_only_before_it_has_had_effects():
     started = facts(replace(MARKER, incarnation=Incarnation("two")), growth=moved)
     with pytest.raises(DataAtRisk, match="partition count of 2: a worker has started"):
         check_rescale_allowed(plan_rescale("shop", undo, started))
-    copied = facts(growth=replace(moved, copied={Partition("totals-log", 0): CopyProgress(9, 9)}))
+    copied = facts(
+        growth=replace(moved, copied={Partition("totals-log", 0): PartitionCopyProgress(9, 9)})
+    )
     assert plan_rescale("shop", undo, replace(copied, tables=[table()])).refusals == []
     with pytest.raises(DataAtRisk, match="no table for totals-log"):
         check_rescale_allowed(plan_rescale("shop", undo, copied))
@@ -164,7 +170,7 @@ def test_partitions_added_externally_are_adopted():
 
 
 def test_workers_that_exited_because_of_new_partitions_return_before_rows_move():
-    held = facts(replace(MARKER, released=ReleaseState.HELD), has_more=True)
+    held = facts(replace(MARKER, released=PartitionReleaseState.HELD), has_more=True)
     plan = plan_rescale("shop", STOPPED, replace(held, tables=[table(needs_stop="follows")]))
     assert (plan.stage, plan.refusals) == (RescaleStage.SETTLING, [])
     assert plan_rescale("shop", STOPPED, facts(has_more=True)).stage is RescaleStage.DONE

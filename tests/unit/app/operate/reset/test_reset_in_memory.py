@@ -8,12 +8,12 @@ from harness.commands.in_memory import RestartableApp, feed, topic
 from onceflow.decisions.replay_checkpoints import decode_checkpoint
 from onceflow.engine.delivery import branch_resolution
 from onceflow.errors import DataAtRisk
-from onceflow.operate.reset.planning import ResetRequest, StartAt, TableResetMode
+from onceflow.operate.reset.planning import ResetRequest, ResetStartPosition, TableResetMode
 
 ANEW = ResetRequest()
-KEPT = ResetRequest(StartAt.KEPT)
-STANDING = ResetRequest(StartAt.KEPT, tables=TableResetMode.KEPT)
-GOING_ON = ResetRequest(StartAt.TIME, 2_000_000, tables=TableResetMode.KEPT)
+KEPT = ResetRequest(ResetStartPosition.KEPT)
+STANDING = ResetRequest(ResetStartPosition.KEPT, tables=TableResetMode.KEPT)
+GOING_ON = ResetRequest(ResetStartPosition.TIME, 2_000_000, tables=TableResetMode.KEPT)
 """From the time on at which the last worker stopped."""
 
 
@@ -203,7 +203,7 @@ def by_way_of_a_topic(app):
     [
         (ResetRequest(), (("found", "sent"), (), ("sent",)), [1, 1, 1]),
         (ResetRequest(at_end=frozenset({"sent"})), (("found", "sent"), (), ()), [1, 1]),
-        (ResetRequest(StartAt.LATEST), ((), (), ()), [1]),
+        (ResetRequest(ResetStartPosition.LATEST), ((), (), ()), [1]),
     ],
 )
 async def test_the_plan_warns_of_records_that_will_be_processed_twice(

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from onceflow.decisions.commit.marker import CommitMarker, OffsetBackupRecord, ReleaseState
+from onceflow.decisions.commit.marker import CommitMarker, OffsetBackupRecord, PartitionReleaseState
 from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import CommitEpoch, Incarnation, Partition
@@ -17,10 +17,10 @@ from onceflow.operate.reset.execute import remove_stores
 from onceflow.operate.reset.planning import (
     RESET_GUARD,
     ChangelogInfo,
+    CommittedOffsetChange,
     OffsetBounds,
-    OffsetChange,
     ResetRequest,
-    StartAt,
+    ResetStartPosition,
     StoppedAppState,
     TableResetMode,
     check_reset_allowed,
@@ -39,9 +39,9 @@ def marker(released, name="w"):
 
 def standing(**facts):
     committed = {
-        ORDERS: OffsetAndMetadata(5, marker(ReleaseState.HELD)),
+        ORDERS: OffsetAndMetadata(5, marker(PartitionReleaseState.HELD)),
         MORE: OffsetAndMetadata(None, ""),
-        AGAIN: OffsetAndMetadata(2, marker(ReleaseState.RELEASED, "x")),
+        AGAIN: OffsetAndMetadata(2, marker(PartitionReleaseState.RELEASED, "x")),
     }
     bounds = {
         ORDERS: OffsetBounds(1, 9, 4),
@@ -55,8 +55,8 @@ def standing(**facts):
     ("wish", "starts"),
     [
         (ResetRequest(), [1, 0, 3]),
-        (ResetRequest(StartAt.LATEST), [9, 7, 3]),
-        (ResetRequest(StartAt.TIME, 1_000), [4, 7, 3]),
+        (ResetRequest(ResetStartPosition.LATEST), [9, 7, 3]),
+        (ResetRequest(ResetStartPosition.TIME, 1_000), [4, 7, 3]),
         (ResetRequest(offsets={MORE: 2}), [1, 2, 3]),
         (ResetRequest(at_end=frozenset({"orders"})), [9, 7, 3]),
     ],
@@ -64,7 +64,7 @@ def standing(**facts):
 def test_inputs_start_where_requested_and_regenerated_topics_at_their_end(wish, starts):
     plan = plan_reset("shop", wish, standing())
     assert plan.moves == [
-        OffsetChange(partition, before, after)
+        CommittedOffsetChange(partition, before, after)
         for (partition, before), after in zip(
             [(ORDERS, 5), (MORE, None), (AGAIN, 2)], starts, strict=True
         )
@@ -75,11 +75,11 @@ def test_inputs_start_where_requested_and_regenerated_topics_at_their_end(wish, 
 @pytest.mark.parametrize(
     ("wish", "starts"),
     [
-        (ResetRequest(StartAt.LATEST), [1, 0, 3]),
-        (ResetRequest(StartAt.TIME, 1_000), [1, 0, 3]),
-        (ResetRequest(StartAt.TIME, 1_000, {ORDERS: 3}), [3, 0, 3]),
-        (ResetRequest(StartAt.LATEST, at_end=frozenset({"orders"})), [9, 7, 3]),
-        (ResetRequest(StartAt.TIME, 1_000, tables=TableResetMode.KEPT), [4, 7, 2]),
+        (ResetRequest(ResetStartPosition.LATEST), [1, 0, 3]),
+        (ResetRequest(ResetStartPosition.TIME, 1_000), [1, 0, 3]),
+        (ResetRequest(ResetStartPosition.TIME, 1_000, {ORDERS: 3}), [3, 0, 3]),
+        (ResetRequest(ResetStartPosition.LATEST, at_end=frozenset({"orders"})), [9, 7, 3]),
+        (ResetRequest(ResetStartPosition.TIME, 1_000, tables=TableResetMode.KEPT), [4, 7, 2]),
     ],
 )
 def test_an_emptied_materialized_table_rereads_its_whole_topic(wish, starts):
@@ -89,19 +89,23 @@ def test_an_emptied_materialized_table_rereads_its_whole_topic(wish, starts):
 
 def test_records_that_arrive_during_planning_do_not_fail_the_reset():
     found = standing(bounds={ORDERS: OffsetBounds(1, 9, 12)})
-    assert plan_reset("shop", ResetRequest(StartAt.TIME, 1_000), found).moves == [
-        OffsetChange(ORDERS, 5, 9)
+    assert plan_reset("shop", ResetRequest(ResetStartPosition.TIME, 1_000), found).moves == [
+        CommittedOffsetChange(ORDERS, 5, 9)
     ]
 
 
 def kept(partition, offset, *, is_last=False):
-    return {partition: OffsetBackupRecord("id", offset, marker(ReleaseState.HELD, "k"), is_last)}
+    return {
+        partition: OffsetBackupRecord(
+            "id", offset, marker(PartitionReleaseState.HELD, "k"), is_last
+        )
+    }
 
 
 def test_an_application_resumes_from_its_previous_offsets_where_they_are_known():
     full = ChangelogInfo("b", "b-c", [Partition("b-c", 0)], 4)
     facts = {"changelogs": [full], "directories": [Path("stores")]}
-    wish = ResetRequest(StartAt.KEPT, tables=TableResetMode.KEPT)
+    wish = ResetRequest(ResetStartPosition.KEPT, tables=TableResetMode.KEPT)
     plan = plan_reset("shop", wish, standing(kept=kept(MORE, 6), **facts))
     assert [move.after for move in plan.moves] == [5, 6, 2]
     assert (plan.changelogs, plan.directories, plan.to_fence) == ([], (), ["k", "w"])

@@ -31,8 +31,8 @@ from onceflow.engine.tables.row_layouts import (
 from onceflow.errors import DeserializationError
 from onceflow.operate.state.table_reader import fold_changelog_to_rows
 from onceflow.state import versioned_rows
-from onceflow.state.restore import KeyLayout
-from onceflow.state.timer_rows import ROWS_FROM, pack_timed_row
+from onceflow.state.restore import StoreKeyLayout
+from onceflow.state.timer_rows import ROWS_FROM, pack_timer_or_session_row
 
 WINDOWED = b'["a",[10.0,19.9]]'
 
@@ -51,18 +51,18 @@ def rows(layout, *records):
 
 
 def test_the_last_record_of_a_key_counts_in_every_layout():
-    assert rows(KeyLayout.PLAIN, (b'"a"', b"1"), (b'"a"', b"2"), (b'"b"', None)) == [
+    assert rows(StoreKeyLayout.PLAIN, (b'"a"', b"1"), (b'"a"', b"2"), (b'"b"', None)) == [
         ("a", None, 2),
         ("b", None, None),
     ]
-    assert rows(KeyLayout.WINDOWED, (WINDOWED, b"1"), (WINDOWED, b"3")) == [
+    assert rows(StoreKeyLayout.WINDOWED, (WINDOWED, b"1"), (WINDOWED, b"3")) == [
         ("a", WindowBounds(10_000, 19_900), 3)
     ]
-    assert rows(KeyLayout.SETS, (b'[1,"a"]', b'"x"'), (b'[2,"a"]', b'"y"')) == [
+    assert rows(StoreKeyLayout.SETS, (b'[1,"a"]', b'"x"'), (b'[2,"a"]', b'"y"')) == [
         ("a", None, "x"),
         ("a", None, None),
     ]
-    assert rows(KeyLayout.WINDOWED_SETS, (b"[1," + WINDOWED + b"]", b"7")) == [
+    assert rows(StoreKeyLayout.WINDOWED_SETS, (b"[1," + WINDOWED + b"]", b"7")) == [
         ("a", WindowBounds(10_000, 19_900), 7)
     ]
 
@@ -70,22 +70,22 @@ def test_the_last_record_of_a_key_counts_in_every_layout():
 def test_timers_and_sessions_have_a_window_per_entry():
     spans = TimerOrSession(10_000, 15_000, b'"x"'), TimerOrSession(30_000, 30_000, None)
     shape = TimerOrSessionRowDecoder(
-        KeyLayout.WINDOWED, json_keys=True, json_values=True, gap_ms=500
+        StoreKeyLayout.WINDOWED, json_keys=True, json_values=True, gap_ms=500
     )
     key = shape.split_key(ROWS_FROM + b'"a"')
     assert RowFilter(timestamp_ms=1).matches_key(key)
-    assert shape.decode_values(key, pack_timed_row(TimerOrSessionRow(9, spans))) == [
+    assert shape.decode_values(key, pack_timer_or_session_row(TimerOrSessionRow(9, spans))) == [
         (WindowBounds(10_000, 15_500), "x"),
         (WindowBounds(30_000, 30_500), None),
     ]
 
 
 def test_versions_have_a_window_each():
-    shape = VersionedRowDecoder(KeyLayout.WINDOWED, json_keys=True, json_values=True)
+    shape = VersionedRowDecoder(StoreKeyLayout.WINDOWED, json_keys=True, json_values=True)
     leaf = VersionNode(
         [20, 30, 40], [ValueVersion(10, b"1"), ValueVersion(20, None), ValueVersion(30, b"2")]
     )
-    key = shape.split_key(versioned_rows.node_store_key(VersionNodeAddress(50, 0), b'"a"'))
+    key = shape.split_key(versioned_rows.build_version_node_key(VersionNodeAddress(50, 0), b'"a"'))
     assert RowFilter(timestamp_ms=1).matches_key(key)
     packed = versioned_rows.pack_version_row(leaf)
     assert shape.decode_values(key, packed) == [
@@ -101,7 +101,7 @@ def test_versions_have_a_window_each():
 
 def test_a_record_without_key_is_no_row():
     with pytest.raises(DeserializationError, match="without a key"):
-        fold_changelog_to_rows(KeyLayout.PLAIN, [b"a", None], [b"1", b"2"])
+        fold_changelog_to_rows(StoreKeyLayout.PLAIN, [b"a", None], [b"1", b"2"])
 
 
 def test_rows_of_aggregates_are_shown_by_name():
@@ -173,9 +173,9 @@ def test_rows_are_ordered_by_key_window_and_member():
 
 def test_bytes_inside_of_keys_are_shown_as_their_text():
     rows = fold_changelog_to_rows(
-        KeyLayout.WINDOWED, [b"[\"b'ann'\",[10.0,19.9]]"], [b"100000000000000000003"]
+        StoreKeyLayout.WINDOWED, [b"[\"b'ann'\",[10.0,19.9]]"], [b"100000000000000000003"]
     )
-    shape = TableRowDecoder(KeyLayout.WINDOWED, json_keys=True, json_values=True)
+    shape = TableRowDecoder(StoreKeyLayout.WINDOWED, json_keys=True, json_values=True)
     [(key, row)] = [(shape.split_key(store_key), row) for store_key, row in rows.items()]
     assert (shape.format_key(key.inner), shape.decode_value(row)) == ("ann", 100000000000000000003)
     assert RowFilter(prefixes=prefix_encodings("an")).matches_key(key)

@@ -140,7 +140,7 @@ def take_over(sink: Files, kafka: Kafka) -> None:
             else:
                 sink.roll_back(each)
         sink.raise_marker(W)
-    sink._opened.roller.roll_due_segments(1e10)
+    sink._opened.roller.write_due_rows_to_files(1e10)
 
 
 @pytest.mark.parametrize("interval_s", [0, 3600])
@@ -158,7 +158,7 @@ def test_a_zombie_worker_during_a_takeover_neither_loses_nor_duplicates_rows(
         turns(seed).run(partial(work, late, kafka, ends), partial(take_over, heir, kafka))
         assert heir.branches() == [], seed
         for now_s in (2e10, 3e10):
-            heir._opened.roller.roll_due_segments(now_s)
+            heir._opened.roller.write_due_rows_to_files(now_s)
         for sink in (late, heir):
             sink.close()
         found = sorted(row["n"] for row in visible_rows(directory))

@@ -86,7 +86,9 @@ def test_rows_of_another_schema_get_a_file_of_their_own(tmp_path):
         sink.open(SCOPE)
         sink.prepare(branch("w", number), [sink.encode({"n": types["n"](number)})])
         sink.commit(branch("w", number))
-        sink._opened.roller.roll_own_segments = lambda: None  # as if the process had been killed
+        sink._opened.roller.write_own_rows_to_files = lambda: (
+            None
+        )  # as if the process had been killed
         sink.close()
     heir = Files(tmp_path / "out", format="json", name="same")
     heir.open(SCOPE)

@@ -27,11 +27,11 @@ from onceflow.errors import (
 from onceflow.ids import Incarnation
 from onceflow.sinks.files import branches
 from onceflow.sinks.files import sink as files
-from onceflow.sinks.files.branches import Location, SinkDirectory
+from onceflow.sinks.files.branches import DirectoryVisibility, SinkDirectoryInfo
 from onceflow.sinks.files.formats import (
-    PackedRows,
-    encode_segment,
-    locate_segment_sections,
+    SerializedDirectoryRows,
+    encode_buffer_file,
+    locate_buffer_file_sections,
     read_footer,
     read_section,
 )
@@ -304,17 +304,21 @@ def test_names_differ_by_directory_and_format(tmp_path):
 
 def test_a_damaged_segment_is_data_at_risk_wherever_it_is_damaged(tmp_path):
     path = tmp_path / "segment"
-    chunks = encode_segment("json", {"a": PackedRows(2, b"1\n2\n"), "b": PackedRows(1, b"3\n")})
+    chunks = encode_buffer_file(
+        "json",
+        {"a": SerializedDirectoryRows(2, b"1\n2\n"), "b": SerializedDirectoryRows(1, b"3\n")},
+    )
     whole = b"".join(chunks)
     path.write_bytes(whole)
     assert [section.rows for section in read_footer(path).sections] == [2, 1]
-    pieces = list(locate_segment_sections(read_footer(path)))
+    pieces = list(locate_buffer_file_sections(read_footer(path)))
     assert [read_section(path, piece) for piece in pieces] == [b"1\n2\n", b"3\n"]
     for position in range(len(whole)):
         path.write_bytes(whole[:position] + bytes([whole[position] ^ 1]) + whole[position + 1 :])
         with pytest.raises(DataAtRisk, match="damaged"):
             assert [
-                read_section(path, piece) for piece in locate_segment_sections(read_footer(path))
+                read_section(path, piece)
+                for piece in locate_buffer_file_sections(read_footer(path))
             ]
         path.write_bytes(whole[:position])
         with pytest.raises(DataAtRisk, match="damaged"):
@@ -329,7 +333,7 @@ def test_a_damaged_segment_stops_the_sink_instead_of_losing_rows(opened, tmp_pat
     segment.write_bytes(segment.read_bytes()[:-1])
     roller = sink._opened.roller
     with pytest.raises(DataAtRisk):
-        roller.roll_due_segments(0.0)
+        roller.write_due_rows_to_files(0.0)
     for trouble, raised in (
         (DataAtRisk("damaged"), DataAtRisk),
         (KeyError("a bug"), KeyError),
@@ -401,17 +405,17 @@ def test_each_name_is_synced_after_its_contents_before_a_prepare_returns(opened,
 
 
 def test_a_local_directory_is_bound_to_its_host(tmp_path, monkeypatch):
-    ours = branches.verify_sink_directory(tmp_path, Location.LOCAL, "here")
-    assert ours == SinkDirectory(ours.identity, Location.LOCAL, "here")
-    assert branches.verify_sink_directory(tmp_path, Location.LOCAL, "here") == ours
+    ours = branches.verify_sink_directory(tmp_path, DirectoryVisibility.LOCAL, "here")
+    assert ours == SinkDirectoryInfo(ours.identity, DirectoryVisibility.LOCAL, "here")
+    assert branches.verify_sink_directory(tmp_path, DirectoryVisibility.LOCAL, "here") == ours
     with pytest.raises(
         ConfigError, match="belongs to the host here, but this worker runs on there"
     ):
-        branches.verify_sink_directory(tmp_path, Location.LOCAL, "there")
-    shared = branches.verify_sink_directory(tmp_path, Location.SHARED, "there")
+        branches.verify_sink_directory(tmp_path, DirectoryVisibility.LOCAL, "there")
+    shared = branches.verify_sink_directory(tmp_path, DirectoryVisibility.SHARED, "there")
     assert shared.identity == ours.identity
     with pytest.raises(ConfigError, match='previously used with location="shared"'):
-        branches.verify_sink_directory(tmp_path, Location.LOCAL, "here")
+        branches.verify_sink_directory(tmp_path, DirectoryVisibility.LOCAL, "here")
     assert branches.read_host_identity()
     monkeypatch.setattr(branches, "_MACHINE_ID", tmp_path / "absent")
     assert branches.read_host_identity()
@@ -464,7 +468,7 @@ def inherited(directory: Path, interval_s: float, said: list[str]) -> None:
     last = max(expected_of(said), default=0)
     assert sink.marker_row(W) == MarkerRow(last, Standing.RAISED)
     for now_s in (1e10, 2e10):
-        sink._opened.roller.roll_due_segments(now_s)
+        sink._opened.roller.write_due_rows_to_files(now_s)
     sink.close()
 
 

@@ -16,14 +16,14 @@ from onceflow.sinks.postgresql.rows import (
     format_copy_text,
     split_into_statements,
 )
-from onceflow.sinks.postgresql.type_encoding import ColumnKind, PostgreSQLColumn
+from onceflow.sinks.postgresql.type_encoding import ColumnTypeCategory, PostgreSQLColumn
 from onceflow.sinks.rows import Delete
 
 COLUMNS = [
-    PostgreSQLColumn("id", "integer", "integer", ColumnKind.INTEGER, is_required=True),
-    PostgreSQLColumn("word", "text", "text", ColumnKind.TEXT, is_required=False),
+    PostgreSQLColumn("id", "integer", "integer", ColumnTypeCategory.INTEGER, is_required=True),
+    PostgreSQLColumn("word", "text", "text", ColumnTypeCategory.TEXT, is_required=False),
     PostgreSQLColumn(
-        "ratio", "double precision", "double precision", ColumnKind.FLOAT, is_required=False
+        "ratio", "double precision", "double precision", ColumnTypeCategory.FLOAT, is_required=False
     ),
 ]
 UNESCAPED = {"b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v": "\v", "\\": "\\"}
@@ -78,14 +78,14 @@ def test_copied_text_reads_back_as_it_was(rows):
 @settings(deadline=None)
 @given(st.lists(words, max_size=20))
 def test_an_array_of_texts_reads_back_as_it_was(values):
-    assert read_array(format_array_literal(ColumnKind.TEXT, values)) == values
+    assert read_array(format_array_literal(ColumnTypeCategory.TEXT, values)) == values
 
 
 @settings(deadline=None)
 @given(st.lists(st.none() | st.integers(), max_size=20))
 def test_an_array_of_numbers_reads_back_as_it_was(values):
     expected = [None if value is None else str(value) for value in values]
-    assert read_array(format_array_literal(ColumnKind.INTEGER, values)) == expected
+    assert read_array(format_array_literal(ColumnTypeCategory.INTEGER, values)) == expected
 
 
 def test_a_row_is_captured_when_it_is_yielded():
@@ -117,7 +117,7 @@ def test_rows_with_the_same_columns_share_a_chunk_whatever_their_types():
     yields = [make.encode({"id": n, "word": None if n % 2 else "x"}) for n in range(5)]
     (piece,) = split_into_statements(yields)
     assert piece.columns == ("id", "word")
-    assert [piece.find_yield_of_row(row) for row in range(5)] == [0, 1, 2, 3, 4]
+    assert [piece.find_yielded_value_for_row(row) for row in range(5)] == [0, 1, 2, 3, 4]
 
 
 def test_other_columns_start_a_new_chunk_and_deletions_join_one():
@@ -128,7 +128,7 @@ def test_other_columns_start_a_new_chunk_and_deletions_join_one():
     ]
     first, second = split_into_statements(yields)
     assert (first.columns, len(first.rows)) == (("id",), 4)
-    assert [first.find_yield_of_row(row) for row in range(4)] == [0, 1, 1, 2]
+    assert [first.find_yielded_value_for_row(row) for row in range(4)] == [0, 1, 1, 2]
     assert (second.columns, second.yields) == (("id", "word"), [3])
 
 
