@@ -39,11 +39,16 @@ from typing import TYPE_CHECKING, Any
 from onceflow_consensus import legacy_imports
 
 if TYPE_CHECKING:
-    from onceflow.columns.batch import RecordBatch
+    from onceflow.columns.record_batch import RecordBatch
     from onceflow.engine.adapter.app import App
     from onceflow.engine.adapter.stream import Stream
-    from onceflow.engine.tables.aggregate import Output, Sessions, WindowedAggregate, Windows
-    from onceflow.operate.simulation.checker import simulate
+    from onceflow.engine.tables.windowed_aggregate import (
+        Output,
+        Sessions,
+        WindowedAggregate,
+        Windows,
+    )
+    from onceflow.operate.simulation.seed_sweep import simulate
 
     __version__: str
 
@@ -60,13 +65,13 @@ __all__ = [
 
 _MODULE_OF_EXPORT = {
     "App": "onceflow.engine.adapter.app",
-    "Output": "onceflow.engine.tables.aggregate",
-    "RecordBatch": "onceflow.columns.batch",
-    "Sessions": "onceflow.engine.tables.aggregate",
+    "Output": "onceflow.engine.tables.windowed_aggregate",
+    "RecordBatch": "onceflow.columns.record_batch",
+    "Sessions": "onceflow.engine.tables.windowed_aggregate",
     "Stream": "onceflow.engine.adapter.stream",
-    "WindowedAggregate": "onceflow.engine.tables.aggregate",
-    "Windows": "onceflow.engine.tables.aggregate",
-    "simulate": "onceflow.operate.simulation.checker",
+    "WindowedAggregate": "onceflow.engine.tables.windowed_aggregate",
+    "Windows": "onceflow.engine.tables.windowed_aggregate",
+    "simulate": "onceflow.operate.simulation.seed_sweep",
 }
 
 

@@ -38,7 +38,7 @@ from onceflow.decisions.commit.crash_points import CrashAt, crash_at
 from onceflow.errors import ConfigError
 from onceflow.ids import GroupProtocol, LogFormat
 from onceflow.limits import WORKER_PROCESSES_MAX
-from onceflow.safe_text import read_span_ms
+from onceflow.text_sanitizing import read_span_ms
 
 ENVIRONMENT_PREFIX = "ONCEFLOW_"
 FILE_VARIABLE = "ONCEFLOW_FILE"

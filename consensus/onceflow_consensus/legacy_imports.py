@@ -4,7 +4,7 @@ Each package that calls `install` has a generated table, ``legacy_names.txt``. I
 every released module that no longer exists or has lost a name::
 
     [onceflow.cli.dlq_shown]
-    onceflow.cli.record_output: print_rows print_letters=print_dead_letters
+    onceflow.cli.record_formatting: print_rows print_letters=print_dead_letters
     removed: document_of_list
 
 A line lists the names that are now in one module, as ``old=new`` if they were renamed. Only listed

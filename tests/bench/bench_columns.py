@@ -33,8 +33,8 @@ import orjson
 import polars as pl
 from rocksdict import Options, Rdict, WriteBatch
 
-from onceflow.columns.aggregate import AggregateSpec, ColumnarWindowAggregator
-from onceflow.columns.batch import RecordBatch
+from onceflow.columns.record_batch import RecordBatch
+from onceflow.columns.windowed_aggregation import AggregateSpec, ColumnarWindowAggregator
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -24,14 +24,14 @@ from statistics import median
 from typing import Any
 
 import onceflow
-from onceflow.columns import sessions
-from onceflow.columns.aggregate_rows import NumberKind, encode_window_key_prefix
+from onceflow.columns import session_aggregation
+from onceflow.columns.aggregate_row_codec import NumberKind, encode_window_key_prefix
 from onceflow.decisions.event_time.timer_index import TimerOrSession, TimerOrSessionRow
 from onceflow.ids import Partition
 from onceflow.kafka.offsets import OffsetAndMetadata
 from onceflow.kafka.records import RecordRun
-from onceflow.state.keys import to_changelog_key
-from onceflow.state.timer_rows import (
+from onceflow.state.key_encoding import to_changelog_key
+from onceflow.state.timer_codec import (
     LEGACY_INDEX_VALUE,
     ROWS_FROM,
     pack_timer_or_session_row,
@@ -92,10 +92,15 @@ class Prepared(MemoryLog):
         if self._is_columnar:
             key = b"%d" % (offset // 2)
             if offset % 2:
-                return encode_window_key_prefix(alarm_ms) + key, sessions.INDEX_VALUE_PREFIX
-            session = sessions.SessionAggregate(START_MS, START_MS, NumberKind.INTEGER, 1, ())
-            return sessions.SESSION_KEY_PREFIX + key, sessions.SessionRowCodec(()).pack(
-                alarm_ms, [session]
+                return encode_window_key_prefix(
+                    alarm_ms
+                ) + key, session_aggregation.INDEX_VALUE_PREFIX
+            session = session_aggregation.SessionAggregate(
+                START_MS, START_MS, NumberKind.INTEGER, 1, ()
+            )
+            return (
+                session_aggregation.SESSION_KEY_PREFIX + key,
+                session_aggregation.SessionRowCodec(()).pack(alarm_ms, [session]),
             )
         row_key = ROWS_FROM + b'"%d"' % (offset // 2)
         if offset % 2:

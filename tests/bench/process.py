@@ -8,7 +8,7 @@ import subprocess
 import time
 
 from bench.places import RunFailed
-from onceflow.localkafka.child_process import ProcessLifetime, build_guard_command
+from onceflow.localkafka.process_guard import ProcessLifetime, build_guard_command
 
 START_S = 30.0
 STOP_S = 45.0

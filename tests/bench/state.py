@@ -23,9 +23,9 @@ from bench.load import SEED, fill
 from bench.places import RunFailed
 from bench.topics import ends_of, make_topics, partitions_of, read_columns
 from bench.watch import CommittedOffsets, wait_idle, watch
-from onceflow.engine.clients.context import wall_ms
-from onceflow.state.keys import GRACE_KEY, from_changelog_key, split_window_key
-from onceflow.state.timer_rows import ROWS_FROM, unpack_timer_or_session_row
+from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.state.key_encoding import GRACE_KEY, from_changelog_key, split_window_key
+from onceflow.state.timer_codec import ROWS_FROM, unpack_timer_or_session_row
 
 WARM_SHARE = 0.2
 RESTORED_PER_S = 50_000

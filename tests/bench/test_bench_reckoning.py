@@ -169,7 +169,7 @@ def test_unmeasured_and_growth_benchmarks_run_only_when_selected_by_name():
 def test_the_unmeasured_app_records_no_metrics():
     program = (
         "import bench.apps.unmeasured\n"
-        "from onceflow.observe.catalogue import RECORDS_CONSUMED\n"
+        "from onceflow.observe.metric_definitions import RECORDS_CONSUMED\n"
         "from onceflow.observe.metrics import WorkerMetrics\n"
         "metrics = WorkerMetrics()\n"
         "metrics.update(RECORDS_CONSUMED, 10, 't', 0)\n"

@@ -27,10 +27,10 @@ from typer.main import get_command
 import onceflow
 from codebase.sources import ROOT, production
 from onceflow import cli, errors
-from onceflow.observe.catalogue import AUDIT_CATALOGUE, CATALOGUE, MEMBER_CATALOGUE
+from onceflow.observe.coordinator_monitoring import NodeHealthReason
 from onceflow.observe.health import HealthReason
 from onceflow.observe.log_events import LogEvent
-from onceflow.observe.node_monitoring import NodeHealthReason
+from onceflow.observe.metric_definitions import AUDIT_CATALOGUE, CATALOGUE, MEMBER_CATALOGUE
 from onceflow.observe.rdkafka_metrics import STATISTICS_CATALOGUE
 from onceflow.settings import ALIASES, Settings
 

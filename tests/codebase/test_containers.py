@@ -21,7 +21,7 @@ from typer.main import get_command
 
 from codebase.sources import ROOT, expect_none, production
 from onceflow import cli
-from onceflow.cli.meta_options import parse_member
+from onceflow.cli.coordinator_options import parse_member
 from onceflow.localkafka.cluster_config import BrokerNode, format_server_properties
 from onceflow.settings import BROKER_VARIABLE, Settings
 

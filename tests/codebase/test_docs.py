@@ -7,8 +7,8 @@ import re
 import onceflow
 from codebase.sources import ROOT, expect_none, production
 from onceflow.engine.failures.dead_letters import HEADERS
-from onceflow.observe.catalogue import AUDIT_CATALOGUE, CATALOGUE, MEMBER_CATALOGUE
 from onceflow.observe.log_events import LogEvent
+from onceflow.observe.metric_definitions import AUDIT_CATALOGUE, CATALOGUE, MEMBER_CATALOGUE
 from onceflow.settings import SETTING_NAMES
 
 GUIDES = ROOT / "app" / "docs"

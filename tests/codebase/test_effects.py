@@ -28,7 +28,7 @@ NOT_FOR_A_RECORD = {
 COMMITTING = (
     "onceflow.engine.clients.upgrade_role",
     "onceflow.engine.commit.",
-    "onceflow.engine.stores.epoch_seal",
+    "onceflow.engine.stores.changelog_flush",
 )
 """Modules that write what the commit itself adds, or wrap the producer."""
 

@@ -6,14 +6,14 @@ import re
 
 from codebase.sources import ROOT, expect_none
 from onceflow.decisions.event_time.grace_period import LATE_TABLE_HEADER, LATE_WINDOWS_HEADER
-from onceflow.engine.clients import context, topic_creation
+from onceflow.engine.clients import topic_creation, worker_context
 from onceflow.engine.clients.offset_backup import OFFSET_BACKUP_PLAN
-from onceflow.engine.execution.event import DELIVERY_HEADER
+from onceflow.engine.execution.record_event import DELIVERY_HEADER
 from onceflow.engine.execution.timestamp_propagation import EVENT_TIME
 from onceflow.engine.failures.dead_letters import HEADERS
 from onceflow.ids import LEADER_SUFFIX
 from onceflow.kafka import configuration
-from onceflow.kafka.features import BrokerFeature
+from onceflow.kafka.broker_features import BrokerFeature
 from onceflow.operate.dlq.dead_letters import receipt_topic_name
 from onceflow.operate.dlq.redrive import REPLAY_HEADER
 
@@ -22,12 +22,12 @@ DEFAULTS, _, RESERVED = PAGE.partition("\n## librdkafka defaults")[2].partition(
 
 
 def test_internal_topics_are_listed_with_their_settings():
-    dead_letters = context.dead_letter_topic_name("<app>")
+    dead_letters = worker_context.dead_letter_topic_name("<app>")
     names = [
         dead_letters,
         receipt_topic_name(dead_letters),
-        context.offset_backup_topic_name("<app>"),
-        context.replay_checkpoint_topic("<app>"),
+        worker_context.offset_backup_topic_name("<app>"),
+        worker_context.replay_checkpoint_topic("<app>"),
         topic_creation.outbox_topic_name("<app>", "<sink>"),
         f"<app>{LEADER_SUFFIX}",
         f"<app>-<join>{topic_creation.PAIRS_SUFFIX}",

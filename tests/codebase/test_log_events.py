@@ -74,7 +74,7 @@ IDS = {
 """Events that concern something with an id: one of these keys says which."""
 
 WITHOUT = {
-    "onceflow.engine.commit.unassigned_sends": "sends of no partition: there is no epoch",
+    "onceflow.engine.commit.sends_without_assignment": "sends of no partition: there is no epoch",
 }
 """Modules whose lines concern nothing with an id."""
 

@@ -10,13 +10,13 @@ import ast
 from typing import TYPE_CHECKING
 
 from codebase.sources import Module, dotted, expect_none, nodes, parse, production
-from onceflow.observe import catalogue
-from onceflow.observe.catalogue import CATALOGUE
+from onceflow.observe import metric_definitions
+from onceflow.observe.metric_definitions import CATALOGUE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-NAMES = {name: spec for name, spec in vars(catalogue).items() if spec in CATALOGUE}
+NAMES = {name: spec for name, spec in vars(metric_definitions).items() if spec in CATALOGUE}
 """The catalogue's metrics by the names that code uses."""
 
 

@@ -23,7 +23,12 @@ from harness.monitoring.dashboards import (
     rules,
     selectors,
 )
-from onceflow.observe.catalogue import AUDIT_CATALOGUE, CATALOGUE, MEMBER_CATALOGUE, MetricKind
+from onceflow.observe.metric_definitions import (
+    AUDIT_CATALOGUE,
+    CATALOGUE,
+    MEMBER_CATALOGUE,
+    MetricKind,
+)
 from onceflow.observe.rdkafka_metrics import STATISTICS_CATALOGUE
 
 CATALOGUES = (CATALOGUE, AUDIT_CATALOGUE, MEMBER_CATALOGUE, STATISTICS_CATALOGUE)

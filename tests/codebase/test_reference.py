@@ -13,8 +13,8 @@ from codebase.sources import ROOT, expect_none
 from codebase.test_log_events import every_line
 from harness.commands.command_line import walk_commands
 from onceflow import errors
-from onceflow.observe.catalogue import AUDIT_CATALOGUE, CATALOGUE, MEMBER_CATALOGUE
 from onceflow.observe.log_events import LogEvent
+from onceflow.observe.metric_definitions import AUDIT_CATALOGUE, CATALOGUE, MEMBER_CATALOGUE
 from onceflow.observe.rdkafka_metrics import STATISTICS_CATALOGUE
 from onceflow.settings import PREFERRED_NAMES, SETTING_NAMES, Settings
 from onceflow.supervisor.restart_policy import REACTIONS

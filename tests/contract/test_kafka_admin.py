@@ -16,7 +16,7 @@ from confluent_kafka.admin import (
 
 from harness.kafka.contract import QUIET_S, TIMEOUT_S, contract, failure, result, wait_until
 from onceflow.environment import env
-from onceflow.kafka.blocking_requests import parse_acl_operations
+from onceflow.kafka.blocking_admin_requests import parse_acl_operations
 
 
 def description(broker, topic):

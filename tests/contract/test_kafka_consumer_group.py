@@ -17,10 +17,10 @@ from harness.kafka.contract import (
     wait_until,
 )
 from onceflow.environment import env
-from onceflow.kafka.blocking_requests import CONSUMER_OFFSETS_TOPIC
+from onceflow.kafka.blocking_admin_requests import CONSUMER_OFFSETS_TOPIC
 from onceflow.kafka.configuration import GroupProtocol
 from onceflow.kafka.errors import is_instance_id_fenced, is_instance_id_unreleased
-from onceflow.kafka.membership import IDLE_S, EmptyAssignmentDetector
+from onceflow.kafka.group_membership import IDLE_S, EmptyAssignmentDetector
 
 CLASSIC, CONSUMER = GroupProtocol.CLASSIC, GroupProtocol.CONSUMER
 

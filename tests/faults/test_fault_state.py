@@ -11,7 +11,7 @@ import pytest
 from harness.kafka.topics import read_committed_records
 from harness.sinks.topic_contents import TABLES, RunStateChecker
 from harness.waiting import until
-from onceflow.state.database import StoreMemoryBudget
+from onceflow.state.rocksdb_database import StoreMemoryBudget
 from onceflow.state.task_store import TaskStore
 
 pytestmark = [pytest.mark.faults, pytest.mark.kafka, pytest.mark.long]

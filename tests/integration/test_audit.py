@@ -12,7 +12,7 @@ from harness.waiting import until
 from harness.workers.fork_server import run_script, script
 from onceflow.decisions.replay_checkpoints import decode_checkpoint
 from onceflow.demo import fault_injection
-from onceflow.demo.names import PARTITIONS
+from onceflow.demo.topic_and_table_names import PARTITIONS
 from onceflow.kafka.partitioner import partition_for
 from onceflow.operate.rescale import row_migration
 

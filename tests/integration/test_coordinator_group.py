@@ -6,7 +6,7 @@ import asyncio
 
 from harness.awaiting import until
 from harness.consensus.process_cluster import HOST, READY_S, open_process_cluster, run_meta_command
-from onceflow.coordinator.client import CoordinatorClient
+from onceflow.coordinator.commit_reporter import CoordinatorReporter, ReporterIdentity
 from onceflow.coordinator.messages import (
     Aborted,
     Committed,
@@ -15,7 +15,7 @@ from onceflow.coordinator.messages import (
     TxnLogChangeResult,
     TxnLogCommand,
 )
-from onceflow.coordinator.reporter import CoordinatorReporter, ReporterIdentity
+from onceflow.coordinator.transaction_log_client import CoordinatorClient
 from onceflow.ids import BranchId, Incarnation, Partition
 from onceflow.observe.metrics import WorkerMetrics
 from onceflow_consensus.client import ClientOptions

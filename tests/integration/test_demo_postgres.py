@@ -7,17 +7,17 @@ import asyncio
 import pytest
 
 from harness.databases.postgres_server import PostgresServer, run_sql
-from onceflow.demo import postgres_schema, verify
+from onceflow.demo import postgres_schema, result_verification
 from onceflow.demo.fault_injection import InjectedFault
-from onceflow.demo.names import (
+from onceflow.demo.postgres_schema import LOCAL, OFF, DemoPostgresSchema, choose_statistics_database
+from onceflow.demo.result_verification import VerificationResult, report_leftover_prepared_txns
+from onceflow.demo.runner import DemoRunOptions, run_demo
+from onceflow.demo.topic_and_table_names import (
     HOURLY_TABLE,
     POSTGRES_VARIABLE,
     SCHEMA_VARIABLE,
     sink_name_for_schema,
 )
-from onceflow.demo.postgres_schema import LOCAL, OFF, DemoPostgresSchema, choose_statistics_database
-from onceflow.demo.run import DemoRunOptions, run_demo
-from onceflow.demo.verify import VerificationResult, report_leftover_prepared_txns
 from onceflow.errors import ConfigError, Unreachable
 
 
@@ -162,7 +162,7 @@ def test_statistics_in_postgresql_are_verified_although_workers_are_killed(postg
 @pytest.mark.usefixtures("kafka", "_in_postgres")
 def test_a_broken_run_fails_in_postgresql_too(postgres, monkeypatch):
     monkeypatch.delenv("ONCEFLOW_BROKER", raising=False)
-    monkeypatch.setattr(verify, "_EXAMPLES_MAX", 1_000)
+    monkeypatch.setattr(result_verification, "_EXAMPLES_MAX", 1_000)
     outcome = run_demo(DemoRunOptions(flights=2_500, kills=0, breakage=InjectedFault.DOUBLE))
     assert outcome.format_verdict().startswith("FAILED")
     assert outcome.findings.doubled > 0

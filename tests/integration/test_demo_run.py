@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from onceflow.demo.fault_injection import InjectedFault
-from onceflow.demo.names import POSTGRES_VARIABLE
 from onceflow.demo.postgres_schema import OFF
-from onceflow.demo.run import DemoRunOptions, run_demo
+from onceflow.demo.runner import DemoRunOptions, run_demo
+from onceflow.demo.topic_and_table_names import POSTGRES_VARIABLE
 from onceflow.errors import ConfigError
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.configuration import ClientConfig

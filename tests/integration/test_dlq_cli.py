@@ -15,7 +15,11 @@ from harness.commands.operated_app import OperatedApp
 from harness.kafka.topics import UNLIMITED_RETENTION, committed_values
 from onceflow import limits
 from onceflow.cli import dlq
-from onceflow.decisions.commit.marker import CommitMarker, MarkerWatermark, PartitionReleaseState
+from onceflow.decisions.commit.commit_marker import (
+    CommitMarker,
+    MarkerWatermark,
+    PartitionReleaseState,
+)
 from onceflow.ids import CommitEpoch, Incarnation, Partition
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.configuration import ClientConfig

@@ -18,7 +18,7 @@ from harness.kafka.topics import UNLIMITED_RETENTION, read_committed_records
 from harness.waiting import until
 from harness.workers.app_workers import Program
 from onceflow.cli import main
-from onceflow.decisions.commit.marker import parse_marker
+from onceflow.decisions.commit.commit_marker import parse_marker
 from onceflow.engine.execution.timestamp_propagation import EventTimeHeader, parse_time_header
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
@@ -31,7 +31,7 @@ SOURCE = """
     import os
     import time
     import onceflow
-    from onceflow.engine.clients.context import get_context
+    from onceflow.engine.clients.worker_context import get_context
     from onceflow.engine.event_time import task_watermarks
 
     now_ms = task_watermarks.wall_ms

@@ -15,9 +15,9 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from harness.kafka.topics import produce
 from harness.waiting import until
 from harness.workers.app_workers import Program
-from onceflow.engine.clients.context import offset_backup_topic_name
 from onceflow.engine.clients.kafka_clients import transactional_ids
 from onceflow.engine.clients.offset_backup import encode_not_key_partitioned_record
+from onceflow.engine.clients.worker_context import offset_backup_topic_name
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import read_to_end

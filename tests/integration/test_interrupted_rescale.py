@@ -11,7 +11,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 import onceflow
 from onceflow.engine.tables.row_layouts import create_row_decoder
 from onceflow.ids import Partition
-from onceflow.kafka.command_writer import CliTransactionWriter, OutgoingRecord
+from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.partitioner import partition_for
 from onceflow.operate.rescale.row_migration import PLAIN_KEY_FORMS, RowPartitionMover

@@ -22,9 +22,9 @@ from onceflow.errors import DataAtRisk, Fenced, TransactionAborted, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.backpressure import BackpressureState
 from onceflow.kafka.configuration import ClientHooks, GroupProtocol
+from onceflow.kafka.librdkafka_statistics import parse_consumer_stats
 from onceflow.kafka.poll_thread import PollLimits
 from onceflow.kafka.records import UNREADABLE_NAME
-from onceflow.kafka.statistics import parse_consumer_stats
 
 pytestmark = pytest.mark.kafka
 

@@ -28,7 +28,7 @@ from onceflow.errors import (
     Unreachable,
 )
 from onceflow.ids import Partition
-from onceflow.kafka.command_writer import CliTransactionWriter, OutgoingRecord
+from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig, GroupProtocol
 from onceflow.kafka.offsets import (
     CommittedOffsetReader,

@@ -13,7 +13,7 @@ from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin, describe_group
 from onceflow.kafka.changelog_reader import read_to_end
-from onceflow.kafka.command_writer import CliTransactionWriter, OutgoingRecord
+from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.offsets import (
     CommittedOffsetReader,

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from onceflow.demo.names import POSTGRES_VARIABLE
 from onceflow.demo.postgres_schema import OFF
-from onceflow.demo.run import DemoRunOptions, run_demo
+from onceflow.demo.runner import DemoRunOptions, run_demo
+from onceflow.demo.topic_and_table_names import POSTGRES_VARIABLE
 from onceflow.kafka.broker_probe import fetch_api_versions
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.membership import supports_consumer_protocol
+from onceflow.kafka.group_membership import supports_consumer_protocol
 from onceflow.localkafka.cluster import LocalKafka
 
 pytestmark = [pytest.mark.kafka, pytest.mark.long]

@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 
 from harness.databases.server_process import is_alive
 from harness.waiting import until
-from onceflow.cli.kafka import EXIT_NOT_RUNNING, app
+from onceflow.cli.local_kafka import EXIT_NOT_RUNNING, app
 from onceflow.errors import ConfigError
 from onceflow.localkafka import (
     BrokerStatus,
@@ -166,7 +166,7 @@ def test_the_command_starts_once_and_reports_its_status_by_exit_code(tmp_path):
 @pytest.mark.long
 @pytest.mark.usefixtures("_own_brokers")
 def test_foreground_stops_its_brokers_at_a_signal(tmp_path):
-    code = "from onceflow.cli.kafka import app; app()"
+    code = "from onceflow.cli.local_kafka import app; app()"
     options = ["start", "--foreground", "--dir", str(tmp_path / "kafka"), "--heap-mb", "256"]
     command = subprocess.Popen(
         [sys.executable, "-c", code, *options],

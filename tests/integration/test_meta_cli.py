@@ -11,7 +11,7 @@ import aiohttp
 import pytest
 
 from harness.consensus.process_cluster import HOST, open_process_cluster, run_meta_command
-from onceflow.cli.meta_requests import stream_node_responses
+from onceflow.cli.coordinator_requests import stream_node_responses
 from onceflow.localkafka.cluster_config import find_free_ports
 from onceflow_consensus.client import ClientOptions
 from onceflow_consensus.errors import GroupUnreachable

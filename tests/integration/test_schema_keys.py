@@ -14,7 +14,7 @@ from onceflow.engine.adapter.joins import SchemaPairCodec
 from onceflow.errors import ConfigError
 from onceflow.schemas.registered_schema import encode_schema_prefix
 from onceflow.schemas.registry import RegistryClient
-from onceflow.state.join_buffer_rows import pack_joined_values
+from onceflow.state.join_buffer_codec import pack_joined_values
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 

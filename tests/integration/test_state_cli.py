@@ -7,7 +7,11 @@ import json
 import pytest
 
 from harness.commands.operated_app import OperatedApp
-from onceflow.columns.aggregate_rows import NumberKind, WindowRowCodec, encode_window_key_prefix
+from onceflow.columns.aggregate_row_codec import (
+    NumberKind,
+    WindowRowCodec,
+    encode_window_key_prefix,
+)
 
 pytestmark = pytest.mark.kafka
 

@@ -14,10 +14,10 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from harness.commands.command_line import run_command
 from harness.commands.operated_app import running_coordinator
 from harness.sinks.sqlite_participant import SqliteParticipant
-from onceflow.cli.option_groups import now_ms
-from onceflow.coordinator.client import CoordinatorClient
+from onceflow.cli.shared_options import now_ms
 from onceflow.coordinator.messages import Leased, TxnLogCommand
-from onceflow.decisions.commit.marker import CommitMarker
+from onceflow.coordinator.transaction_log_client import CoordinatorClient
+from onceflow.decisions.commit.commit_marker import CommitMarker
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.sinks.gid import Scope
 from onceflow.supervisor.embedded_coordinator import find_running_coordinator

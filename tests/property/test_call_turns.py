@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from hypothesis import given
 from hypothesis import strategies as st
 
-from onceflow.decisions.async_io import AsyncCallScheduler, ResultMemoryBudget
+from onceflow.decisions.async_io_scheduling import AsyncCallScheduler, ResultMemoryBudget
 from onceflow.ids import Partition
 
 PARTITIONS = [Partition("orders", number) for number in range(3)]

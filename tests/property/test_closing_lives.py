@@ -13,11 +13,11 @@ import pytest
 
 import onceflow
 from harness.driver.event_time_scenarios import commit_at_random_times
-from onceflow.decisions.event_time.bounded_run import (
+from onceflow.decisions.event_time.end_of_input import (
     WindowClosingTargetWatermark,
     WorkerExitCondition,
 )
-from onceflow.engine.runtime import bounded_run
+from onceflow.engine.runtime import stop_at_end_of_input
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
 
@@ -110,10 +110,12 @@ async def closed(seed, directory):
 
 @pytest.mark.parametrize("seed", range(SEEDS))
 async def test_results_match_closing_second_by_second(seed, tmp_path, monkeypatch):
-    monkeypatch.setattr(bounded_run, "POLL_S", 0.001)
-    monkeypatch.setattr("onceflow.engine.event_time.callbacks.CLOSING_S_MAX", 3600.0)
+    monkeypatch.setattr(stop_at_end_of_input, "POLL_S", 0.001)
+    monkeypatch.setattr(
+        "onceflow.engine.event_time.window_and_timer_callbacks.CLOSING_S_MAX", 3600.0
+    )
     with monkeypatch.context() as by_seconds:
-        by_seconds.setattr(bounded_run, "WindowClosingTargetWatermark", BySeconds)
+        by_seconds.setattr(stop_at_end_of_input, "WindowClosingTargetWatermark", BySeconds)
         expected, steps = await closed(seed, tmp_path / "many")
     found, fewer = await closed(seed, tmp_path / "few")
     assert found == expected

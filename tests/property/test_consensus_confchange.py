@@ -20,7 +20,7 @@ from onceflow_consensus.raft.confchange import (
     create_configuration,
     leave_joint_configuration,
 )
-from onceflow_consensus.raft.tracker import ProgressTracker
+from onceflow_consensus.raft.progress_tracker import ProgressTracker
 
 singles = st.builds(SinglePeerChange, st.sampled_from(MembershipChangeOp), st.integers(0, 5))
 changes = st.one_of(

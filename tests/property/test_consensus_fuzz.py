@@ -23,12 +23,12 @@ from onceflow_consensus.raft.messages import (
     RaftSnapshot,
 )
 from onceflow_consensus.storage.durable_log import DurableLog, WriteRequest
-from onceflow_consensus.storage.records import LogBase
-from onceflow_consensus.testing import casefile
-from onceflow_consensus.testing.casefile import CaseFileFormatError
-from onceflow_consensus.testing.history import UncheckableHistoryError, parse_history
+from onceflow_consensus.storage.record_format import LogBase
+from onceflow_consensus.testing import datadriven_cases
+from onceflow_consensus.testing.datadriven_cases import CaseFileFormatError
 from onceflow_consensus.testing.memory_disk import MemoryDisk
-from onceflow_consensus.testing.trace_lines import TraceFormatError, parse_trace
+from onceflow_consensus.testing.operation_history import UncheckableHistoryError, parse_history
+from onceflow_consensus.testing.trace_parser import TraceFormatError, parse_trace
 from onceflow_consensus.transport.addresses import decode_address_book
 from onceflow_consensus.transport.codec import (
     PAXOS_CODEC,
@@ -271,7 +271,7 @@ TRACE = """
 @pytest.mark.parametrize(
     ("read", "text", "refusal"),
     [
-        (casefile.parse_directives, STORY, CaseFileFormatError),
+        (datadriven_cases.parse_directives, STORY, CaseFileFormatError),
         (parse_history, HISTORY, UncheckableHistoryError),
         (parse_trace, TRACE, TraceFormatError),
     ],

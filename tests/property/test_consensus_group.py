@@ -34,9 +34,9 @@ from onceflow_consensus.raft.messages import (
 )
 from onceflow_consensus.raft.node import RaftNode
 from onceflow_consensus.raft.options import RaftOptions, StorageMode
+from onceflow_consensus.raft.progress_tracker import FollowerReplicationMode
 from onceflow_consensus.raft.ready import PeerSendResult
 from onceflow_consensus.raft.state import Role
-from onceflow_consensus.raft.tracker import FollowerReplicationMode
 from onceflow_consensus.testing.memory_disk import MemoryLog
 
 PEERS = range(1, 6)

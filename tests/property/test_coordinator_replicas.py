@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness.sampling import examples
-from onceflow.coordinator import app_state
+from onceflow.coordinator import app_transaction_log
 from onceflow.coordinator.messages import (
     Aborted,
     Begun,
@@ -34,7 +34,7 @@ from onceflow.coordinator.messages import (
     encode_command,
     encode_query,
 )
-from onceflow.coordinator.state_machine import TxnLogStateMachine
+from onceflow.coordinator.transaction_log_state_machine import TxnLogStateMachine
 
 INCARNATIONS = st.sampled_from(["u", "v", "w"])
 EPOCHS = st.integers(0, 6)
@@ -77,8 +77,8 @@ ENTRIES = st.lists(
 @pytest.fixture(scope="module", autouse=True)
 def few_are_kept():
     with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(app_state._CAPACITY, TxnCategory.ENDED, 3)
-        patch.setattr(app_state.limits, "COORDINATOR_FORGOTTEN_KEPT", 2)
+        patch.setitem(app_transaction_log._CAPACITY, TxnCategory.ENDED, 3)
+        patch.setattr(app_transaction_log.limits, "COORDINATOR_FORGOTTEN_KEPT", 2)
         yield
 
 

@@ -13,7 +13,7 @@ import faust
 import pytest
 
 import onceflow
-from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import OnceflowError
 from onceflow.testing import TopologyDriver

@@ -14,8 +14,7 @@ from random import Random
 import pytest
 
 from harness.sampling import seeds
-from onceflow.decisions.commit.events import PartitionStartPosition
-from onceflow.decisions.commit.marker import (
+from onceflow.decisions.commit.commit_marker import (
     CommitEpoch,
     CommitMarker,
     Incarnation,
@@ -23,6 +22,7 @@ from onceflow.decisions.commit.marker import (
     compute_attempt_count_on_takeover,
     count_single_record_attempts,
 )
+from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
 from onceflow.decisions.error_policy import (
     PERMANENT_AFTER_FAILURES,
     PROBE_ONE_IN,
@@ -40,7 +40,7 @@ from onceflow.decisions.error_policy import (
     is_sampled_for_retries,
 )
 from onceflow.ids import Offset, Partition
-from onceflow.sinks.rows import bisect_rejected_rows
+from onceflow.sinks.row_conversion import bisect_rejected_rows
 
 PARTITIONS = [Partition("in", number) for number in range(3)]
 RECORDS = 12

@@ -10,10 +10,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness.sampling import examples
-from onceflow.columns import aggregate, column_extraction
-from onceflow.columns.aggregate import AggregateSpec, ColumnarWindowAggregator
-from onceflow.columns.aggregate_rows import decode_window_start_ms
-from onceflow.columns.batch import RecordBatch
+from onceflow.columns import column_extraction, windowed_aggregation
+from onceflow.columns.aggregate_row_codec import decode_window_start_ms
+from onceflow.columns.record_batch import RecordBatch
+from onceflow.columns.windowed_aggregation import AggregateSpec, ColumnarWindowAggregator
 from onceflow.errors import ColumnDecodeError, ProcessingError
 
 AGGREGATES = ["count", "sum", "min", "max", "mean"]
@@ -95,7 +95,7 @@ class Worker:
     @contextmanager
     def limit(self):
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(aggregate, "FEW_RECORDS_MAX", self.few_records_max)
+            patch.setattr(windowed_aggregation, "FEW_RECORDS_MAX", self.few_records_max)
             patch.setattr(column_extraction, "FEW_RECORDS_MAX", self.few_records_max)
             yield
 

@@ -16,27 +16,27 @@ from hypothesis import strategies as st
 
 from harness.monitoring.page_documents import troubled_worker
 from harness.sampling import examples
-from onceflow.cli.printing import print_json
-from onceflow.cli.record_output import (
+from onceflow.cli.console_output import print_json
+from onceflow.cli.record_formatting import (
     print_dead_letters,
     print_polled_records,
     print_redrive_result,
     print_state_entries,
 )
+from onceflow.cli.sink_transaction_actions import print_document
 from onceflow.cli.topology import print_topology
-from onceflow.cli.txn_actions import print_document
 from onceflow.engine.runtime.topology_description import AgentNode, Topology
 from onceflow.engine.tables.row_layouts import iter_key_encodings, prefix_encodings
 from onceflow.errors import ConfigError
 from onceflow.http.status_page import render_status_page
 from onceflow.ids import Partition
 from onceflow.kafka.records import RecordRun
-from onceflow.observe import catalogue, logs
+from onceflow.observe import logs, metric_definitions
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.metrics import WorkerMetrics
 from onceflow.operate.records.line_parser import InputLine, KeyTimeExtractor
 from onceflow.operate.state.table_reader import StateQueryResult, StateRow, TableChangelogSource
-from onceflow.safe_text import escape_controls, format_json, format_one_line
+from onceflow.text_sanitizing import escape_controls, format_json, format_one_line
 
 ACTING = [
     *("\n", "\r", "\t", "\0", "\x07", "\x1b[2J", "\x1b]0;x\x07", "\x7f", "\x85", "\x9b31m"),
@@ -215,7 +215,7 @@ def test_status_page_status_json_and_metrics_escape_text(text):
     )
     assert orjson.loads(format_json(document))["kind"] == "worker"
     metrics = WorkerMetrics()
-    metrics.update(catalogue.DEAD_LETTERS, 1, text)
+    metrics.update(metric_definitions.DEAD_LETTERS, 1, text)
     assert metrics.render_prometheus().decode()
 
 

@@ -11,8 +11,8 @@ from collections import Counter
 import pytest
 
 import onceflow
-from onceflow.safe_text import REASON_BYTES_MAX
 from onceflow.testing import TopologyDriver
+from onceflow.text_sanitizing import REASON_BYTES_MAX
 
 NOW_S = 1_767_182_400
 

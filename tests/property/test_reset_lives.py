@@ -12,7 +12,7 @@ import pytest
 
 import onceflow
 from harness.commands.in_memory import RestartableApp, topic
-from onceflow.engine.delivery import branch_resolution
+from onceflow.engine.delivery import prepared_txn_resolution
 from onceflow.operate.reset.planning import ResetRequest, ResetStartPosition, TableResetMode
 
 SEEDS = [*range(4), *[pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 40)]]
@@ -203,7 +203,7 @@ async def lived(seed, directory, monkeypatch, wish=None):
 @pytest.fixture(autouse=True)
 def _nobody_to_fence(monkeypatch):
     """Who was killed has no producer in the log in memory."""
-    monkeypatch.setattr(branch_resolution, "fence_transactional_id", lambda *_: None)
+    monkeypatch.setattr(prepared_txn_resolution, "fence_transactional_id", lambda *_: None)
 
 
 @pytest.mark.parametrize("seed", SEEDS)

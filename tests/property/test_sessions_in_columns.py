@@ -9,10 +9,10 @@ from operator import itemgetter
 import pytest
 
 from harness.sampling import seeds
-from onceflow.columns import sessions
+from onceflow.columns import session_aggregation
 from onceflow.columns.aggregate_spec import AggregateSpec
-from onceflow.columns.batch import RecordBatch
-from onceflow.columns.sessions import (
+from onceflow.columns.record_batch import RecordBatch
+from onceflow.columns.session_aggregation import (
     SESSION_KEY_PREFIX,
     ColumnarSessionAggregator,
     SessionAggregate,
@@ -60,9 +60,11 @@ class Life:
 
     def __init__(self, seed, monkeypatch):
         self.random = random.Random(seed)
-        monkeypatch.setattr(sessions, "FEW_RECORDS_MAX", self.random.choice((0, 400)))
-        monkeypatch.setattr(sessions, "UNFOLDED_RECORDS_MAX", self.random.choice((3, 10_000)))
-        monkeypatch.setattr(sessions, "CACHED_KEYS_MAX", self.random.choice((0, 10_000)))
+        monkeypatch.setattr(session_aggregation, "FEW_RECORDS_MAX", self.random.choice((0, 400)))
+        monkeypatch.setattr(
+            session_aggregation, "UNFOLDED_RECORDS_MAX", self.random.choice((3, 10_000))
+        )
+        monkeypatch.setattr(session_aggregation, "CACHED_KEYS_MAX", self.random.choice((0, 10_000)))
         self.windows = SessionWindows(self.random.choice((0, 1, 5)), self.random.choice((0, 4, 20)))
         aggregates = ("count", "sum", "min", "max")
         self.spec = AggregateSpec("s", None, "n", aggregates, 0, 0, gap_ms=self.windows.gap_ms)
@@ -137,11 +139,11 @@ class Life:
     def ringing(self, clock_ms):
         """Return keys whose alarms ring."""
         return [
-            sessions.extract_key_from_timer_index(key)
+            session_aggregation.extract_key_from_timer_index(key)
             for key in sorted(self.store)
             if key < SESSION_KEY_PREFIX
             and clock_ms is not None
-            and sessions.encode_window_key_prefix(clock_ms + 1) > key
+            and session_aggregation.encode_window_key_prefix(clock_ms + 1) > key
         ]
 
     def expected(self, ended):
@@ -159,7 +161,7 @@ class Life:
             if store_key >= SESSION_KEY_PREFIX:
                 alarm_ms, held = self.fold.rows.unpack(row)
                 key = store_key[len(SESSION_KEY_PREFIX) :]
-                alarms.add(sessions.encode_window_key_prefix(alarm_ms) + key)
+                alarms.add(session_aggregation.encode_window_key_prefix(alarm_ms) + key)
                 assert alarm_ms <= min(each.last_ms for each in held) + self.windows.close_delay_ms
                 found += [(key, *told_of(each)) for each in held]
         assert alarms == {key for key in self.store if key < SESSION_KEY_PREFIX}

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 import onceflow
-from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
 from onceflow.testing.driver import WorkerFailed

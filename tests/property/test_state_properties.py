@@ -21,8 +21,7 @@ from hypothesis.stateful import (
 from harness.sampling import examples
 from harness.state.task_stores import open_store
 from onceflow.errors import DeserializationError
-from onceflow.state.database import StoreMemoryBudget
-from onceflow.state.keys import (
+from onceflow.state.key_encoding import (
     build_window_store_key,
     decode_sortable_seconds,
     encode_sortable_seconds,
@@ -30,6 +29,7 @@ from onceflow.state.keys import (
     split_window_key,
     to_changelog_key,
 )
+from onceflow.state.rocksdb_database import StoreMemoryBudget
 from onceflow.state.task_store import TableChanges
 
 BOUNDS = st.floats(allow_nan=False, allow_infinity=False)

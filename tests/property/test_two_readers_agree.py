@@ -14,8 +14,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness.sampling import examples
-from onceflow.columns.batch import RecordBatch
-from onceflow.engine.adapter.record_fields import describe_record_fields
+from onceflow.columns.record_batch import RecordBatch
+from onceflow.engine.adapter.record_field_columns import describe_record_fields
 from onceflow.engine.serde.json_codec import write_json
 from onceflow.errors import ColumnDecodeError
 

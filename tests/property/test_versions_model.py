@@ -20,7 +20,7 @@ from onceflow.decisions.event_time.versioned_values import (
     find_version_at,
 )
 from onceflow.errors import ConfigError
-from onceflow.state.versioned_rows import (
+from onceflow.state.versioned_table_codec import (
     build_version_node_key,
     pack_version_row,
     split_version_node_key,

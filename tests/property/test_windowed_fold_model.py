@@ -8,11 +8,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness.sampling import examples
-from onceflow.columns import aggregate
-from onceflow.columns.aggregate import AggregateSpec, ColumnarWindowAggregator
-from onceflow.columns.aggregate_rows import decode_window_start_ms
+from onceflow.columns import windowed_aggregation
+from onceflow.columns.aggregate_row_codec import decode_window_start_ms
 from onceflow.columns.aggregate_spec import format_window_keys, format_windows_as_json
-from onceflow.columns.batch import RecordBatch
+from onceflow.columns.record_batch import RecordBatch
+from onceflow.columns.windowed_aggregation import AggregateSpec, ColumnarWindowAggregator
 
 NUMBERS = {
     "small integers": st.integers(-1_000, 1_000),
@@ -202,7 +202,7 @@ def test_fold_equals_the_model(
     logs, epochs = logs_and_epochs
     run = Run(logs, shape, cached_rows_max, expires_ms, asks_absent=asks_absent)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(aggregate, "UNFOLDED_RECORDS_MAX", unfolded_records_max)
+        patch.setattr(windowed_aggregation, "UNFOLDED_RECORDS_MAX", unfolded_records_max)
         for end, batches in epochs:
             run.epoch(end, batches)
         run.epoch(End.COMMIT, [(0, 30), (1, 30)])

@@ -81,8 +81,10 @@ PAGES = (
                 "events batches take take_events take_with_timestamp noack_take group_by through "
                 "echo clone combine",
             ),
-            returned("engine.execution.event:RecordEvent", "idempotency_key ack"),
-            returned("engine.execution.event:AheadEvent", "idempotency_key idempotency_keys"),
+            returned("engine.execution.record_event:RecordEvent", "idempotency_key ack"),
+            returned(
+                "engine.execution.record_event:AheadEvent", "idempotency_key idempotency_keys"
+            ),
             returned(
                 "engine.adapter.agent:Agent",
                 "add_sink ask ask_nowait map kvmap join kvjoin cancel restart test_context stream",
@@ -110,8 +112,8 @@ PAGES = (
             returned("engine.tables.set_table:SetGlobalTable"),
             returned("engine.tables.timers:Timers", "set cancel"),
             returned("engine.tables.timers:Timer"),
-            returned("engine.stores.query_lookup:Found"),
-            returned("engine.stores.query_lookup:FoundRow"),
+            returned("engine.stores.table_lookup:Found"),
+            returned("engine.stores.table_lookup:FoundRow"),
         ),
     ),
     Page(

@@ -5,35 +5,37 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from onceflow.limits import METRIC_SERIES_MAX
-from onceflow.observe import catalogue
-from onceflow.observe.catalogue import MetricSpec
+from onceflow.observe import metric_definitions
+from onceflow.observe.coordinator_monitoring import NodeRole
 from onceflow.observe.health import TaskState, WorkerState
-from onceflow.observe.node_monitoring import NodeRole
+from onceflow.observe.metric_definitions import MetricSpec
 from onceflow.observe.rdkafka_metrics import STATISTICS_CATALOGUE
 from reference.markdown import inline, page, paragraphs, sections, table, with_code
 
 FIRSTS = {
-    catalogue.BUILD_INFO.name: "Worker status",
-    catalogue.RECORDS_CONSUMED.name: "Throughput, errors and lag",
-    catalogue.EVENT_TIME_WATERMARK.name: "Event time and windows",
-    catalogue.LATE_LOOKUPS.name: "Joins",
-    catalogue.CALLS_RUNNING.name: "Async I/O",
-    catalogue.RECORDS_AHEAD.name: "Event time and windows",
-    catalogue.TRANSACTIONS.name: "Transactions",
-    catalogue.REBALANCES.name: "Rebalances and state stores",
-    catalogue.BRANCHES_IN_DOUBT.name: "Sinks",
-    catalogue.COORDINATOR_CONNECTED.name: "Connection to the coordinator",
+    metric_definitions.BUILD_INFO.name: "Worker status",
+    metric_definitions.RECORDS_CONSUMED.name: "Throughput, errors and lag",
+    metric_definitions.EVENT_TIME_WATERMARK.name: "Event time and windows",
+    metric_definitions.LATE_LOOKUPS.name: "Joins",
+    metric_definitions.CALLS_RUNNING.name: "Async I/O",
+    metric_definitions.RECORDS_AHEAD.name: "Event time and windows",
+    metric_definitions.TRANSACTIONS.name: "Transactions",
+    metric_definitions.REBALANCES.name: "Rebalances and state stores",
+    metric_definitions.BRANCHES_IN_DOUBT.name: "Sinks",
+    metric_definitions.COORDINATOR_CONNECTED.name: "Connection to the coordinator",
 }
 """The titles of sections, by the metric of the catalogue with which they begin or continue."""
 
 VALUES = {
-    catalogue.WORKER_STATE: {"state": WorkerState},
-    catalogue.TASKS: {"role": [catalogue.ACTIVE_ROLE], "state": TaskState},
-    catalogue.RECORDS_DROPPED: {"reason": catalogue.RecordDropReason},
-    catalogue.TRANSACTIONS: {"outcome": catalogue.TransactionOutcome},
-    catalogue.REBALANCES: {"kind": catalogue.RebalanceKind},
-    catalogue.BRANCHES_RESOLVED: {"outcome": catalogue.PreparedTransactionResolution},
-    catalogue.MEMBER_ROLE: {"role": NodeRole},
+    metric_definitions.WORKER_STATE: {"state": WorkerState},
+    metric_definitions.TASKS: {"role": [metric_definitions.ACTIVE_ROLE], "state": TaskState},
+    metric_definitions.RECORDS_DROPPED: {"reason": metric_definitions.RecordDropReason},
+    metric_definitions.TRANSACTIONS: {"outcome": metric_definitions.TransactionOutcome},
+    metric_definitions.REBALANCES: {"kind": metric_definitions.RebalanceKind},
+    metric_definitions.BRANCHES_RESOLVED: {
+        "outcome": metric_definitions.PreparedTransactionResolution
+    },
+    metric_definitions.MEMBER_ROLE: {"role": NodeRole},
 }
 """The labels that have a fixed set of values."""
 
@@ -110,11 +112,11 @@ def listed(specs: Iterable[MetricSpec]) -> str:
 
 
 def pages() -> dict[str, str]:
-    specs = {spec.name: spec for spec in catalogue.CATALOGUE}
+    specs = {spec.name: spec for spec in metric_definitions.CATALOGUE}
     parts = [INTRODUCTION, "## Worker metrics", paragraphs(WORKER)]
     for title, names in sections(specs, FIRSTS).items():
         parts += [f"### {title}", listed(specs[name] for name in names)]
     parts += ["## Kafka client metrics", CLIENTS, listed(STATISTICS_CATALOGUE)]
-    parts += ["## Audit metrics", AUDIT, listed(catalogue.AUDIT_CATALOGUE)]
-    parts += ["## Coordinator metrics", NODES, listed(catalogue.MEMBER_CATALOGUE)]
+    parts += ["## Audit metrics", AUDIT, listed(metric_definitions.AUDIT_CATALOGUE)]
+    parts += ["## Coordinator metrics", NODES, listed(metric_definitions.MEMBER_CATALOGUE)]
     return {"reference/metrics.md": page(*parts)}

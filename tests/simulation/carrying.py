@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 
-from onceflow.decisions.event_time.bounded_run import WorkerExitCondition
+from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
 from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import OnceflowError

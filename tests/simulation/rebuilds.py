@@ -17,7 +17,7 @@ from onceflow.operate.state.table_reader import find_table_changelog
 from onceflow.operate.state_edit import apply_state_edit, describe_upgrade_caveat, plan_state_edit
 from onceflow.operate.upgrade.cutover import CutoverOptions, cut_over, roll_back
 from onceflow.operate.upgrade.rebuild_checks import RebuiltTableChecker
-from onceflow.operate.upgrade.versions import open_version_pair
+from onceflow.operate.upgrade.version_state_reader import open_version_pair
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 

@@ -8,14 +8,14 @@ from __future__ import annotations
 import pytest
 
 from onceflow_consensus.testing.simulator.__main__ import main
-from onceflow_consensus.testing.simulator.engines import ENGINES
+from onceflow_consensus.testing.simulator.engines_under_test import ENGINES
+from onceflow_consensus.testing.simulator.fault_plan import generate_plan
 from onceflow_consensus.testing.simulator.known_bugs import KNOWN_BUGS
-from onceflow_consensus.testing.simulator.mutations import (
+from onceflow_consensus.testing.simulator.mutation_testing import (
     Mutation,
     StaleMutationError,
     apply_mutation,
 )
-from onceflow_consensus.testing.simulator.plan import generate_plan
 from onceflow_consensus.testing.simulator.runner import find_seed_that_detects_bug, run_plan
 
 QUICK = (

@@ -16,10 +16,10 @@ import pytest
 import onceflow
 from onceflow.cli import main
 from onceflow.errors import ConfigError, OnceflowError
-from onceflow.operate.simulation.checker import RECORDS_MAX
-from onceflow.operate.simulation.launcher import SandboxLauncher
-from onceflow.operate.simulation.protocol import Inspect
 from onceflow.operate.simulation.report import FindingKind
+from onceflow.operate.simulation.sandbox_launcher import SandboxLauncher
+from onceflow.operate.simulation.sandbox_messages import Inspect
+from onceflow.operate.simulation.seed_sweep import RECORDS_MAX
 
 PROGRAMS = Path(__file__).parent / "user_programs"
 SHOP = Path(__file__).parents[2] / "examples" / "shop"

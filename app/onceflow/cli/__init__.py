@@ -22,7 +22,7 @@ import typer
 from typer.core import TyperGroup
 from typer.main import get_command
 
-from onceflow.cli.printing import print_message, print_text
+from onceflow.cli.console_output import print_message, print_text
 from onceflow.errors import InvariantViolation, OnceflowError
 from onceflow.limits import STARTING_OBJECTS_MAX
 from onceflow.observe.redaction import redact_text
@@ -35,45 +35,48 @@ class _CommandModuleAndHelp(NamedTuple):
 
 COMMANDS: dict[str, _CommandModuleAndHelp] = {
     "try": _CommandModuleAndHelp(
-        "onceflow.cli.try_command", "Run an application on records from a file, without Kafka."
+        "onceflow.cli.trial_run", "Run an application on records from a file, without Kafka."
     ),
     "simulate": _CommandModuleAndHelp(
         "onceflow.cli.simulate", "Find mistakes in an application with simulated crashes."
     ),
     "worker": _CommandModuleAndHelp("onceflow.cli.worker", "Run workers of an application."),
     "dev": _CommandModuleAndHelp(
-        "onceflow.cli.dev", "Start a local Kafka broker and run workers against it."
+        "onceflow.cli.dev_environment", "Start a local Kafka broker and run workers against it."
     ),
     "demo": _CommandModuleAndHelp(
         "onceflow.cli.demo", "Kill workers under load, then verify every result."
     ),
     "kafka": _CommandModuleAndHelp(
-        "onceflow.cli.kafka", "Start, stop or inspect a local Kafka for development."
+        "onceflow.cli.local_kafka", "Start, stop or inspect a local Kafka for development."
     ),
     "handback": _CommandModuleAndHelp(
-        "onceflow.cli.handback", "Prepare a stopped application to roll back to Faust."
+        "onceflow.cli.faust_handback", "Prepare a stopped application to roll back to Faust."
     ),
     "meta": _CommandModuleAndHelp(
-        "onceflow.cli.meta", "Run and manage the coordinator cluster (Raft)."
+        "onceflow.cli.coordinator_commands", "Run and manage the coordinator cluster (Raft)."
     ),
     "check": _CommandModuleAndHelp(
-        "onceflow.cli.check", "Check that workers can start, and suggest fixes."
+        "onceflow.cli.preflight_check", "Check that workers can start, and suggest fixes."
     ),
     "lag": _CommandModuleAndHelp("onceflow.cli.lag", "Show an application's consumer lag."),
     "topology": _CommandModuleAndHelp(
         "onceflow.cli.topology", "Show the topology, or the required topics and ACLs."
     ),
     "txn": _CommandModuleAndHelp(
-        "onceflow.cli.txn", "List, inspect and resolve in-doubt sink transactions."
+        "onceflow.cli.sink_transaction_commands",
+        "List, inspect and resolve in-doubt sink transactions.",
     ),
     "topic": _CommandModuleAndHelp(
-        "onceflow.cli.topic", "Read records from topics, or send records."
+        "onceflow.cli.topic_commands", "Read records from topics, or send records."
     ),
-    "state": _CommandModuleAndHelp("onceflow.cli.state", "Read or edit entries of state tables."),
+    "state": _CommandModuleAndHelp(
+        "onceflow.cli.state_commands", "Read or edit entries of state tables."
+    ),
     "dlq": _CommandModuleAndHelp(
         "onceflow.cli.dlq", "List, inspect and replay dead-letter records."
     ),
-    "agent": _CommandModuleAndHelp("onceflow.cli.agent", "Pause or resume an agent."),
+    "agent": _CommandModuleAndHelp("onceflow.cli.agent_pause", "Pause or resume an agent."),
     "reset": _CommandModuleAndHelp(
         "onceflow.cli.reset", "Reset the offsets and state of a stopped application."
     ),
@@ -84,13 +87,14 @@ COMMANDS: dict[str, _CommandModuleAndHelp] = {
         "onceflow.cli.upgrade", "Replace a running application with a new version."
     ),
     "succession": _CommandModuleAndHelp(
-        "onceflow.cli.succession", "Blue/green upgrade: show status, cut over or roll back."
+        "onceflow.cli.legacy_upgrade_commands",
+        "Blue/green upgrade: show status, cut over or roll back.",
     ),
     "replay": _CommandModuleAndHelp(
         "onceflow.cli.replay", "Re-run past input locally against the state of that time."
     ),
     "audit": _CommandModuleAndHelp(
-        "onceflow.cli.audit", "Recompute recent state from the input and report differences."
+        "onceflow.cli.state_audit", "Recompute recent state from the input and report differences."
     ),
     "config": _CommandModuleAndHelp(
         "onceflow.cli.config", "Show the effective settings and their sources."

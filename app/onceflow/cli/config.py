@@ -6,9 +6,9 @@ from typing import Annotated
 
 import typer
 
-from onceflow.cli.option_groups import OutputOption
-from onceflow.cli.printing import print_result, print_table
-from onceflow.cli.target import MaybeAppPath, load_effective_settings, load_runtime
+from onceflow.cli.console_output import print_result, print_table
+from onceflow.cli.shared_options import OutputOption
+from onceflow.cli.target_app_options import MaybeAppPath, load_effective_settings, load_runtime
 
 app = typer.Typer()
 

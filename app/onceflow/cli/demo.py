@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from onceflow.cli.printing import print_message, print_text
+from onceflow.cli.console_output import print_message, print_text
 from onceflow.errors import OnceflowError
 
 app = typer.Typer()
@@ -73,7 +73,7 @@ def demo(
     if context.invoked_subcommand is not None:
         return
     from onceflow.demo.fault_injection import InjectedFault
-    from onceflow.demo.run import DemoRunOptions, run_demo
+    from onceflow.demo.runner import DemoRunOptions, run_demo
 
     # The broker runs for only a minute or two, so full JIT optimization would not pay off.
     os.environ.setdefault("JAVA_TOOL_OPTIONS", "-XX:TieredStopAtLevel=1")

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from onceflow.cli.option_groups import (
+from onceflow.cli.console_output import print_message, print_result
+from onceflow.cli.shared_options import (
     ByOption,
     ExecuteOption,
     OutputOption,
@@ -25,8 +26,7 @@ from onceflow.cli.option_groups import (
     timestamp_option,
     with_dataclass_options,
 )
-from onceflow.cli.printing import print_message, print_result
-from onceflow.cli.target import AppPath, BrokerOption, load_connected_app
+from onceflow.cli.target_app_options import AppPath, BrokerOption, load_connected_app
 from onceflow.errors import ConfigError, OnceflowError
 
 if TYPE_CHECKING:
@@ -147,7 +147,7 @@ def list_records(
 
     Example: onceflow dlq list shop:app --since 2h
     """
-    from onceflow.cli.record_output import print_dead_letters, summarize_dead_letter
+    from onceflow.cli.record_formatting import print_dead_letters, summarize_dead_letter
 
     dlq = _open_dlq(load_connected_app(app_path, broker), chosen.of)
     newest: deque[DeadLetter] = deque(maxlen=limit)
@@ -191,8 +191,8 @@ def show(
 
     Example: onceflow dlq show shop:app 0:12
     """
-    from onceflow.cli.record_output import describe_dead_letter
-    from onceflow.cli.txn_actions import print_document
+    from onceflow.cli.record_formatting import describe_dead_letter
+    from onceflow.cli.sink_transaction_actions import print_document
     from onceflow.operate.schema_decoding import decode_key_and_value
 
     dead_letter_id = parse_dead_letter_id(place)
@@ -257,7 +257,7 @@ def replay(
 
     Example: onceflow dlq replay shop:app --error KeyError --since 2h --execute
     """
-    from onceflow.cli.record_output import (
+    from onceflow.cli.record_formatting import (
         build_redrive_document,
         format_late_record_warnings,
         print_redrive_result,
@@ -382,7 +382,7 @@ def _report_unreplayed_dead_letters(
 
     Exit with code 1 if a selected dead letter does not exist or cannot be replayed.
     """
-    from onceflow.operate.progress import pluralize
+    from onceflow.operate.progress_reporting import pluralize
 
     if document["is_cut"]:
         print_message("more records match than --limit allows; run the command again for the rest")
@@ -427,7 +427,7 @@ def _open_dlq(application: Any, version: str | None = None) -> DeadLetterQueue:
 
 
 def _read_dead_letters(dlq: DeadLetterQueue, start: DeadLetterId | None) -> Iterator[DeadLetter]:
-    from onceflow.operate.progress import create_progress_reporter
+    from onceflow.operate.progress_reporting import create_progress_reporter
 
     return dlq.read_dead_letters(
         start, create_progress_reporter(f"reading {dlq.topic}", print_message)

@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from onceflow.cli.option_groups import (
+from onceflow.cli.console_output import print_message, print_result, print_table, print_text
+from onceflow.cli.shared_options import (
     LISTED_PARTITIONS_MAX,
     AllPartitionsOption,
     OutputOption,
     with_dataclass_options,
 )
-from onceflow.cli.printing import print_message, print_result, print_table, print_text
-from onceflow.cli.target import KafkaConnectionOptions, MaybeAppPath
+from onceflow.cli.target_app_options import KafkaConnectionOptions, MaybeAppPath
 from onceflow.errors import ConfigError
 from onceflow.ids import LEADER_SUFFIX
-from onceflow.safe_text import format_duration, format_timestamp
+from onceflow.text_sanitizing import format_duration, format_timestamp
 
 if TYPE_CHECKING:
     from onceflow.operate.lag import LagReport, LastCommitInfo, PartitionLag

@@ -15,15 +15,20 @@ from typing import TYPE_CHECKING, Annotated, Any, BinaryIO
 
 import typer
 
-from onceflow.cli.option_groups import (
+from onceflow.cli.console_output import (
+    format_utc_time,
+    print_lossless_json,
+    print_message,
+    print_text,
+)
+from onceflow.cli.shared_options import (
     OutputOption,
     duration_option,
     now_ms,
     timestamp_option,
     with_dataclass_options,
 )
-from onceflow.cli.printing import format_utc_time, print_lossless_json, print_message, print_text
-from onceflow.cli.target import AppPath, BrokerOption, load_connected_app
+from onceflow.cli.target_app_options import AppPath, BrokerOption, load_connected_app
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -211,7 +216,7 @@ def _replay_and_print(
     application: Any, history: StateHistory, request: ReplayRequest, output: OutputOption
 ) -> int:
     """Run a replay, print its results, and return the exit code."""
-    from onceflow.cli.record_output import LocalRunPrinter
+    from onceflow.cli.record_formatting import LocalRunPrinter
     from onceflow.operate.replay.runner import ReplayRunner
     from onceflow.operate.replay.state_comparison import decode_changed_entries
 
@@ -342,7 +347,7 @@ def _compare_saved_results(
 
 
 def _format_result_change(change: ReplayResultDifference) -> str:
-    from onceflow.cli.record_output import format_json_value
+    from onceflow.cli.record_formatting import format_json_value
 
     result, sign = change.result, "+" if change.is_new else "-"
     if "error" in result:

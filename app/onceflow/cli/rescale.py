@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from onceflow.cli.option_groups import (
+from onceflow.cli.console_output import print_message, print_result, print_table
+from onceflow.cli.reset import load_app_and_in_doubt_txns
+from onceflow.cli.shared_options import (
     ExecuteOption,
     OutputOption,
     parse_argument_with_regex,
     with_dataclass_options,
 )
-from onceflow.cli.printing import print_message, print_result, print_table
-from onceflow.cli.reset import load_app_and_in_doubt_txns
-from onceflow.cli.target import AppPath, BrokerOption
-from onceflow.cli.txn_connection import CoordinatorCliOptions, Endpoints, TimeoutOption
+from onceflow.cli.target_app_options import AppPath, BrokerOption
+from onceflow.cli.transaction_log_connection import CoordinatorCliOptions, Endpoints, TimeoutOption
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -134,12 +134,12 @@ def rescale(
 
     Example: onceflow rescale shop:app orders=32 --execute
     """
-    from onceflow.decisions.rescale import RescaleStage
+    from onceflow.decisions.rescale_plan import RescaleStage
     from onceflow.engine.runtime.runtime import get_runtime
     from onceflow.operate.rescale.execute import collect_rescale_facts, execute_rescale
     from onceflow.operate.rescale.planning import check_rescale_allowed, plan_rescale
     from onceflow.operate.reset.execute import fence_earlier_reset
-    from onceflow.operate.upgrade_lineage import find_standby_copy_blockers
+    from onceflow.operate.upgrade_version_history import find_standby_copy_blockers
 
     request = growing.to_request(topic)
     coordinator = CoordinatorCliOptions(endpoints=growing.endpoints, timeout_s=growing.timeout_s)

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from onceflow.cli.option_groups import (
+from onceflow.cli.console_output import print_message, print_result, print_table, print_text
+from onceflow.cli.shared_options import (
     LISTED_PARTITIONS_MAX,
     TIMESTAMP_FORMATS,
     AllPartitionsOption,
@@ -23,9 +24,8 @@ from onceflow.cli.option_groups import (
     parse_time_argument,
     with_dataclass_options,
 )
-from onceflow.cli.printing import print_message, print_result, print_table, print_text
-from onceflow.cli.target import AppPath, BrokerOption, load_connected_app
-from onceflow.cli.txn_connection import CoordinatorCliOptions, Endpoints, TimeoutOption
+from onceflow.cli.target_app_options import AppPath, BrokerOption, load_connected_app
+from onceflow.cli.transaction_log_connection import CoordinatorCliOptions, Endpoints, TimeoutOption
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 
@@ -142,7 +142,7 @@ def reset(
     Example: onceflow reset shop:app --to earliest --execute
     """
     from onceflow.engine.runtime.runtime import get_runtime
-    from onceflow.operate.progress import pluralize
+    from onceflow.operate.progress_reporting import pluralize
     from onceflow.operate.reset.execute import collect_app_state, execute_reset, fence_earlier_reset
     from onceflow.operate.reset.planning import (
         block_reset_if_redrives_duplicate,
@@ -191,7 +191,7 @@ def load_app_and_in_doubt_txns(
     app_path: str, broker: str | None, coordinator: CoordinatorCliOptions
 ) -> tuple[Any, list[str]]:
     """Import an application, and return it with the ids of its in-doubt sink transactions."""
-    from onceflow.cli.txn_actions import fetch_transaction_list
+    from onceflow.cli.sink_transaction_actions import fetch_transaction_list
     from onceflow.coordinator.messages import TxnCategory
     from onceflow.engine.adapter.agent import Agent
     from onceflow.engine.runtime.runtime import get_runtime

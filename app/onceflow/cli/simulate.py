@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from onceflow.cli.option_groups import OutputOption, with_dataclass_options
-from onceflow.cli.printing import print_message, print_result
-from onceflow.cli.target import AppPath
-from onceflow.cli.try_command import (
+from onceflow.cli.console_output import print_message, print_result
+from onceflow.cli.shared_options import OutputOption, with_dataclass_options
+from onceflow.cli.target_app_options import AppPath
+from onceflow.cli.trial_run import (
     HasHeaders,
     KeySeparator,
     NullText,
@@ -25,7 +25,7 @@ from onceflow.cli.try_command import (
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
-    from onceflow.operate.simulation.protocol import InputFile, StubResponse
+    from onceflow.operate.simulation.sandbox_messages import InputFile, StubResponse
 
 app = typer.Typer()
 
@@ -54,8 +54,8 @@ class InputLineFormatOptions:
 
     def read_input_files(self, arguments: list[str], topics: list[str]) -> list[InputFile]:
         """Read the input files given as ``[TOPIC=]FILE`` arguments."""
-        from onceflow.operate.simulation.checker import read_numbered_lines
-        from onceflow.operate.simulation.protocol import InputFile
+        from onceflow.operate.simulation.sandbox_messages import InputFile
+        from onceflow.operate.simulation.seed_sweep import read_numbered_lines
 
         fields = {topic: field for topic, _, field in (k.rpartition("=") for k in self.key or ())}
         topic_files = [parse_topic_file_argument(each, topics) for each in arguments]
@@ -104,7 +104,7 @@ class SimulationCliOptions(InputLineFormatOptions):
         """Read the stub HTTP responses from the ``--responses`` file, if one was given."""
         import json
 
-        from onceflow.operate.simulation.checker import parse_stub_responses
+        from onceflow.operate.simulation.seed_sweep import parse_stub_responses
 
         if self.responses is None:
             return []
@@ -143,14 +143,14 @@ def simulate(
 
     Example: onceflow simulate shop:app orders.jsonl --key customer --seeds 200
     """
-    from onceflow.operate.simulation.checker import (
+    from onceflow.operate.simulation.report import SimulationReport
+    from onceflow.operate.simulation.sandbox_launcher import SandboxLauncher
+    from onceflow.operate.simulation.sandbox_messages import Inspect
+    from onceflow.operate.simulation.seed_sweep import (
         SimulationOptions,
         raise_if_task_failed,
         run_simulation,
     )
-    from onceflow.operate.simulation.launcher import SandboxLauncher
-    from onceflow.operate.simulation.protocol import Inspect
-    from onceflow.operate.simulation.report import SimulationReport
 
     seeds = range(1, runs.seeds + 1) if runs.seed is None else [runs.seed]
     progress = partial(_show_seed_progress, len(seeds))

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from onceflow.cli.printing import print_json, print_message, print_table, print_text
-from onceflow.cli.target import (
+from onceflow.cli.console_output import print_json, print_message, print_table, print_text
+from onceflow.cli.target_app_options import (
     AppPath,
     KafkaConnectionOptions,
     adopt_existing_topic_names,

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from onceflow.cli.option_groups import ExecuteOption, OutputOption, with_dataclass_options
-from onceflow.cli.printing import print_message, print_result, print_table, print_text
-from onceflow.cli.target import AppPath, BrokerOption, load_connected_app
+from onceflow.cli.console_output import print_message, print_result, print_table, print_text
+from onceflow.cli.shared_options import ExecuteOption, OutputOption, with_dataclass_options
+from onceflow.cli.target_app_options import AppPath, BrokerOption, load_connected_app
 from onceflow.cli.upgrade_finish import finish
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ def status(
     Example: onceflow upgrade status shop:app
     """
     from onceflow.operate.upgrade.status import read_upgrade_status
-    from onceflow.operate.upgrade.versions import open_version_pair
+    from onceflow.operate.upgrade.version_state_reader import open_version_pair
 
     runtime = load_connected_app(app_path, broker).transport.runtime
 
@@ -176,7 +176,7 @@ async def _execute_cutover(
     output: OutputOption,
 ) -> None:
     from onceflow.operate.upgrade.cutover import activate_version
-    from onceflow.operate.upgrade.versions import open_version_pair
+    from onceflow.operate.upgrade.version_state_reader import open_version_pair
 
     with closing(await open_version_pair(runtime, options.wait_s, print_message)) as versions:
         paused_s = await activate_version(versions, direction, options, print_message)
@@ -192,7 +192,7 @@ async def _preview_cutover(
 ) -> None:
     from onceflow.operate.upgrade.cutover import describe_already_active, is_cutover_needed
     from onceflow.operate.upgrade.status import check_no_blockers, read_upgrade_status
-    from onceflow.operate.upgrade.versions import open_version_pair
+    from onceflow.operate.upgrade.version_state_reader import open_version_pair
 
     with closing(
         await open_version_pair(

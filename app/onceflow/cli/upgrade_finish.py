@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from onceflow.cli.option_groups import ExecuteOption, OutputOption, with_dataclass_options
-from onceflow.cli.printing import print_message, print_result, print_text
-from onceflow.cli.target import AppPath, BrokerOption, load_connected_app
+from onceflow.cli.console_output import print_message, print_result, print_text
+from onceflow.cli.shared_options import ExecuteOption, OutputOption, with_dataclass_options
+from onceflow.cli.target_app_options import AppPath, BrokerOption, load_connected_app
 
 if TYPE_CHECKING:
     from onceflow.operate.upgrade.finish import UpgradeFinishPlan

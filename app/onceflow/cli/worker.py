@@ -9,11 +9,11 @@ from typing import Annotated, Literal
 
 import typer
 
-from onceflow.cli.option_groups import with_dataclass_options
-from onceflow.cli.target import AppPath, load_effective_settings
+from onceflow.cli.shared_options import with_dataclass_options
+from onceflow.cli.target_app_options import AppPath, load_effective_settings
 from onceflow.errors import ConfigError
 from onceflow.limits import WORKER_PROCESSES_MAX
-from onceflow.name_suffix import SUFFIX_VARIABLE
+from onceflow.output_name_suffix import SUFFIX_VARIABLE
 
 app = typer.Typer()
 
@@ -159,7 +159,7 @@ def worker(
     )  # The application's module reads its settings itself.
     settings = load_effective_settings(processes=processes)
     if settings.processes == 1:
-        from onceflow.decisions.event_time.bounded_run import WorkerExitCondition
+        from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
         from onceflow.supervisor.embedded_coordinator import run_single_worker
 
         until = WorkerExitCondition.CLOSED if until_end else WorkerExitCondition.STOPPED

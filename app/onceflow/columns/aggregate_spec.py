@@ -8,8 +8,8 @@ from functools import cached_property
 from itertools import chain, repeat
 from typing import Any, TypeAlias
 
-from onceflow.columns.aggregate_rows import encode_json_numbers
-from onceflow.columns.arrow import ArrowArray, ArrowTable, pa
+from onceflow.columns.aggregate_row_codec import encode_json_numbers
+from onceflow.columns.lazy_pyarrow import ArrowArray, ArrowTable, pa
 from onceflow.decisions.event_time.grace_period import (
     ClosedWindowBounds,
     compute_closed_window_bounds,

@@ -17,7 +17,7 @@ from decimal import Decimal
 from functools import cache
 from typing import Any, NotRequired, TypeAlias, TypedDict, Union, cast, get_args, get_origin
 
-from onceflow.columns.arrow import ArrowField, ArrowSchema, ArrowType, pa
+from onceflow.columns.lazy_pyarrow import ArrowField, ArrowSchema, ArrowType, pa
 from onceflow.errors import ConfigError
 
 PythonType: TypeAlias = Any

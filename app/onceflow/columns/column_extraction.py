@@ -17,15 +17,15 @@ from functools import partial
 from itertools import compress
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from onceflow.columns.aggregate_rows import NumberKind
+from onceflow.columns.aggregate_row_codec import NumberKind
 from onceflow.columns.aggregate_spec import RECORD_TIMESTAMP, AggregateSpec
-from onceflow.columns.arrow import ArrowArray, ArrowType, pa, pc
 from onceflow.columns.json_decoding import JsonFieldDecoder
-from onceflow.columns.timestamps import PLAUSIBLE_UNTIL_MS
+from onceflow.columns.lazy_pyarrow import ArrowArray, ArrowType, pa, pc
+from onceflow.columns.timestamp_parsing import PLAUSIBLE_UNTIL_MS
 from onceflow.limits import EVENT_TIME_MS_MAX, FEW_RECORDS_MAX
 
 if TYPE_CHECKING:
-    from onceflow.columns.batch import RecordBatch
+    from onceflow.columns.record_batch import RecordBatch
 
 
 _YEAR_1970: Final = datetime(1970, 1, 1, tzinfo=UTC)

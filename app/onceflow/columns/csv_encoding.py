@@ -11,7 +11,15 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any, Final, cast
 
-from onceflow.columns.arrow import ArrowArray, ArrowTable, ArrowType, csv, is_columnar, pa, pc
+from onceflow.columns.lazy_pyarrow import (
+    ArrowArray,
+    ArrowTable,
+    ArrowType,
+    csv,
+    is_columnar,
+    pa,
+    pc,
+)
 from onceflow.errors import SerializationError
 
 _SIMPLE_TYPES: Final = frozenset({bool, float, int, str})

@@ -19,14 +19,14 @@ from typing import Annotated, Any, Final, TypeAlias, cast, get_args
 
 import msgspec
 
-from onceflow.columns.external_form import NATIVE_TYPES, json_default, to_external
 from onceflow.columns.json_parsing import (
     convert_floats_with_source_digits,
     encode_json_keeping_digits,
     read_json,
     read_json_keeping_digits,
 )
-from onceflow.columns.pydantic_types import PydanticReader, build_v1_model
+from onceflow.columns.plain_data_conversion import NATIVE_TYPES, json_default, to_external
+from onceflow.columns.pydantic_codec import PydanticReader, build_v1_model
 from onceflow.columns.type_inspection import (
     FieldSpec,
     collect_nested_types,

@@ -14,7 +14,8 @@ from datetime import date, datetime, time, timedelta
 from itertools import groupby
 from typing import Any, BinaryIO, Final, TypeAlias, cast, get_type_hints
 
-from onceflow.columns.arrow import (
+from onceflow.columns.arrow_schema import schema_from_annotations
+from onceflow.columns.lazy_pyarrow import (
     ArrowArray,
     ArrowBatch,
     ArrowField,
@@ -25,7 +26,6 @@ from onceflow.columns.arrow import (
     parquet,
     pc,
 )
-from onceflow.columns.arrow_schema import schema_from_annotations
 from onceflow.columns.scalar_conversion import to_builtin_scalar
 from onceflow.errors import ConfigError, DataAtRisk, SerializationError
 

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from onceflow.columns.aggregate_rows import (
+from onceflow.columns.aggregate_row_codec import (
     START_BYTES,
     NumberKind,
     WindowRowCodec,
@@ -31,7 +31,7 @@ from onceflow.columns.aggregate_rows import (
     encode_window_key_prefix,
     wrap_64bit_array_as_column,
 )
-from onceflow.columns.arrow import ArrowArray, ArrowTable, pa, pc
+from onceflow.columns.lazy_pyarrow import ArrowArray, ArrowTable, pa, pc
 from onceflow.errors import ProcessingError
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from itertools import chain, groupby
 import msgspec
 
 from onceflow.coordinator.messages import MAGIC_BYTE
-from onceflow.coordinator.state_machine import TxnLogStateMachine
+from onceflow.coordinator.transaction_log_state_machine import TxnLogStateMachine
 from onceflow_consensus.errors import SnapshotUnreadable
 from onceflow_consensus.kv import KeyValueMachine
 

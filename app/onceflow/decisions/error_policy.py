@@ -32,13 +32,13 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from onceflow.decisions.commit.marker import PROBATION_ATTEMPTS, count_single_record_attempts
+from onceflow.decisions.commit.commit_marker import PROBATION_ATTEMPTS, count_single_record_attempts
 from onceflow.errors import invariant
 from onceflow.ids import Offset, Partition
 from onceflow.limits import CAREFUL_GROWTH, CAREFUL_RECORDS_MAX
 
 if TYPE_CHECKING:
-    from onceflow.decisions.commit.events import PartitionStartPosition
+    from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
 
 
 PERMANENT_AFTER_FAILURES = 16

@@ -25,7 +25,7 @@ from pathlib import Path
 import faust
 
 import onceflow
-from onceflow.demo.names import (
+from onceflow.demo.topic_and_table_names import (
     HOURLY_COLUMNS,
     HOURLY_TABLE,
     POSTGRES_VARIABLE,

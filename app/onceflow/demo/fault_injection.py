@@ -17,8 +17,8 @@ from importlib import import_module
 from typing import Any, cast
 
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress
-from onceflow.demo.names import PARTITIONS, REPORTS, changelog_topic_name
-from onceflow.demo.verify import read_committed_record_batches
+from onceflow.demo.result_verification import read_committed_record_batches
+from onceflow.demo.topic_and_table_names import PARTITIONS, REPORTS, changelog_topic_name
 from onceflow.engine.clients.upgrade_role import ShadowProducer
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
@@ -149,7 +149,7 @@ def skip_copied_records() -> None:
 
     Only the first records of the copy are skipped.
     """
-    copies: Any = import_module("onceflow.engine.tasks.upgrade_table_copies")
+    copies: Any = import_module("onceflow.engine.tasks.upgrade_table_copier")
     right, skipped = copies._build_sealed_rows, list[Any]()  # noqa: SLF001 - the fault is injected here
 
     def copy_without_first_records(copy: Any, runs: list[Any]) -> Any:

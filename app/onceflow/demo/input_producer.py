@@ -31,7 +31,14 @@ from typing import TextIO
 
 import orjson
 
-from onceflow.demo.names import FLIGHTS, PARTITIONS, REPORTS, TOPIC_CONFIG, WEATHER, WINDOWS
+from onceflow.demo.topic_and_table_names import (
+    FLIGHTS,
+    PARTITIONS,
+    REPORTS,
+    TOPIC_CONFIG,
+    WEATHER,
+    WINDOWS,
+)
 from onceflow.errors import ConfigError
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.configuration import ClientConfig

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import psycopg
 from psycopg import conninfo, sql
 
-from onceflow.demo.names import (
+from onceflow.demo.topic_and_table_names import (
     HOURLY_COLUMNS,
     HOURLY_TABLE,
     POSTGRES_VARIABLE,

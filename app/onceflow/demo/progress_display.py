@@ -30,8 +30,12 @@ from rich.progress import (
 from rich.table import Table
 from rich.text import Text
 
-from onceflow.decisions.commit.marker import CommittedOffset, PartitionReleaseState, parse_marker
-from onceflow.demo.names import (
+from onceflow.decisions.commit.commit_marker import (
+    CommittedOffset,
+    PartitionReleaseState,
+    parse_marker,
+)
+from onceflow.demo.topic_and_table_names import (
     APP_ID,
     FLIGHTS,
     PARTITIONS,
@@ -45,7 +49,7 @@ from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import ChangelogReader
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.offsets import CommittedOffsetReader, OffsetReadConsistency
-from onceflow.safe_text import escape_controls
+from onceflow.text_sanitizing import escape_controls
 
 _LINES = 10
 """The number of progress lines per run when the output is not a terminal."""

@@ -12,10 +12,14 @@ from functools import partial
 
 import orjson
 
+from onceflow.demo.child_processes import DemoProcess, DemoProcessExited
 from onceflow.demo.input_producer import FlightRow, publish_flights
-from onceflow.demo.kill_schedule import POLL_INTERVAL_S, WorkerKillController, run_in_thread
-from onceflow.demo.names import APP_ID, OLD_APP_ID, PARTITIONS
-from onceflow.demo.workers import DemoProcess, DemoProcessExited
+from onceflow.demo.topic_and_table_names import APP_ID, OLD_APP_ID, PARTITIONS
+from onceflow.demo.worker_kill_controller import (
+    POLL_INTERVAL_S,
+    WorkerKillController,
+    run_in_thread,
+)
 from onceflow.kafka.configuration import ClientConfig
 
 _DRAINING_LOG_TEXT = '"role":"finishes"'

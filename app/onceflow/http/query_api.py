@@ -26,7 +26,7 @@ from onceflow.limits import (
     STATE_ROWS_MAX,
     STATE_WAIT_S_MAX,
 )
-from onceflow.safe_text import parse_timestamp_ms
+from onceflow.text_sanitizing import parse_timestamp_ms
 
 _BUSY = 503
 

@@ -38,14 +38,7 @@ from onceflow.http.access_control import (
     QUERY_PATH,
     HttpSecurity,
 )
-from onceflow.http.query_api import StateQuery
-from onceflow.http.query_handoff import (
-    EventLoopHandoffQueue,
-    PendingQuery,
-    QueryOutcome,
-    WorkerQueryReceiver,
-)
-from onceflow.http.row_connection import (
+from onceflow.http.key_lookup_fast_path import (
     LOOP_BUSY_ERROR,
     SECURITY_HEADERS,
     FastLookupConnectionManager,
@@ -53,19 +46,26 @@ from onceflow.http.row_connection import (
     build_json_response_headers,
     encode_http_reply,
 )
+from onceflow.http.query_api import StateQuery
+from onceflow.http.query_thread_bridge import (
+    EventLoopHandoffQueue,
+    PendingQuery,
+    QueryOutcome,
+    WorkerQueryReceiver,
+)
 from onceflow.http.status_page import (
     CONTENT_TYPE,
     build_content_security_policy,
     render_status_page,
 )
+from onceflow.observe.coordinator_monitoring import NodeStatusDocument
 from onceflow.observe.health import HealthVerdict, WorkerHealth
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.metrics import EXPOSITION_CONTENT_TYPE
-from onceflow.observe.node_monitoring import NodeStatusDocument
 from onceflow.observe.status_snapshot import WorkerStatusDocument
-from onceflow.safe_text import format_json
 from onceflow.settings import host_port
+from onceflow.text_sanitizing import format_json
 
 log = EventLogger(__name__)
 

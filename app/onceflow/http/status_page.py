@@ -22,11 +22,11 @@ from functools import cache
 from importlib.resources import files
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from onceflow.http.svg_layout import FlowDirection, layout_topology, layout_trend_plot
+from onceflow.http.chart_layout import FlowDirection, layout_topology, layout_trend_plot
 from onceflow.limits import PAGE_IN_DOUBT_S, PAGE_STALE_S
-from onceflow.observe.node_monitoring import NodeStatusDocument
+from onceflow.observe.coordinator_monitoring import NodeStatusDocument
 from onceflow.observe.status_snapshot import WorkerStatusDocument
-from onceflow.safe_text import escape_controls, format_duration, format_timestamp
+from onceflow.text_sanitizing import escape_controls, format_duration, format_timestamp
 
 if TYPE_CHECKING:
     from jinja2 import Environment

@@ -31,7 +31,7 @@ from onceflow import limits
 from onceflow.environment import env
 from onceflow.errors import ConfigError, DataAtRisk, TopologyError, Unreachable
 from onceflow.ids import Partition
-from onceflow.kafka.blocking_requests import (
+from onceflow.kafka.blocking_admin_requests import (
     CONSUMER_OFFSETS_TOPIC,
     EARLIEST,
     LATEST,

@@ -26,7 +26,7 @@ from onceflow.kafka.oauth_tokens import OIDC_PREFIX, OAuthTokenCache, get_token_
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.redaction import redact_text
-from onceflow.safe_text import format_error
+from onceflow.text_sanitizing import format_error
 
 log = EventLogger(__name__)
 

@@ -32,7 +32,7 @@ from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import NO_TOPIC_ID
 from onceflow.kafka.admin import KafkaAdmin
-from onceflow.kafka.blocking_requests import CONSUMER_OFFSETS_TOPIC, parse_acl_operations
+from onceflow.kafka.blocking_admin_requests import CONSUMER_OFFSETS_TOPIC, parse_acl_operations
 from onceflow.kafka.configuration import (
     ClientConfig,
     ClientHooks,

@@ -28,7 +28,7 @@ from onceflow import limits
 from onceflow.environment import env
 from onceflow.errors import ConfigError, DataAtRisk, Unreachable
 from onceflow.ids import Partition
-from onceflow.kafka.blocking_requests import (
+from onceflow.kafka.blocking_admin_requests import (
     LogStartAndEndOffsets,
     SharedAdminClient,
     list_watermarks,

@@ -33,7 +33,11 @@ from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError, Unreachable
 from onceflow.ids import ListenerAddress, Partition
 from onceflow.kafka.admin import KafkaAdmin
-from onceflow.kafka.blocking_requests import CONSUMER_OFFSETS_TOPIC, LATEST, parse_acl_operations
+from onceflow.kafka.blocking_admin_requests import (
+    CONSUMER_OFFSETS_TOPIC,
+    LATEST,
+    parse_acl_operations,
+)
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.transaction_admin import (

@@ -51,7 +51,7 @@ from typing import NamedTuple
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
 from onceflow import limits
-from onceflow.decisions.commit.marker import (
+from onceflow.decisions.commit.commit_marker import (
     NO_COMMIT_EPOCH,
     CommitMarker,
     PartitionReleaseState,
@@ -60,7 +60,7 @@ from onceflow.decisions.commit.marker import (
 from onceflow.environment import env, token_hex
 from onceflow.errors import DataAtRisk, OnceflowError, Unreachable
 from onceflow.ids import POSITIONS_SUFFIX, Incarnation, Partition
-from onceflow.kafka.blocking_requests import CONSUMER_OFFSETS_TOPIC
+from onceflow.kafka.blocking_admin_requests import CONSUMER_OFFSETS_TOPIC
 from onceflow.kafka.configuration import ClientConfig, ClientHooks, Isolation, build_offsets_config
 from onceflow.kafka.errors import (
     ConnectionMonitor,

@@ -68,7 +68,8 @@ from onceflow.kafka.backpressure import (
     InFlightRecordTracker,
     PollLimits,
 )
-from onceflow.kafka.blocking_requests import CONSUMER_OFFSETS_TOPIC
+from onceflow.kafka.blocking_admin_requests import CONSUMER_OFFSETS_TOPIC
+from onceflow.kafka.blocking_call_thread import call_reporting_errors
 from onceflow.kafka.configuration import Settings
 from onceflow.kafka.errors import (
     ConnectionMonitor,
@@ -80,15 +81,14 @@ from onceflow.kafka.errors import (
     translate_kafka_errors,
     unwrap_kafka_error_from_system_error,
 )
-from onceflow.kafka.membership import (
+from onceflow.kafka.group_membership import (
     JOIN_AGAIN_S,
     EmptyAssignmentDetector,
     PartitionAssignment,
     from_topic_partitions,
 )
-from onceflow.kafka.poll_commands import PollCommand, PollCommandQueue
+from onceflow.kafka.poll_thread_commands import PollCommand, PollCommandQueue
 from onceflow.kafka.records import RecordRun, build_record_runs, split_by_partition
-from onceflow.kafka.threads import call_reporting_errors
 from onceflow.observe.logs import with_current_log_keys
 
 _NO_RECORDS_TIME = 2**62

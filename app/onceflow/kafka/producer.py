@@ -43,7 +43,8 @@ from onceflow.errors import (
     invariant,
 )
 from onceflow.ids import Partition
-from onceflow.kafka.blocking_requests import CONSUMER_OFFSETS_TOPIC
+from onceflow.kafka.blocking_admin_requests import CONSUMER_OFFSETS_TOPIC
+from onceflow.kafka.blocking_call_thread import BlockingCallThread
 from onceflow.kafka.configuration import NO_HOOKS, ClientConfig, ClientHooks, build_producer_config
 from onceflow.kafka.errors import (
     ConnectionMonitor,
@@ -60,7 +61,6 @@ from onceflow.kafka.idempotent_producer import (
     enqueue_record,
 )
 from onceflow.kafka.records import Headers
-from onceflow.kafka.threads import BlockingCallThread
 
 __all__ = [
     "BlockingCallThread",

@@ -15,8 +15,8 @@ from pathlib import Path
 
 from onceflow.errors import Unreachable
 from onceflow.ids import ListenerAddress
-from onceflow.localkafka.child_process import ProcessLifetime, build_guard_command
 from onceflow.localkafka.cluster_config import BrokerNode
+from onceflow.localkafka.process_guard import ProcessLifetime, build_guard_command
 
 _START_TIMEOUT_S = 20.0
 """Timeout for the start of a broker's Java process, which normally takes 0.1 s."""

@@ -28,7 +28,6 @@ from onceflow.errors import ConfigError, Unreachable
 from onceflow.ids import ListenerAddress
 from onceflow.limits import KAFKA_READY_S, KAFKA_STOP_S
 from onceflow.localkafka.broker import BrokerLaunchOptions, LocalBroker
-from onceflow.localkafka.child_process import ProcessLifetime
 from onceflow.localkafka.cluster_config import (
     ClusterLayout,
     choose_cluster_layout,
@@ -38,6 +37,7 @@ from onceflow.localkafka.cluster_config import (
     save_cluster_layout,
 )
 from onceflow.localkafka.jars import ensure_cache_directory, find_java, prepare_classpath
+from onceflow.localkafka.process_guard import ProcessLifetime
 from onceflow.localkafka.readiness import (
     has_joined_cluster,
     is_broker_responding,

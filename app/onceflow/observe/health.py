@@ -19,7 +19,7 @@ from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, UpgradeRole, Upgra
 from onceflow.environment import env
 from onceflow.ids import TaskId
 from onceflow.observe.redaction import redact_text
-from onceflow.safe_text import format_error_message
+from onceflow.text_sanitizing import format_error_message
 
 
 class WorkerState(StrEnum):

@@ -36,7 +36,7 @@ from onceflow.environment import env
 from onceflow.ids import LogFormat
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.redaction import HIDDEN, is_secret_name, redact
-from onceflow.safe_text import escape_controls, format_json, format_one_line
+from onceflow.text_sanitizing import escape_controls, format_json, format_one_line
 
 
 class StructuredLogMessage(NamedTuple):

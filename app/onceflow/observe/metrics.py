@@ -34,11 +34,16 @@ from prometheus_client.registry import Collector
 
 from onceflow.environment import env
 from onceflow.limits import GATE_WINDOW_S, METRIC_SERIES_MAX
-from onceflow.observe import catalogue
-from onceflow.observe.catalogue import MetricKind, MetricSpec, RebalanceKind, TransactionOutcome
+from onceflow.observe import metric_definitions
 from onceflow.observe.health import TaskState
+from onceflow.observe.metric_definitions import (
+    MetricKind,
+    MetricSpec,
+    RebalanceKind,
+    TransactionOutcome,
+)
 from onceflow.observe.rdkafka_metrics import RdkafkaStatisticsCollector
-from onceflow.safe_text import encode_utf8
+from onceflow.text_sanitizing import encode_utf8
 
 OVERFLOW_LABEL = "other"
 """The label value of the series that collects measurements beyond the cardinality limit."""
@@ -169,22 +174,27 @@ class WorkerMetrics:
         self._registry.register(self.statistics)
         self._series = {
             spec: MetricSeries(
-                spec, self._registry, partial(self.update, catalogue.SERIES_REFUSED, 1, spec.name)
+                spec,
+                self._registry,
+                partial(self.update, metric_definitions.SERIES_REFUSED, 1, spec.name),
             )
-            for spec in catalogue.CATALOGUE
+            for spec in metric_definitions.CATALOGUE
         }
-        for spec in catalogue.CATALOGUE:
-            self.update(catalogue.SERIES_REFUSED, 0, spec.name)
+        for spec in metric_definitions.CATALOGUE:
+            self.update(metric_definitions.SERIES_REFUSED, 0, spec.name)
         for spec, values in (
-            (catalogue.TRANSACTIONS, catalogue.TransactionOutcome),
-            (catalogue.REBALANCES, catalogue.RebalanceKind),
-            (catalogue.RECORDS_DROPPED, catalogue.RecordDropReason),
-            (catalogue.BRANCHES_RESOLVED, catalogue.PreparedTransactionResolution),
+            (metric_definitions.TRANSACTIONS, metric_definitions.TransactionOutcome),
+            (metric_definitions.REBALANCES, metric_definitions.RebalanceKind),
+            (metric_definitions.RECORDS_DROPPED, metric_definitions.RecordDropReason),
+            (
+                metric_definitions.BRANCHES_RESOLVED,
+                metric_definitions.PreparedTransactionResolution,
+            ),
         ):
             for value in values:
                 self.update(spec, 0, value)
         for state in TaskState:
-            self.update(catalogue.TASKS, 0, catalogue.ACTIVE_ROLE, state)
+            self.update(metric_definitions.TASKS, 0, metric_definitions.ACTIVE_ROLE, state)
 
     def update(self, spec: MetricSpec, value: float, *labels: str | int) -> None:
         """Add ``value`` to a counter, set a gauge to it, or observe it in a histogram.
@@ -216,22 +226,22 @@ class WorkerMetrics:
     ) -> None:
         """Count the end of a commit epoch."""
         self._opened_s = None
-        self.update(catalogue.TRANSACTIONS, 1, outcome)
+        self.update(metric_definitions.TRANSACTIONS, 1, outcome)
         for phase, duration_s in phases.items():
-            self.update(catalogue.TRANSACTION_DURATION, duration_s, phase)
-        self.update(catalogue.COMMIT_EPOCH_DURATION, sum(phases.values()))
-        self.update(catalogue.GATE_CLOSED_SECONDS, closed_s)
+            self.update(metric_definitions.TRANSACTION_DURATION, duration_s, phase)
+        self.update(metric_definitions.COMMIT_EPOCH_DURATION, sum(phases.values()))
+        self.update(metric_definitions.GATE_CLOSED_SECONDS, closed_s)
         self._gate.record_closed(closed_s)
 
     def record_rebalance(self, kind: RebalanceKind, took_s: float) -> None:
         """Count a change of the assignment, and how long this worker's part of it took."""
-        self.update(catalogue.REBALANCES, 1, kind)
-        self.update(catalogue.REBALANCE_DURATION, took_s)
+        self.update(metric_definitions.REBALANCES, 1, kind)
+        self.update(metric_definitions.REBALANCE_DURATION, took_s)
 
     def render_prometheus(self) -> bytes:
         """Render all metrics in Prometheus' text format; see ``EXPOSITION_CONTENT_TYPE``."""
-        self.update(catalogue.GATE_CLOSED_RATIO, self._gate.ratio())
-        self.update(catalogue.TRANSACTION_OPEN_AGE, self._open_transaction_age_s())
+        self.update(metric_definitions.GATE_CLOSED_RATIO, self._gate.ratio())
+        self.update(metric_definitions.TRANSACTION_OPEN_AGE, self._open_transaction_age_s())
         return generate_latest(_CreatedTimestampSampleFilter(self._registry))
 
     def _open_transaction_age_s(self) -> float:

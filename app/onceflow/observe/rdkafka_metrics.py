@@ -24,7 +24,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from onceflow.limits import METRIC_SERIES_MAX
-from onceflow.observe.catalogue import MetricKind, MetricSpec, define_metric
+from onceflow.observe.metric_definitions import MetricKind, MetricSpec, define_metric
 
 Statistics = Mapping[str, object]
 """One parsed statistics document, or a block of it."""

@@ -22,7 +22,7 @@ from onceflow.environment import env
 from onceflow.limits import PAGE_EPOCHS_KEPT, PAGE_ROWS_MAX, PAGE_TEXT_CHARS_MAX
 from onceflow.observe.health import WorkerHealth
 from onceflow.observe.redaction import redact_text
-from onceflow.safe_text import format_timestamp
+from onceflow.text_sanitizing import format_timestamp
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from prometheus_client import CollectorRegistry, Gauge, write_to_textfile
 
-from onceflow.observe.catalogue import MetricSpec
+from onceflow.observe.metric_definitions import MetricSpec
 
 
 def write_textfile(path: Path, values: Mapping[MetricSpec, float], app_id: str) -> None:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import Any
 
-from onceflow.engine.clients.context import offset_backup_topic_name
 from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.engine.clients.offset_backup import encode_pause_record
+from onceflow.engine.clients.worker_context import offset_backup_topic_name
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
-from onceflow.kafka.command_writer import CliTransactionWriter, OutgoingRecord
+from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
 
 
 class PauseAction(Enum):

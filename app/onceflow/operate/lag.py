@@ -19,15 +19,15 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import NamedTuple
 
-from onceflow.decisions.commit.marker import (
+from onceflow.decisions.commit.commit_marker import (
     CommitMarker,
     OffsetBackupRecord,
     PartitionReleaseState,
     parse_marker,
 )
-from onceflow.decisions.commit.takeover import OffsetResetPolicy
-from onceflow.engine.clients.context import offset_backup_topic_name, wall_ms
+from onceflow.decisions.commit.partition_takeover import OffsetResetPolicy
 from onceflow.engine.clients.offset_backup import apply_backup_records, find_known_topics
+from onceflow.engine.clients.worker_context import offset_backup_topic_name, wall_ms
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.errors import DataAtRisk, OnceflowError
 from onceflow.ids import Partition, is_same_topic
@@ -41,7 +41,7 @@ from onceflow.kafka.offsets import (
     OffsetsPending,
 )
 from onceflow.limits import ADMIN_S_MAX
-from onceflow.operate.target import CommandTarget
+from onceflow.operate.target_app import CommandTarget
 
 _STABLE_OFFSETS_TIMEOUT_S = 3.0
 """How long to wait for an open transaction before committed offsets are read.

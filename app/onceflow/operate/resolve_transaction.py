@@ -2,7 +2,7 @@
 
 Operators need this if no worker will resolve the transaction, because the application is stopped
 permanently or a sink was unavailable. A worker applies the same rules in a failover
-(`decisions.commit.branch_recovery`):
+(`decisions.commit.prepared_txn_recovery`):
 
 - The epoch was committed if a marker names it. A marker is either the metadata of a committed
   offset (commit marker) or a bookkeeping row in a sink (marker row).
@@ -20,8 +20,12 @@ from dataclasses import dataclass
 from enum import Enum, StrEnum
 from typing import TYPE_CHECKING
 
-from onceflow.decisions.commit.branch_recovery import collect_committed_epochs
-from onceflow.decisions.commit.marker import CommitMarker, CommittedOffset, explain_lost_offsets
+from onceflow.decisions.commit.commit_marker import (
+    CommitMarker,
+    CommittedOffset,
+    explain_lost_offsets,
+)
+from onceflow.decisions.commit.prepared_txn_recovery import collect_committed_epochs
 from onceflow.engine.clients.kafka_clients import read_offsets_by_owner
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition

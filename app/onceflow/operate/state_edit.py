@@ -20,25 +20,25 @@ from typing import Any, NamedTuple
 
 from onceflow.columns.json_parsing import read_json
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES
-from onceflow.engine.clients.context import offset_backup_topic_name, wall_ms
 from onceflow.engine.clients.kafka_clients import transactional_id, transactional_ids
 from onceflow.engine.clients.offset_backup import encode_backup_record
-from onceflow.engine.clients.state_provenance import StateCorrection, build_correction_record
+from onceflow.engine.clients.state_origin_records import StateCorrection, build_correction_record
 from onceflow.engine.clients.upgrade_metadata import (
     MetadataRecords,
     find_manifest,
     find_standby_plan,
 )
 from onceflow.engine.clients.upgrade_role import find_role
+from onceflow.engine.clients.worker_context import offset_backup_topic_name, wall_ms
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.stores.stored_table import StoredTable
-from onceflow.engine.stores.typed_values import convert_keys_to_declared_types
+from onceflow.engine.stores.table_base import StoredTable
+from onceflow.engine.stores.typed_value_codec import convert_keys_to_declared_types
 from onceflow.engine.tables.row_layouts import TableRowDecoder, iter_key_encodings
 from onceflow.errors import ConfigError, DataAtRisk, OnceflowError, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin, describe_group
 from onceflow.kafka.changelog_reader import read_to_end
-from onceflow.kafka.command_writer import CliTransactionWriter, OutgoingRecord
+from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.offsets import (
     CommittedOffsetReader,
@@ -57,7 +57,7 @@ from onceflow.operate.reset.planning import (
     strip_offset_guard,
 )
 from onceflow.operate.state.table_reader import TableChangelogSource, fold_changelog_to_rows
-from onceflow.operate.upgrade.versions import fetch_version_metadata
+from onceflow.operate.upgrade.version_state_reader import fetch_version_metadata
 from onceflow.state.restore import StoreKeyLayout
 
 

@@ -9,7 +9,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Final
 
-from onceflow.engine.clients.context import wall_ms
+from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import ChangelogReader, poll_until_end

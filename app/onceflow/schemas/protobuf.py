@@ -23,7 +23,7 @@ from google.protobuf.message import DecodeError, Message
 from onceflow.limits import VALUES_PER_BYTE_MAX
 from onceflow.schemas.avro_reader import read_long
 from onceflow.schemas.proto_parser import parse_proto_file
-from onceflow.schemas.proto_values import (
+from onceflow.schemas.protobuf_conversion import (
     FieldBudget,
     MessageEncoderCache,
     MessageReaderCache,

@@ -14,11 +14,11 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from onceflow.environment import use_environment
 from onceflow.observe.logs import StructuredLogMessage
+from onceflow.simulation.determinism_patches import make_libraries_deterministic
 from onceflow.simulation.environment import SimulatedEnvironment
 from onceflow.simulation.kafka import Cluster, CommittedTransaction
-from onceflow.simulation.library_patches import make_libraries_deterministic
-from onceflow.simulation.loop import VirtualLoop
 from onceflow.simulation.scheduler import Scheduler, SimulatedThread
+from onceflow.simulation.virtual_time_loop import VirtualLoop
 from onceflow.simulation.worker import SimulatedWorker, WorkerExit
 
 T = TypeVar("T")

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, cast, o
 
 import msgspec
 
-from onceflow.columns.external_form import json_default
+from onceflow.columns.plain_data_conversion import json_default
 from onceflow.decisions.outbox import Progress
 from onceflow.errors import (
     LaterVersion,
@@ -30,7 +30,7 @@ from onceflow.limits import OUTBOX_UNTOLD_MAX, PREPARE_S_MAX
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.outbox import OnRefused, OutboxRun, OutboxSink, ProgressMoved, RefusedMessage
 from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Participant, Standing
-from onceflow.sinks.rows import Delete, to_rows_or_deletions
+from onceflow.sinks.row_conversion import Delete, to_rows_or_deletions
 from onceflow.sinks.sql_outbox import decode_outbox_message, encode_outbox_messages
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.environment import env
 from onceflow.errors import OnceflowError
-from onceflow.simulation.loop import VirtualLoop
 from onceflow.simulation.scheduler import Scheduler, SimulatedProcess, Timer
+from onceflow.simulation.virtual_time_loop import VirtualLoop
 
 T = TypeVar("T")
 

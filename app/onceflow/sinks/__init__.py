@@ -39,13 +39,13 @@ if TYPE_CHECKING:
     from onceflow.sinks.mysql.sink import MySQL
     from onceflow.sinks.outbox import OutboxSink
     from onceflow.sinks.postgresql.sink import PostgreSQL
-    from onceflow.sinks.rows import Delete
+    from onceflow.sinks.row_conversion import Delete
     from onceflow.sinks.sqlite import SQLite
 
 __all__ = ["Delete", "Files", "MySQL", "OutboxSink", "Participant", "PostgreSQL", "SQLite"]
 
 _MODULES_BY_NAME = {
-    "Delete": "onceflow.sinks.rows",
+    "Delete": "onceflow.sinks.row_conversion",
     "Files": "onceflow.sinks.files.sink",
     "MySQL": "onceflow.sinks.mysql.sink",
     "OutboxSink": "onceflow.sinks.outbox",

@@ -22,7 +22,7 @@ import msgspec
 from onceflow.decisions.outbox import Progress
 from onceflow.errors import LaterVersion, ParticipantUnavailable, RowsRefused, SerializationError
 from onceflow.limits import OUTBOX_MESSAGE_BYTES_MAX, OUTBOX_UNTOLD_MAX
-from onceflow.name_suffix import add_name_suffix
+from onceflow.output_name_suffix import add_name_suffix
 from onceflow.sinks.gid import derive_sink_name, validate_sink_name
 from onceflow.sinks.outbox import (
     OutboxRun,
@@ -32,7 +32,7 @@ from onceflow.sinks.outbox import (
     parse_on_error_policy,
 )
 from onceflow.sinks.participant import EncodedRows
-from onceflow.sinks.rows import resolve_key_columns
+from onceflow.sinks.row_conversion import resolve_key_columns
 
 _VERSION: Final = 1
 """The version of the message format; incremented when a field changes its meaning."""

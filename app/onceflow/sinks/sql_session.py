@@ -16,7 +16,7 @@ from onceflow.environment import env
 from onceflow.errors import ConfigError, ParticipantUnavailable, RowsRefused, Unreachable
 from onceflow.limits import PARTICIPANT_CALL_RETRY_S, PARTICIPANT_CALL_RETRY_S_MAX, SINK_OPEN_S_MAX
 from onceflow.sinks.participant import EncodedRows
-from onceflow.sinks.rows import bisect_rejected_rows
+from onceflow.sinks.row_conversion import bisect_rejected_rows
 
 T = TypeVar("T")
 E = TypeVar("E", bound=Exception)

@@ -29,7 +29,7 @@ from uuid import UUID
 
 import msgspec
 
-from onceflow.columns.external_form import json_default
+from onceflow.columns.plain_data_conversion import json_default
 from onceflow.columns.scalar_conversion import to_builtin_scalar
 from onceflow.environment import env, token_hex
 from onceflow.errors import (
@@ -44,7 +44,7 @@ from onceflow.limits import PARTICIPANT_CALL_RETRY_S, PARTICIPANT_LOCK_S_MAX, SI
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.outbox import OutboxRun
 from onceflow.sinks.participant import EncodedRows
-from onceflow.sinks.rows import (
+from onceflow.sinks.row_conversion import (
     Delete,
     Row,
     RowValidator,

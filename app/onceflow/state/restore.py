@@ -19,8 +19,8 @@ from typing import Final
 
 from onceflow.errors import DeserializationError
 from onceflow.limits import RESTORE_CHUNK_BYTES, RESTORE_CHUNK_RECORDS
-from onceflow.state.keys import from_changelog_keys
-from onceflow.state.set_rows import set_operations_to_rows
+from onceflow.state.key_encoding import from_changelog_keys
+from onceflow.state.set_table_codec import set_operations_to_rows
 from onceflow.state.task_store import TableChanges, TaskStore
 
 

@@ -32,8 +32,9 @@ from rocksdict import WriteBatch
 
 from onceflow.errors import TaskCorrupted, invariant
 from onceflow.limits import STORE_FLUSH_MS
-from onceflow.state.database import StoreMemoryBudget
-from onceflow.state.directory import (
+from onceflow.state.committed_reads import StoreReader
+from onceflow.state.rocksdb_database import StoreMemoryBudget
+from onceflow.state.store_directory import (
     APP_ROW,
     APPLIED_ROW,
     CLUSTER_ROW,
@@ -50,7 +51,6 @@ from onceflow.state.directory import (
     encode_number,
     open_or_rebuild_store,
 )
-from onceflow.state.reads import StoreReader
 
 __all__ = [
     "FORMAT_VERSION",

@@ -22,7 +22,7 @@ from onceflow.limits import COORDINATOR_HOST_STOP_S
 from onceflow.supervisor.embedded_coordinator import ADDRESS_FILE, EXIT_NOT_NEEDED, HOST
 from onceflow.supervisor.parent_watchdog import terminate_when_supervisor_exits
 from onceflow_consensus.server import ServerOptions, run_process, start_member
-from onceflow_consensus.server.member import ClusterNode
+from onceflow_consensus.server.cluster_node import ClusterNode
 from onceflow_consensus.transport.addresses import Address, MemberAddresses
 
 

@@ -25,7 +25,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from onceflow import limits
-from onceflow.decisions.event_time.bounded_run import WorkerExitCondition
+from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
 from onceflow.engine.adapter.worker import (
     find_coordinator_directory,
     import_app,

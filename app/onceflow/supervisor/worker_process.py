@@ -15,12 +15,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from onceflow.decisions.event_time.bounded_run import WorkerExitCondition
+from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
 from onceflow.environment import env
 from onceflow.errors import InvariantViolation, OnceflowError
 from onceflow.limits import STARTING_OBJECTS_MAX
 from onceflow.observe.redaction import redact_text
-from onceflow.state.directory import require_writable_directory
+from onceflow.state.store_directory import require_writable_directory
 from onceflow.supervisor.fork_server import CONTROL_OPTION, run_fork_server
 from onceflow.supervisor.parent_watchdog import terminate_when_supervisor_exits
 
@@ -92,7 +92,7 @@ def assign_worker_port_and_datadir(app: Any, part: int) -> Path:
         part: number of the worker under its supervisor, from 0.
     """
     from onceflow.engine.adapter.faust_settings import is_setting_explicit  # noqa: PLC0415 - as above
-    from onceflow.engine.adapter.web import set_web_port  # noqa: PLC0415
+    from onceflow.engine.adapter.web_server import set_web_port  # noqa: PLC0415
 
     if is_setting_explicit(app, "web_port"):
         set_web_port(app, app.conf.web_port + part)

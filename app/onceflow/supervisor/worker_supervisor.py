@@ -18,7 +18,7 @@ from asyncio.subprocess import Process
 from collections.abc import Coroutine, Mapping
 from dataclasses import dataclass, replace
 
-from onceflow.decisions.event_time.bounded_run import WorkerExitCondition
+from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
 from onceflow.settings import Settings, host_port
 from onceflow.supervisor.embedded_coordinator import (
     build_coordinator_app_args,

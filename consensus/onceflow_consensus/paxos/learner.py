@@ -11,8 +11,8 @@ from contextlib import suppress
 
 from onceflow_consensus.errors import ProposalDropped
 from onceflow_consensus.paxos.messages import PaxosKind, PaxosMessage
+from onceflow_consensus.paxos.outgoing_messages import send_prepare
 from onceflow_consensus.paxos.proposer import advance_preparation, handle_proposal
-from onceflow_consensus.paxos.sending import send_prepare
 from onceflow_consensus.paxos.state import PaxosState, PhaseChangeCause, ProposerPhase
 from onceflow_consensus.raft.confchange import (
     MembershipConfiguration,

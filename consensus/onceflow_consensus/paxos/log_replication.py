@@ -17,8 +17,7 @@ from onceflow_consensus.paxos.linearizable_reads import (
     request_leadership_confirmation,
 )
 from onceflow_consensus.paxos.messages import PaxosKind, PaxosMessage
-from onceflow_consensus.paxos.proposer import start_new_ballot
-from onceflow_consensus.paxos.sending import (
+from onceflow_consensus.paxos.outgoing_messages import (
     broadcast_decided_index,
     probe_acceptor,
     send_decide,
@@ -26,11 +25,12 @@ from onceflow_consensus.paxos.sending import (
     send_fetch,
     send_prepare,
 )
+from onceflow_consensus.paxos.proposer import start_new_ballot
 from onceflow_consensus.paxos.state import PaxosState, ProposerPhase
 from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.raft.log import find_conflict_by_term
 from onceflow_consensus.raft.messages import NO_PEER, EntryId
-from onceflow_consensus.raft.tracker import FollowerProgress, FollowerReplicationMode
+from onceflow_consensus.raft.progress_tracker import FollowerProgress, FollowerReplicationMode
 
 
 def advance_decided_index(state: PaxosState) -> bool:

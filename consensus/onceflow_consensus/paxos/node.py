@@ -10,6 +10,7 @@ from __future__ import annotations
 from onceflow_consensus.errors import InvalidOptions, MessageRefusalReason, MessageRefused
 from onceflow_consensus.paxos import learner
 from onceflow_consensus.paxos.log_replication import handle_unreachable_acceptor
+from onceflow_consensus.paxos.message_dispatch import step, tick
 from onceflow_consensus.paxos.messages import (
     LOCAL_KINDS,
     MEMBER_ONLY_KINDS,
@@ -18,7 +19,6 @@ from onceflow_consensus.paxos.messages import (
 )
 from onceflow_consensus.paxos.proposer import start_new_ballot
 from onceflow_consensus.paxos.state import PaxosState, ProposerPhase
-from onceflow_consensus.paxos.step import step, tick
 from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.raft.confchange import (
     ConfChange,

@@ -24,7 +24,7 @@ from onceflow_consensus.errors import (
 )
 from onceflow_consensus.paxos.acceptor import install_snapshot
 from onceflow_consensus.paxos.messages import Ballot, PaxosKind, PaxosMessage
-from onceflow_consensus.paxos.sending import (
+from onceflow_consensus.paxos.outgoing_messages import (
     broadcast_entries,
     send_fetch,
     send_prepare,

@@ -34,8 +34,8 @@ from onceflow_consensus.quorum.majority import PeerId, VoteResult
 from onceflow_consensus.raft.log import AppliedIndexTracker, RaftLog, StableLog
 from onceflow_consensus.raft.messages import NO_PEER, EntryId, EntryKind, HardState, LogIndex, Term
 from onceflow_consensus.raft.options import RaftOptions
+from onceflow_consensus.raft.progress_tracker import ProgressTracker
 from onceflow_consensus.raft.state import ConfirmedRead, ReadQueue, Role
-from onceflow_consensus.raft.tracker import ProgressTracker
 
 
 class ProposerPhase(Enum):

@@ -19,8 +19,8 @@ from onceflow_consensus.raft.messages import (
     Message,
     MessageKind,
 )
+from onceflow_consensus.raft.outgoing_messages import broadcast_append
 from onceflow_consensus.raft.proposals import append_entries
-from onceflow_consensus.raft.sending import broadcast_append
 from onceflow_consensus.raft.state import RaftState, Role, RoleChangeCause
 
 

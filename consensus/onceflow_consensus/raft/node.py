@@ -27,6 +27,7 @@ from onceflow_consensus.raft.confchange import (
     encode_conf_change,
 )
 from onceflow_consensus.raft.log import StableLog
+from onceflow_consensus.raft.message_dispatch import step, tick
 from onceflow_consensus.raft.messages import (
     LOCAL_KINDS,
     LOCAL_THREADS,
@@ -40,7 +41,6 @@ from onceflow_consensus.raft.messages import (
 from onceflow_consensus.raft.options import RaftOptions
 from onceflow_consensus.raft.ready import ConsensusEngine, PeerSendResult
 from onceflow_consensus.raft.state import RaftState
-from onceflow_consensus.raft.step import step, tick
 
 
 class RaftNode(ConsensusEngine[RaftState, Message]):

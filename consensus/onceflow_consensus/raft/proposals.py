@@ -38,8 +38,8 @@ from onceflow_consensus.raft.messages import (
     encoded_bytes,
     payload_bytes,
 )
+from onceflow_consensus.raft.outgoing_messages import broadcast_append, broadcast_pending_entries
 from onceflow_consensus.raft.replication import advance_commit
-from onceflow_consensus.raft.sending import broadcast_append, broadcast_pending_entries
 from onceflow_consensus.raft.state import RaftState, Role, RoleChangeCause
 
 

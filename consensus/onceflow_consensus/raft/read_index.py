@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from onceflow_consensus.errors import ReadDropped, RequestDropReason
 from onceflow_consensus.raft.messages import NO_PEER, LogIndex, Message, MessageKind
 from onceflow_consensus.raft.options import ReadMode
-from onceflow_consensus.raft.sending import broadcast_heartbeat
+from onceflow_consensus.raft.outgoing_messages import broadcast_heartbeat
 from onceflow_consensus.raft.state import ConfirmedRead, PendingRead, RaftState
 
 

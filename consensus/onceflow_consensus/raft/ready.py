@@ -27,8 +27,8 @@ from onceflow_consensus.raft.messages import (
     encoded_bytes,
 )
 from onceflow_consensus.raft.options import StorageMode
+from onceflow_consensus.raft.progress_tracker import FollowerProgress, ProgressTracker
 from onceflow_consensus.raft.state import ConfirmedRead, Role
-from onceflow_consensus.raft.tracker import FollowerProgress, ProgressTracker
 
 M = TypeVar("M")
 """The engine's message type."""

@@ -15,10 +15,14 @@ from msgspec.structs import replace
 from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.raft.log import find_conflict_by_term
 from onceflow_consensus.raft.messages import NO_PEER, EntryId, Message, MessageKind
+from onceflow_consensus.raft.outgoing_messages import (
+    broadcast_append,
+    send_append,
+    send_pending_entries,
+)
+from onceflow_consensus.raft.progress_tracker import FollowerProgress, FollowerReplicationMode
 from onceflow_consensus.raft.read_index import handle_read_ack, release_early_reads
-from onceflow_consensus.raft.sending import broadcast_append, send_append, send_pending_entries
 from onceflow_consensus.raft.state import RaftState
-from onceflow_consensus.raft.tracker import FollowerProgress, FollowerReplicationMode
 
 
 def advance_commit(state: RaftState) -> bool:

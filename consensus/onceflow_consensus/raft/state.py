@@ -38,7 +38,7 @@ from onceflow_consensus.raft.messages import (
     Term,
 )
 from onceflow_consensus.raft.options import RaftOptions
-from onceflow_consensus.raft.tracker import ProgressTracker
+from onceflow_consensus.raft.progress_tracker import ProgressTracker
 
 M = TypeVar("M")
 """The engine's message type."""

@@ -1,7 +1,7 @@
 """The server: runs one node of a cluster on an asyncio event loop."""
 
-from onceflow_consensus.server.member import start_member
+from onceflow_consensus.server.cluster_node import start_member
+from onceflow_consensus.server.node_process import run_process
 from onceflow_consensus.server.options import ServerOptions, Start
-from onceflow_consensus.server.process import run_process
 
 __all__ = ["ServerOptions", "Start", "run_process", "start_member"]

@@ -23,8 +23,8 @@ from onceflow_consensus.raft.confchange import (
 from onceflow_consensus.raft.messages import Entry, EntryKind
 from onceflow_consensus.raft.state import Role
 from onceflow_consensus.server.client_connection import ClientConnection
-from onceflow_consensus.server.core import SharedNodeState
-from onceflow_consensus.server.state_files import create_state_header, encode_state_file
+from onceflow_consensus.server.data_directory import create_state_header, encode_state_file
+from onceflow_consensus.server.shared_state import SharedNodeState
 from onceflow_consensus.transport.addresses import (
     MemberAddresses,
     encode_address_book,

@@ -26,13 +26,13 @@ from onceflow_consensus.raft.state import Role
 from onceflow_consensus.replica import PeerMessage
 from onceflow_consensus.server.administration import AdminRequestHandler
 from onceflow_consensus.server.client_connection import ClientConnection
-from onceflow_consensus.server.core import SharedNodeState
-from onceflow_consensus.server.driver import NodeDriver
-from onceflow_consensus.server.state_files import (
+from onceflow_consensus.server.data_directory import (
     PartialStateFile,
     StateFileSizeAndChecksum,
     decode_state_reference,
 )
+from onceflow_consensus.server.main_loop import NodeDriver
+from onceflow_consensus.server.shared_state import SharedNodeState
 from onceflow_consensus.transport.addresses import Address, TlsFiles, create_server_tls_context
 from onceflow_consensus.transport.codec import (
     PROTOCOL_VERSION,

@@ -21,8 +21,8 @@ from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.raft.messages import Entry, RaftSnapshot, payload_bytes
 from onceflow_consensus.raft.ready import PeerSendResult
 from onceflow_consensus.replica import PeerMessage
-from onceflow_consensus.server.core import SharedNodeState
-from onceflow_consensus.server.state_files import create_state_header, encode_reference
+from onceflow_consensus.server.data_directory import create_state_header, encode_reference
+from onceflow_consensus.server.shared_state import SharedNodeState
 from onceflow_consensus.storage import WriteRequest
 from onceflow_consensus.transport.codec import ConnectionPurpose
 from onceflow_consensus.transport.connection import FramedConnection

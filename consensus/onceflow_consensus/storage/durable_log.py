@@ -40,7 +40,7 @@ from onceflow_consensus.raft.messages import (
     payload_bytes,
 )
 from onceflow_consensus.storage.disk import Disk
-from onceflow_consensus.storage.records import (
+from onceflow_consensus.storage.record_format import (
     BATCH_HEADER_BYTES,
     CleanCloseRecord,
     LogBase,

@@ -22,7 +22,7 @@ from onceflow_consensus.errors import StorageCorrupt, StorageUnknown
 from onceflow_consensus.limits import KEPT_SNAPSHOTS
 from onceflow_consensus.raft.messages import RaftSnapshot
 from onceflow_consensus.storage.disk import Disk
-from onceflow_consensus.storage.records import (
+from onceflow_consensus.storage.record_format import (
     BATCH_HEADER_BYTES,
     BATCH_MAGIC,
     FORMAT_VERSION,

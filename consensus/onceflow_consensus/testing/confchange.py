@@ -20,14 +20,17 @@ from onceflow_consensus.raft.confchange import (
     enter_joint_configuration,
     leave_joint_configuration,
 )
-from onceflow_consensus.raft.tracker import ProgressTracker
-from onceflow_consensus.testing.casefile import (
+from onceflow_consensus.raft.progress_tracker import ProgressTracker
+from onceflow_consensus.testing.datadriven_cases import (
     CaseDirective,
     CaseFileFormatError,
     CaseFileType,
     main,
 )
-from onceflow_consensus.testing.rendering import format_configuration, format_members_progress
+from onceflow_consensus.testing.etcd_text_format import (
+    format_configuration,
+    format_members_progress,
+)
 
 REFUSALS = {
     ConfChangeRefusalReason.ALREADY_JOINT: "config is already joint",

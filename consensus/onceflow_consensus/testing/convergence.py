@@ -14,8 +14,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from onceflow_consensus.testing.casefile import EXIT_DIFFERENCE, EXIT_PASS
-from onceflow_consensus.testing.history import (
+from onceflow_consensus.testing.datadriven_cases import EXIT_DIFFERENCE, EXIT_PASS
+from onceflow_consensus.testing.operation_history import (
     INITIAL_VALUE,
     ClientOperation,
     OperationKind,

@@ -28,19 +28,19 @@ from onceflow_consensus.raft.confchange import (
 from onceflow_consensus.raft.messages import Message, MessageKind, RaftSnapshot
 from onceflow_consensus.raft.options import RaftOptions, ReadMode, StorageMode
 from onceflow_consensus.raft.ready import PeerSendResult
-from onceflow_consensus.testing.casefile import (
+from onceflow_consensus.testing.confchange import parse_membership_changes
+from onceflow_consensus.testing.datadriven_cases import (
     CaseDirective,
     CaseFileFormatError,
     CaseFileType,
     main,
 )
-from onceflow_consensus.testing.confchange import parse_membership_changes
-from onceflow_consensus.testing.group import ScriptedCluster, run_and_describe_error
-from onceflow_consensus.testing.rendering import (
+from onceflow_consensus.testing.etcd_text_format import (
     format_entries,
     format_members_progress,
     format_message,
 )
+from onceflow_consensus.testing.in_memory_cluster import ScriptedCluster, run_and_describe_error
 
 ELECTION_TICKS = 3
 HEARTBEAT_TICKS = 1

@@ -33,8 +33,8 @@ from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from typing import NamedTuple, TypeVar
 
-from onceflow_consensus.testing.casefile import EXIT_DIFFERENCE, EXIT_PASS
-from onceflow_consensus.testing.history import (
+from onceflow_consensus.testing.datadriven_cases import EXIT_DIFFERENCE, EXIT_PASS
+from onceflow_consensus.testing.operation_history import (
     INITIAL_VALUE,
     ClientOperation,
     OperationKind,

@@ -19,7 +19,7 @@ from onceflow_consensus.quorum.majority import (
     committed_index,
     vote_result,
 )
-from onceflow_consensus.testing.casefile import (
+from onceflow_consensus.testing.datadriven_cases import (
     CaseDirective,
     CaseFileFormatError,
     CaseFileType,

@@ -25,8 +25,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 
-from onceflow_consensus.testing.casefile import EXIT_DIFFERENCE, EXIT_PASS
-from onceflow_consensus.testing.history import (
+from onceflow_consensus.testing.datadriven_cases import EXIT_DIFFERENCE, EXIT_PASS
+from onceflow_consensus.testing.operation_history import (
     INITIAL_VALUE,
     ClientOperation,
     OperationKind,

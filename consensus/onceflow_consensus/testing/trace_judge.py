@@ -27,8 +27,8 @@ from pathlib import Path
 
 from onceflow_consensus.quorum.majority import JointVoters
 from onceflow_consensus.raft.state import Role
-from onceflow_consensus.testing.casefile import EXIT_DIFFERENCE, EXIT_PASS, EXIT_UNREADABLE
-from onceflow_consensus.testing.trace_lines import (
+from onceflow_consensus.testing.datadriven_cases import EXIT_DIFFERENCE, EXIT_PASS, EXIT_UNREADABLE
+from onceflow_consensus.testing.trace_parser import (
     ImpossibleTraceError,
     TracedEvent,
     TracedMessage,

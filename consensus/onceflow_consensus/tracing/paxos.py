@@ -12,7 +12,7 @@ from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.raft.log import StableLog
 from onceflow_consensus.raft.messages import Entry, EntryId, LogIndex, Term
 from onceflow_consensus.raft.options import RaftOptions
-from onceflow_consensus.tracing.lines import (
+from onceflow_consensus.tracing.trace_line_builder import (
     PAXOS_TAG,
     StateTracer,
     TracedEngine,

@@ -19,7 +19,7 @@ from onceflow_consensus.raft.messages import (
 from onceflow_consensus.raft.node import RaftNode
 from onceflow_consensus.raft.options import RaftOptions
 from onceflow_consensus.raft.state import RaftState, Role, RoleChangeCause
-from onceflow_consensus.tracing.lines import (
+from onceflow_consensus.tracing.trace_line_builder import (
     MORE_TAG,
     TAG,
     StateTracer,

@@ -22,7 +22,7 @@ from onceflow_consensus.errors import FrameRefused
 from onceflow_consensus.paxos.messages import PaxosKind, PaxosMessage
 from onceflow_consensus.raft.messages import Entry, EntryKind, Message, MessageKind, RaftSnapshot
 from onceflow_consensus.replica import Engine, PeerMessage
-from onceflow_consensus.storage.records import (
+from onceflow_consensus.storage.record_format import (
     CorruptDataError,
     decode_configuration,
     encode_configuration,
@@ -95,7 +95,8 @@ class HandshakeRequest(msgspec.Struct, array_like=True, frozen=True):
     token: str = ""
 
     def __repr__(self) -> str:
-        return f"HandshakeRequest({self.purpose.name}, {self.cluster_id!r}, {self.sender} to {self.to})"
+        route = f"{self.sender} to {self.to}"
+        return f"HandshakeRequest({self.purpose.name}, {self.cluster_id!r}, {route})"
 
 
 class HandshakeAccepted(msgspec.Struct, array_like=True, frozen=True, tag=1):

@@ -26,7 +26,7 @@ from typing import cast
 
 from onceflow_consensus.errors import FrameRefused
 from onceflow_consensus.limits import KEEPALIVE_S, UNACKED_MS
-from onceflow_consensus.storage.records import crc32c
+from onceflow_consensus.storage.record_format import crc32c
 
 _HEADER = struct.Struct("<II")
 HEADER_BYTES = _HEADER.size

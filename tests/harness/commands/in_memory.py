@@ -11,7 +11,7 @@ import onceflow
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.row_layouts import create_row_decoder
 from onceflow.kafka import changelog_reader
-from onceflow.kafka.command_writer import OutgoingPartitionBatch
+from onceflow.kafka.cli_transaction_writer import OutgoingPartitionBatch
 from onceflow.kafka.offsets import OffsetAndMetadata
 from onceflow.operate import lag
 from onceflow.operate.dlq import redrive

@@ -19,8 +19,8 @@ from harness.commands.command_line import run_command
 from harness.consensus.links import LinkState, SingleLinkProxy
 from harness.consensus.process_cluster import HOST, ProcessCluster, run_meta_command
 from harness.databases.server_process import list_process_tree
-from onceflow.coordinator.client import CoordinatorClient
 from onceflow.coordinator.messages import TxnCategory, TxnDecision
+from onceflow.coordinator.transaction_log_client import CoordinatorClient
 from onceflow.errors import OnceflowError
 from onceflow.supervisor.embedded_coordinator import (
     build_coordinator_directory_args,

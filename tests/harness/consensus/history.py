@@ -16,8 +16,8 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Self
 
 from harness.consensus.process_cluster import HOST
-from onceflow.cli.meta_options import CoordinatorConnectionOptions
-from onceflow.cli.meta_requests import stream_node_responses
+from onceflow.cli.coordinator_options import CoordinatorConnectionOptions
+from onceflow.cli.coordinator_requests import stream_node_responses
 from onceflow_consensus.client import ClientOptions, GroupClient
 from onceflow_consensus.errors import ConsensusError, GroupUnreachable, SessionLost
 from onceflow_consensus.kv import (
@@ -30,8 +30,8 @@ from onceflow_consensus.kv import (
     encode_command,
     encode_query,
 )
-from onceflow_consensus.testing.history import parse_history
 from onceflow_consensus.testing.linearizability import find_linearizability_violation
+from onceflow_consensus.testing.operation_history import parse_history
 from onceflow_consensus.transport.addresses import parse_address
 from onceflow_consensus.transport.codec import QueryConsistencyLevel, ReadRequest
 

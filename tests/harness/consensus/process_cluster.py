@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from harness.commands.command_line import run_command
 from harness.consensus.links import LinkState, NodeProxy
 from harness.workers.fork_server import ForkedProcess, script
-from onceflow.cli.meta_options import CoordinatorConnectionOptions
+from onceflow.cli.coordinator_options import CoordinatorConnectionOptions
 from onceflow.localkafka.cluster_config import find_free_ports
 from onceflow_consensus.client import ClientOptions, GroupClient
 from onceflow_consensus.errors import GroupUnreachable

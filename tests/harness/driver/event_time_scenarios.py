@@ -9,8 +9,8 @@ from operator import itemgetter
 import onceflow
 from harness.driver.gapped_log import add_offset_gaps
 from harness.driver.rebalancing import RebalanceDriver
-from onceflow.decisions.commit import events as ev
-from onceflow.engine.delivery import branch_resolution
+from onceflow.decisions.commit import state_machine_events as ev
+from onceflow.engine.delivery import prepared_txn_resolution
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver
@@ -94,7 +94,7 @@ class EventTimeScenario:
     async def run(self, directory, monkeypatch):
         """Start the worker a few times, stop or kill it, and check the results."""
         monkeypatch.setattr(
-            branch_resolution, "fence_transactional_id", lambda *_: None
+            prepared_txn_resolution, "fence_transactional_id", lambda *_: None
         )  # nothing to fence here
         for bound, values in (
             ("event_time.window_closing.EXPIRED_ROWS_PER_EPOCH", (1, 3, 99)),

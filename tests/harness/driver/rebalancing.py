@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import count
 
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.kafka.membership import PartitionAssignment
+from onceflow.kafka.group_membership import PartitionAssignment
 from onceflow.settings import GroupProtocol
 
 

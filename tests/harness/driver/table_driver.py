@@ -12,16 +12,23 @@ from contextlib import contextmanager
 import faust
 
 from harness.state.task_stores import BUDGET_BYTES, TRUSTED_FOR_MS
-from onceflow.engine.event_time.callbacks import FailedCallbackTracker, WindowAndTimerCallbackRunner
+from onceflow.engine.event_time.window_and_timer_callbacks import (
+    FailedCallbackTracker,
+    WindowAndTimerCallbackRunner,
+)
 from onceflow.engine.event_time.window_closing import close_due_entries
-from onceflow.engine.execution.event import CurrentRecordWeakRef, RecordEvent, current_event_ref
+from onceflow.engine.execution.record_event import (
+    CurrentRecordWeakRef,
+    RecordEvent,
+    current_event_ref,
+)
 from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.stores.task import Task
 from onceflow.ids import AttemptId, Partition, TaskId
 from onceflow.kafka.records import RecordRun
-from onceflow.state.database import StoreMemoryBudget
 from onceflow.state.restore import RestoreLoader
+from onceflow.state.rocksdb_database import StoreMemoryBudget
 from onceflow.state.task_store import StoreIdentity, TableChanges, TaskStore
 
 PARTITIONS = 2

@@ -6,13 +6,13 @@ import math
 import time
 
 from onceflow.ids import TaskId
-from onceflow.observe.health import HeartbeatSource, TaskState, WorkerHealth, WorkerState
-from onceflow.observe.node_monitoring import (
+from onceflow.observe.coordinator_monitoring import (
     NodeIdentity,
     NodeMonitor,
     NodeStatusDetails,
     NodeStatusReport,
 )
+from onceflow.observe.health import HeartbeatSource, TaskState, WorkerHealth, WorkerState
 from onceflow.observe.status_snapshot import (
     ConsumerGroupRow,
     CoordinatorClusterRow,

@@ -16,7 +16,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from harness.kafka.topics import UNLIMITED_RETENTION, produce
 from harness.waiting import until
 from harness.workers.app_workers import LONG_TIMEOUTS, Worker
-from onceflow.decisions.commit.marker import parse_marker
+from onceflow.decisions.commit.commit_marker import parse_marker
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.offsets import CommittedOffsetReader, OffsetReadConsistency

@@ -19,8 +19,8 @@ from contextlib import closing, suppress
 import aiohttp
 from confluent_kafka import Producer
 
-from onceflow_consensus.testing.history import parse_history
 from onceflow_consensus.testing.linearizability import find_linearizability_violation
+from onceflow_consensus.testing.operation_history import parse_history
 
 TOKEN = "a token for rows of tables"
 RESPONSE_TIMEOUT_S = 15

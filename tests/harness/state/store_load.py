@@ -19,7 +19,7 @@ from harness.state.store_writer import EPOCH_MS, epoch_changes
 from harness.state.task_stores import open_store
 from onceflow.errors import OnceflowError
 from onceflow.limits import STORE_MEMORY_BYTES_MIN
-from onceflow.state.database import StoreMemoryBudget
+from onceflow.state.rocksdb_database import StoreMemoryBudget
 from onceflow.state.task_store import TableChanges
 
 MEMORY_BUDGET_BYTES = 64 * 1024 * 1024

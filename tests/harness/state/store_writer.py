@@ -13,7 +13,7 @@ from pathlib import Path
 
 from harness.state.task_stores import TABLES, open_store
 from onceflow.limits import STORE_MEMORY_BYTES_MIN
-from onceflow.state.database import StoreMemoryBudget
+from onceflow.state.rocksdb_database import StoreMemoryBudget
 from onceflow.state.task_store import TableChanges
 
 EPOCH_MS = 250

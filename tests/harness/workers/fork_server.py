@@ -26,7 +26,7 @@ from harness.waiting import until
 PRELOADED_MODULES = (
     "faust.cli.faust",
     "onceflow.engine.adapter.worker",
-    "onceflow.cli.meta_serve",
+    "onceflow.cli.coordinator_serve",
     # A worker imports these later, when it creates its application and its sinks.
     "faust.app",
     "faust.assignor.partition_assignor",

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from onceflow_consensus.testing import casefile, confchange, interaction, quorum
+from onceflow_consensus.testing import confchange, datadriven_cases, interaction, quorum
 
 HERE = Path(__file__).parent
 KINDS = {"quorum": quorum.KIND, "confchange": confchange.KIND, "interaction": interaction.KIND}
@@ -57,9 +57,9 @@ def test_the_cases_that_are_expected_are_there_and_no_others():
 @pytest.mark.parametrize("name", sorted(EXPECTED_DIRECTIVES))
 def test_every_directive_of_the_case_gives_what_etcd_gives(name):
     text = (HERE / name).read_text(encoding="utf-8")
-    assert len(casefile.parse_directives(text)) == EXPECTED_DIRECTIVES[name]
+    assert len(datadriven_cases.parse_directives(text)) == EXPECTED_DIRECTIVES[name]
     kind = KINDS[name.partition("/")[0]]
-    differences = casefile.run_case_directives(kind, text)
+    differences = datadriven_cases.run_case_directives(kind, text)
     assert [difference for _, difference in differences] == []
 
 
@@ -148,7 +148,7 @@ def test_any_changed_value_and_any_missing_line_is_reported(name):
     kind = KINDS[name.partition("/")[0]]
     runner = kind.new_runner()
     changed_values = 0
-    for directive in casefile.parse_directives((HERE / name).read_text(encoding="utf-8")):
+    for directive in datadriven_cases.parse_directives((HERE / name).read_text(encoding="utf-8")):
         got = kind.project(runner(directive))
         assert kind.project(directive.expected) == got
         for false in falsehoods(kind.name, directive.expected):

@@ -8,8 +8,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from onceflow.decisions.commit.marker import parse_marker
-from onceflow.decisions.event_time.bounded_run import WorkerExitCondition
+from onceflow.decisions.commit.commit_marker import parse_marker
+from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import DataAtRisk, OutcomeUnknown, Unanswered, Unreachable
 from onceflow.operate.agent_pause import PauseAction, pause_or_resume_agent

@@ -14,9 +14,9 @@ from functools import partial
 from typing import Any
 
 import onceflow
-from onceflow.decisions.commit import branch_recovery
+from onceflow.decisions.commit import prepared_txn_recovery
 from onceflow.decisions.commit.crash_points import CrashPoint
-from onceflow.engine.delivery.branch_resolution import resolve_orphaned_sink_txns
+from onceflow.engine.delivery.prepared_txn_resolution import resolve_orphaned_sink_txns
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.environment import env
 from onceflow.errors import ParticipantUnavailable
@@ -388,11 +388,11 @@ def scan_during_claim(simulation: Simulation) -> None:
 
     async def scan(app: Any) -> None:
         runtime = get_runtime(app)
-        steps = branch_recovery.resolve_orphaned_sink_txns(runtime.context.incarnation)
+        steps = prepared_txn_recovery.resolve_orphaned_sink_txns(runtime.context.incarnation)
         effect = next(steps)
-        while not isinstance(effect, branch_recovery.OrphanedSinkTxnScanFinished):
+        while not isinstance(effect, prepared_txn_recovery.OrphanedSinkTxnScanFinished):
             answer = await runtime.branches.perform(effect)
-            if isinstance(effect, branch_recovery.FenceIncarnations):
+            if isinstance(effect, prepared_txn_recovery.FenceIncarnations):
                 fenced.set()
                 while not prepared:  # noqa: ASYNC110 - another process sets it
                     await asyncio.sleep(0.05)

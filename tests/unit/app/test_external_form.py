@@ -31,9 +31,9 @@ from onceflow.errors import ConfigError, SerializationError
 from onceflow.observe.log_events import LogEvent
 from onceflow.sinks import sqlite
 from onceflow.sinks.files.formats import JsonFormat
-from onceflow.sinks.mysql import rows
+from onceflow.sinks.mysql import row_encoding
 from onceflow.sinks.postgresql.type_encoding import ColumnTypeCategory, format_column_value
-from onceflow.sinks.rows import to_rows_or_deletions
+from onceflow.sinks.row_conversion import to_rows_or_deletions
 from onceflow.testing import TopologyDriver
 
 with warnings.catch_warnings(action="ignore"):
@@ -295,7 +295,7 @@ def test_an_object_has_the_same_json_in_topics_and_in_sinks(value, form):
         app.topic("typed", value_type=dict[str, list[type(value)]]).codecs.encode_value(row),
         format_column_value(ColumnTypeCategory.JSON, row),
         f'{{"inside":[{sqlite._to_sqlite_value(value)}]}}',
-        '{{"inside":[{}]}}'.format(rows._format_json(None, value).strip("'")),
+        '{{"inside":[{}]}}'.format(row_encoding._format_json(None, value).strip("'")),
         *part.pieces,
     ]
     assert [*map(json.loads, texts)] == [{"inside": [form]}] * len(texts)

@@ -13,8 +13,8 @@ from onceflow.errors import ConfigError
 from onceflow.http.access_control import HttpSecurity
 from onceflow.settings import HttpExposure, Settings
 from onceflow_consensus.errors import InvalidOptions
-from onceflow_consensus.testing import casefile, trace_judge
-from onceflow_consensus.testing.history import (
+from onceflow_consensus.testing import datadriven_cases, trace_judge
+from onceflow_consensus.testing.operation_history import (
     UncheckableHistoryError,
     parse_history,
     run_history_checker,
@@ -94,7 +94,9 @@ CHECKS = {
         HISTORY,
     ),
     "a case": (
-        lambda name: casefile.main(casefile.CaseFileType("echo", lambda: said, str.strip), [name]),
+        lambda name: datadriven_cases.main(
+            datadriven_cases.CaseFileType("echo", lambda: said, str.strip), [name]
+        ),
         "# Zoë\nsay\nZoë\n----\nZoë\n",
     ),
     "a trace": (

@@ -82,7 +82,7 @@ def test_a_worker_imports_what_its_application_uses():
 
 
 def test_lazy_arrow_imports_are_loaded_at_startup_if_the_worker_uses_arrow():
-    program = "from onceflow.columns.arrow import preload_arrow_if_imported as load; load()"
+    program = "from onceflow.columns.lazy_pyarrow import preload_arrow_if_imported as load; load()"
     assert not imported_by(program) & HEAVY
     assert imported_by(f"import pyarrow; {program}") >= {"pandas", "pyarrow"}
 

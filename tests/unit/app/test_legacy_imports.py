@@ -34,7 +34,7 @@ def test_a_pickle_with_an_old_path_loads():
     ("module", "name"),
     [
         ("onceflow.engine.epochs", "Epochs"),  # moved and renamed
-        ("onceflow.kafka.statistics", "PartitionStatistics"),  # renamed within its module
+        ("onceflow.kafka.statistics", "PartitionStatistics"),  # renamed and moved
         ("onceflow.sinks.postgresql", "PostgreSQL"),  # the module is now a package
         ("onceflow.engine.records.dead_letters", "DeadLetters"),  # the package is gone
         ("onceflow.engine.app", "Settings"),  # the module only imported it
@@ -60,7 +60,9 @@ def test_unknown_names_and_modules_fail_as_usual():
 
 
 def test_a_module_without_old_names_is_left_alone():
-    assert "__getattr__" not in vars(import_module("onceflow.decisions.commit.events"))
+    assert "__getattr__" not in vars(
+        import_module("onceflow.decisions.commit.state_machine_events")
+    )
 
 
 def test_old_modules_can_be_imported_in_every_form():

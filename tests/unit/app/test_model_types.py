@@ -13,7 +13,7 @@ import pydantic
 import pytest
 
 import onceflow
-from onceflow.sinks.rows import to_rows_or_deletions
+from onceflow.sinks.row_conversion import to_rows_or_deletions
 from onceflow.testing import TopologyDriver
 
 

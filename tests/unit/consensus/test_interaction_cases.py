@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from onceflow_consensus.testing import casefile, interaction
+from onceflow_consensus.testing import datadriven_cases, interaction
 
 CASES = sorted((Path(__file__).parent / "interaction_cases").glob("*.txt"))
 ETCD_CASES = Path(__file__).parents[2] / "scenarios/etcd_raft/interaction"
@@ -14,7 +14,9 @@ ETCD_CASES = Path(__file__).parents[2] / "scenarios/etcd_raft/interaction"
 
 @pytest.mark.parametrize("path", CASES, ids=lambda path: path.stem)
 def test_the_case_goes_as_it_is_written(path):
-    differences = casefile.run_case_directives(interaction.KIND, path.read_text(encoding="utf-8"))
+    differences = datadriven_cases.run_case_directives(
+        interaction.KIND, path.read_text(encoding="utf-8")
+    )
     assert [difference for _, difference in differences] == []
 
 
@@ -22,7 +24,7 @@ def test_the_cases_use_every_directive():
     used = {
         directive.command
         for path in [*CASES, *ETCD_CASES.glob("*.txt")]
-        for directive in casefile.parse_directives(path.read_text(encoding="utf-8"))
+        for directive in datadriven_cases.parse_directives(path.read_text(encoding="utf-8"))
     }
     assert used == set(interaction.DIRECTIVES)
 
@@ -62,13 +64,13 @@ TWO = "add-nodes 2 voters=(1,2) index=2\n----\nok\n\n"
     ],
 )
 def test_an_unknown_directive_argument_value_or_replica_is_unreadable(header):
-    with pytest.raises(casefile.CaseFileFormatError, match="line 5"):
-        casefile.run_case_directives(interaction.KIND, f"{TWO}{header}\n----\nok\n")
+    with pytest.raises(datadriven_cases.CaseFileFormatError, match="line 5"):
+        datadriven_cases.run_case_directives(interaction.KIND, f"{TWO}{header}\n----\nok\n")
 
 
 def test_an_unknown_change_is_unreadable():
-    with pytest.raises(casefile.CaseFileFormatError, match="unknown change"):
-        casefile.run_case_directives(
+    with pytest.raises(datadriven_cases.CaseFileFormatError, match="unknown change"):
+        datadriven_cases.run_case_directives(
             interaction.KIND, f"{TWO}propose-conf-change 1\nx3\n----\nok\n"
         )
 
@@ -102,20 +104,23 @@ STATES = "1: StateFollower (Voter) Term:0 Lead:0\n2: StateFollower (Voter) Term:
 )
 def test_a_directive_produces_the_expected_output(header, output):
     text = f"{TWO}{header}\n----\n{output}\n"
-    assert casefile.run_case_directives(interaction.KIND, text) == []
+    assert datadriven_cases.run_case_directives(interaction.KIND, text) == []
     assert (
-        casefile.run_case_directives(interaction.KIND, text.replace(output, output + " not")) != []
+        datadriven_cases.run_case_directives(
+            interaction.KIND, text.replace(output, output + " not")
+        )
+        != []
     )
 
 
 def test_rejections_are_printed_even_at_log_level_none():
     text = f"{TWO}log-level none\n----\nok\n\npropose 1 x\n----\nraft proposal dropped\n"
-    assert casefile.run_case_directives(interaction.KIND, text) == []
+    assert datadriven_cases.run_case_directives(interaction.KIND, text) == []
 
 
 def test_options_that_cannot_work_and_impossible_steps_are_differences():
     for header in ("add-nodes 1 read-only=lease-based", "compact 1 9"):
-        ((_, difference),) = casefile.run_case_directives(
+        ((_, difference),) = datadriven_cases.run_case_directives(
             interaction.KIND, f"{TWO}{header}\n----\nok\n"
         )
         assert difference.startswith("the engine stopped")
@@ -130,4 +135,4 @@ def test_a_response_from_a_non_member_is_rejected_in_the_wording_of_the_cases():
         "deliver-msgs 2\n----\n"
         "1->2 MsgAppResp Term:0 Log:0/2\nraft: cannot step as peer not found\n"
     )
-    assert casefile.run_case_directives(interaction.KIND, text) == []
+    assert datadriven_cases.run_case_directives(interaction.KIND, text) == []

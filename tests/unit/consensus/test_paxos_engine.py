@@ -43,9 +43,9 @@ from onceflow_consensus.raft.messages import (
     RaftSnapshot,
 )
 from onceflow_consensus.raft.options import RaftOptions, ReadMode, StorageMode
+from onceflow_consensus.raft.progress_tracker import FollowerReplicationMode
 from onceflow_consensus.raft.ready import PeerSendResult
 from onceflow_consensus.raft.state import render_mermaid_state_diagram
-from onceflow_consensus.raft.tracker import FollowerReplicationMode
 from onceflow_consensus.testing.memory_disk import MemoryLog
 
 K = PaxosKind

@@ -23,7 +23,7 @@ from onceflow_consensus.paxos.messages import PaxosKind
 from onceflow_consensus.raft.messages import MessageKind
 from onceflow_consensus.raft.state import Role
 from onceflow_consensus.replica import Engine
-from onceflow_consensus.server import administration, writes
+from onceflow_consensus.server import administration, log_write_queue
 from onceflow_consensus.server.options import ClusterTimingOptions
 from onceflow_consensus.storage.disk import OsDisk
 from onceflow_consensus.transport.codec import (
@@ -354,7 +354,7 @@ async def test_a_group_elects_also_if_a_vote_takes_longer_than_a_campaign(
         sync(disk, name)
 
     # Written by threads, so that time goes on for the others meanwhile.
-    monkeypatch.setattr(writes, "QUICK_WRITE_BYTES", -1)
+    monkeypatch.setattr(log_write_queue, "QUICK_WRITE_BYTES", -1)
     async with open_in_process_cluster(
         tmp_path, engine=engine, timing=ClusterTimingOptions(tick_ms=4)
     ) as members:

@@ -14,7 +14,7 @@ from harness.consensus.in_process_cluster import WAIT_S
 from onceflow_consensus.errors import StorageFailed
 from onceflow_consensus.limits import QUICK_WRITE_BYTES
 from onceflow_consensus.raft.messages import Entry, Message, MessageKind
-from onceflow_consensus.server.writes import WriteQueue
+from onceflow_consensus.server.log_write_queue import WriteQueue
 from onceflow_consensus.storage import WriteRequest
 
 SMALL = WriteRequest(entries=(Entry(1, 1, data=b"x"),))

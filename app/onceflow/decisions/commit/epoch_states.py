@@ -5,8 +5,8 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import Final, get_args
 
-from onceflow.decisions.commit import events as ev
-from onceflow.decisions.commit.events import EpochEvent
+from onceflow.decisions.commit import state_machine_events as ev
+from onceflow.decisions.commit.state_machine_events import EpochEvent
 from onceflow.errors import invariant
 from onceflow.ids import AttemptId, CommitEpoch
 

@@ -12,8 +12,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, StrEnum, auto
 from typing import TYPE_CHECKING
 
-from onceflow.decisions.commit.effects import PositionToCommit
-from onceflow.decisions.commit.marker import (
+from onceflow.decisions.commit.commit_marker import (
     NO_BACKUP,
     NO_COMMIT_EPOCH,
     CommitMarker,
@@ -24,11 +23,15 @@ from onceflow.decisions.commit.marker import (
     compute_attempt_count_on_commit,
     compute_next_backup_state,
 )
+from onceflow.decisions.commit.state_machine_effects import PositionToCommit
 from onceflow.errors import invariant
 from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition
 
 if TYPE_CHECKING:
-    from onceflow.decisions.commit.events import PartitionStartPosition, RecordsDrained
+    from onceflow.decisions.commit.state_machine_events import (
+        PartitionStartPosition,
+        RecordsDrained,
+    )
 
 
 @dataclass(frozen=True, slots=True)

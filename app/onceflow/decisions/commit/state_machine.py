@@ -38,10 +38,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import ClassVar, Final
 
-from onceflow.decisions.commit import effects as fx
-from onceflow.decisions.commit import events as ev
-from onceflow.decisions.commit.branch_state import SinkTxnPhase, SinkTxnTracker
-from onceflow.decisions.commit.effects import EpochEffect
+from onceflow.decisions.commit import state_machine_effects as fx
+from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.commit.epoch_states import (
     BETWEEN_EPOCHS,
     BUSY,
@@ -53,7 +51,6 @@ from onceflow.decisions.commit.epoch_states import (
     EpochState,
     is_stale_event,
 )
-from onceflow.decisions.commit.events import EpochEvent
 from onceflow.decisions.commit.offset_tracking import (
     OwnedPartitionPosition,
     PendingTransaction,
@@ -66,12 +63,18 @@ from onceflow.decisions.commit.offset_tracking import (
     mark_positions_released,
     reset_attempt_counts,
 )
-from onceflow.decisions.commit.pending_requests import (
+from onceflow.decisions.commit.pending_rebalance_and_stop import (
     CleanHandoverPossibility,
     PendingAssignmentChanges,
 )
 from onceflow.decisions.commit.retry_backoff import RetryBackoff
-from onceflow.decisions.commit.unknown_outcome import CommitOutcomeCheck, CommitOutcomeCheckReason
+from onceflow.decisions.commit.sink_txn_state import SinkTxnPhase, SinkTxnTracker
+from onceflow.decisions.commit.state_machine_effects import EpochEffect
+from onceflow.decisions.commit.state_machine_events import EpochEvent
+from onceflow.decisions.commit.unknown_outcome_check import (
+    CommitOutcomeCheck,
+    CommitOutcomeCheckReason,
+)
 from onceflow.errors import invariant
 from onceflow.ids import AttemptId, CommitEpoch, Incarnation, Offset, Partition
 

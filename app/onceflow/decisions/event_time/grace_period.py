@@ -8,9 +8,9 @@ a list of the windows that it missed.
 A record costs only one comparison: ``LatenessCutoffs`` holds the event time before which a record
 can be late. It is the same for a whole epoch and a whole column of timestamps.
 
-Rows have the layout of windowed tables (``state/keys.py``). Their keys begin with the window's
-start, and sort by time. So closed windows are one range, and the next window that is due is the
-first row. A record writes one row per open window, and reads no other.
+Rows have the layout of windowed tables (``state/key_encoding.py``). Their keys begin with the
+window's start, and sort by time. So closed windows are one range, and the next window that is due
+is the first row. A record writes one row per open window, and reads no other.
 """
 
 from __future__ import annotations

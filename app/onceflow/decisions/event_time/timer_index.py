@@ -1,9 +1,9 @@
 """The due times of a table's keys: a key's timer, or the ends of its open sessions.
 
 Each key has one row, and each row has one entry in the timer index, which is sorted
-by time (`decisions.event_time.firing_order`). The index entry is updated immediately only if the
-due time moves earlier. If it moves later, the entry is updated when it becomes due. So resetting a
-timer a thousand times, or extending a session, rewrites only one row.
+by time (`decisions.event_time.timer_firing_order`). The index entry is updated immediately only if
+the due time moves earlier. If it moves later, the entry is updated when it becomes due. So
+resetting a timer a thousand times, or extending a session, rewrites only one row.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The `StandbyPlan` is derived from the manifests of both versions and from the standby's dataflow.
 
-`decisions.upgrade.manifest` explains the plan. It is made in three steps:
+`decisions.upgrade.table_manifest` explains the plan. It is made in three steps:
 
 1. `match_tables_across_versions` pairs each table with its counterpart, and decides whether it can
    be carried.
@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from onceflow.decisions.upgrade.manifest import (
+from onceflow.decisions.upgrade.table_manifest import (
     Manifest,
     StandbyPlan,
     StandbyTablePlan,

@@ -25,9 +25,9 @@ from mode.utils.logging import CompositeLogger
 from mode.utils.times import want_seconds
 from mode.utils.types.trees import NodeT
 
-from onceflow.engine.adapter.replies import get_reply_reader
+from onceflow.engine.adapter.reply_consumer import get_reply_reader
 from onceflow.engine.adapter.topic import Topic
-from onceflow.engine.execution.event import (
+from onceflow.engine.execution.record_event import (
     DELIVERY_HEADER,
     AgentContextMarker,
     current_event_ref,
@@ -36,7 +36,7 @@ from onceflow.engine.execution.event import (
     mark_agent_task,
 )
 from onceflow.engine.execution.savepoint_scope import with_savepoints
-from onceflow.engine.execution.user_errors import reraise_interruption
+from onceflow.engine.execution.user_error_classification import reraise_interruption
 from onceflow.engine.intake.async_io import AsyncCallManager, AsyncCallSpec
 from onceflow.engine.output.sender import OutputRecordSender
 from onceflow.engine.runtime.background_tasks import wait_until_active

@@ -14,8 +14,8 @@ from onceflow.engine.adapter import joins
 from onceflow.engine.adapter.faust_settings import check_argument_spelling
 from onceflow.engine.adapter.repartition import declare_group_by
 from onceflow.engine.adapter.topic import Topic
-from onceflow.engine.clients.context import get_context
 from onceflow.engine.clients.topic_creation import REPARTITION_CONFIG, ROWS_SUFFIX
+from onceflow.engine.clients.worker_context import get_context
 from onceflow.engine.event_time.idle_timeout import set_idle_timeout
 from onceflow.engine.execution.timestamp_extraction import (
     EventTimeExtractionSpec,
@@ -25,13 +25,13 @@ from onceflow.engine.intake.async_io import AsyncCallSpec
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.sink_row_codec import SinkRowCodec, split_yielded_rows
 from onceflow.engine.tables import table, timers
-from onceflow.engine.tables.aggregate import WindowedAggregate
 from onceflow.engine.tables.table import Table
 from onceflow.engine.tables.timers import Timers
 from onceflow.engine.tables.versioned_table import VersionedTable
+from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 from onceflow.errors import ConfigError
-from onceflow.name_suffix import add_name_suffix, has_name_suffix
 from onceflow.observe.redaction import redact_text
+from onceflow.output_name_suffix import add_name_suffix, has_name_suffix
 from onceflow.settings import KAFKA_PREFIX, SETTING_NAMES, Source, resolve_aliases
 
 _SCHEMES = ("kafka", "aiokafka", "confluent")

@@ -22,20 +22,20 @@ from faust.types import TP, ConsumerMessage, TopicT
 from mode import Service
 from mode.utils.futures import notify
 
-from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.engine.adapter.faust_settings import log_ignored_settings
-from onceflow.engine.adapter.replies import get_reply_reader
-from onceflow.engine.delivery.branch_resolution import resolve_orphaned_txns_periodically
-from onceflow.engine.execution.gate import SubscriptionCursor
-from onceflow.engine.runtime.fatal_error import RaisingCrashEvent
+from onceflow.engine.adapter.reply_consumer import get_reply_reader
+from onceflow.engine.delivery.prepared_txn_resolution import resolve_orphaned_txns_periodically
+from onceflow.engine.execution.processing_gate import SubscriptionCursor
+from onceflow.engine.runtime.fatal_error_handler import RaisingCrashEvent
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.tables.global_table import ReplicatedTable
-from onceflow.engine.tables.join_table import StreamJoinBufferTable
+from onceflow.engine.tables.stream_join_table import StreamJoinBufferTable
 from onceflow.environment import env
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin
-from onceflow.kafka.membership import PartitionAssignment
+from onceflow.kafka.group_membership import PartitionAssignment
 from onceflow.limits import OUTAGE_AT_STOP_S, STOP_IN_OUTAGE_S
 from onceflow.observe.health import HeartbeatSource
 from onceflow.observe.log_events import LogEvent

@@ -19,7 +19,7 @@ from faust.sensors import Monitor
 from faust.types import AppT
 from yarl import URL
 
-from onceflow.decisions.commit.takeover import OffsetResetPolicy
+from onceflow.decisions.commit.partition_takeover import OffsetResetPolicy
 from onceflow.errors import ConfigError
 from onceflow.kafka.oauth_tokens import parse_token_expiry
 from onceflow.limits import RECORD_BOUND_S_MAX

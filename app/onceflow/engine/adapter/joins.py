@@ -20,26 +20,26 @@ from faust.types import AppT
 from faust.types.agents import AgentFun
 from mode.utils.times import want_seconds
 
-from onceflow.columns.batch import RecordBatch
 from onceflow.columns.json_decoding import decode_column
-from onceflow.decisions.commit import events as ev
+from onceflow.columns.record_batch import RecordBatch
+from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.joins.stream_join import JoinInterval, JoinKind, JoinSide
-from onceflow.engine.adapter.record_fields import build_record_batch
+from onceflow.engine.adapter.record_field_columns import build_record_batch
 from onceflow.engine.adapter.topic import Topic
-from onceflow.engine.clients.context import DeclaredJoin, get_context
 from onceflow.engine.clients.topic_creation import PAIRS_SUFFIX, REPARTITION_CONFIG
-from onceflow.engine.execution.event import RecordEvent, current_record
+from onceflow.engine.clients.worker_context import DeclaredJoin, get_context
+from onceflow.engine.execution.record_event import RecordEvent, current_record
 from onceflow.engine.output.sender import can_send_batch
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.schema_codec import SchemaAwareCodec, get_schema_aware_codec
 from onceflow.engine.serde.topic_codecs import TopicCodecs
-from onceflow.engine.tables.join_table import StreamJoinBufferTable, StreamJoinResults
+from onceflow.engine.tables.stream_join_table import StreamJoinBufferTable, StreamJoinResults
 from onceflow.engine.tables.timers import DormantTimers, Timers
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.errors import ConfigError
 from onceflow.kafka.records import RecordRun
-from onceflow.observe import catalogue
-from onceflow.state.join_buffer_rows import pack_joined_values, unpack_joined_values
+from onceflow.observe import metric_definitions
+from onceflow.state.join_buffer_codec import pack_joined_values, unpack_joined_values
 
 if TYPE_CHECKING:
     from onceflow.engine.adapter.stream import Stream
@@ -410,7 +410,7 @@ def _create_unmatched_timers(
         record = cast("RecordEvent", current_record())
         key, value = unpack_joined_values(content)
         get_runtime(app).context.metrics.update(
-            catalogue.JOINED_UNMATCHED, 1, name.removesuffix("-alone")
+            metric_definitions.JOINED_UNMATCHED, 1, name.removesuffix("-alone")
         )
         await pairs.send(
             key=key, value=value, partition=record.batch.number, timestamp=record.timestamp

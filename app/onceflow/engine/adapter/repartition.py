@@ -25,14 +25,18 @@ from onceflow.engine.clients.topic_creation import (
     REPARTITION_SUFFIX,
     clear_declared_partition_counts,
 )
-from onceflow.engine.execution.event import CurrentRecordWeakRef, RecordEvent, current_event_ref
+from onceflow.engine.execution.record_event import (
+    CurrentRecordWeakRef,
+    RecordEvent,
+    current_event_ref,
+)
 from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.engine.output.send_validation import wrap_encoding_error
-from onceflow.engine.runtime.repartition_names import get_group_by_topic_prefixes
+from onceflow.engine.runtime.repartition_topic_names import get_group_by_topic_prefixes
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.json_codec import is_json_serializer
 from onceflow.engine.serde.key_codecs import RAW, build_key_header
-from onceflow.engine.serde.key_identity import check_key_lossless, encode_canonical_key
+from onceflow.engine.serde.key_equality import check_key_lossless, encode_canonical_key
 from onceflow.engine.serde.schema_codec import check_forwarding_serializers, get_schema_aware_codec
 from onceflow.errors import ConfigError, SerializationError
 from onceflow.kafka.partitioner import partition_for

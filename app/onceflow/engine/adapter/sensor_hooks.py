@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, Any, cast
 from faust.sensors import Monitor, Sensor, SensorDelegate
 from faust.types import TP, AppT, SensorT
 
-from onceflow.engine.execution.sensor_errors import SensorErrorGuard
+from onceflow.engine.execution.sensor_error_isolation import SensorErrorGuard
 from onceflow.engine.execution.tracing import RecordTracer, RecordTraceSpan, is_opentelemetry_sensor
 from onceflow.engine.runtime.runtime import get_runtime
 
 if TYPE_CHECKING:
     from faust.types import StreamT
 
-    from onceflow.engine.execution.event import RecordEvent
+    from onceflow.engine.execution.record_event import RecordEvent
 
 
 def has_record_hooks(sensor: Any) -> bool:

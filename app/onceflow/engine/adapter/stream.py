@@ -25,12 +25,13 @@ from faust.types import ChannelT, EventT, StreamT
 from faust.types.models import FieldDescriptorT
 from mode.utils.times import want_seconds
 
-from onceflow.columns.batch import RecordBatch
+from onceflow.columns.record_batch import RecordBatch
 from onceflow.engine.adapter.repartition import Repartitioner, derive_repartition_topic
 from onceflow.engine.adapter.sensor_hooks import SensorHooks
-from onceflow.engine.adapter.take import TakeBuffer
+from onceflow.engine.adapter.stream_take import TakeBuffer
 from onceflow.engine.adapter.topic import Topic
-from onceflow.engine.execution.event import (
+from onceflow.engine.execution.processing_gate import SubscriptionCursor
+from onceflow.engine.execution.record_event import (
     FILTERED,
     AgentContextMarker,
     CurrentRecordWeakRef,
@@ -39,7 +40,6 @@ from onceflow.engine.execution.event import (
     get_inherited_send_args,
     track_unacknowledged,
 )
-from onceflow.engine.execution.gate import SubscriptionCursor
 from onceflow.engine.execution.stream_reader import (
     AckMode,
     DeliveredRecords,
@@ -48,7 +48,7 @@ from onceflow.engine.execution.stream_reader import (
     StreamReader,
 )
 from onceflow.engine.execution.timestamp_propagation import InheritedEventTime
-from onceflow.engine.execution.user_errors import reraise_interruption
+from onceflow.engine.execution.user_error_classification import reraise_interruption
 from onceflow.engine.runtime.runtime import get_punctuator, get_runtime
 from onceflow.engine.serde.schema_codec import check_forwarding_serializers
 from onceflow.environment import env

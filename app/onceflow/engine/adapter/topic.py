@@ -13,14 +13,14 @@ from typing import Any, NamedTuple, cast
 from faust.types import AppT, EventT, FutureMessage, RecordMetadata
 from mode.utils.times import want_seconds
 
-from onceflow.columns.batch import RecordBatch
-from onceflow.decisions.commit import events as ev
-from onceflow.engine.adapter.record_fields import build_record_batch
-from onceflow.engine.clients.context import get_context
-from onceflow.engine.clients.key_quoting import get_key_quoting
+from onceflow.columns.record_batch import RecordBatch
+from onceflow.decisions.commit import state_machine_events as ev
+from onceflow.engine.adapter.record_field_columns import build_record_batch
+from onceflow.engine.clients.json_key_quoting import get_key_quoting
 from onceflow.engine.clients.topic_creation import TopicCreationPlan, get_topic_plans
-from onceflow.engine.execution.event import RecordEvent, current_record
-from onceflow.engine.execution.subscription import SubscribedTopic
+from onceflow.engine.clients.worker_context import get_context
+from onceflow.engine.execution.record_event import RecordEvent, current_record
+from onceflow.engine.execution.topic_subscription import SubscribedTopic
 from onceflow.engine.intake.schema_prefetch import register_registry_codecs
 from onceflow.engine.output.pending_sends import AcceptedSendResult
 from onceflow.engine.output.send_validation import (
@@ -42,7 +42,7 @@ from onceflow.errors import (
 from onceflow.ids import LEADER_SUFFIX
 from onceflow.kafka.errors import ProducerFull
 from onceflow.kafka.partitioner import partition_for
-from onceflow.name_suffix import add_topic_suffix, has_name_suffix
+from onceflow.output_name_suffix import add_topic_suffix, has_name_suffix
 from onceflow.schemas.registered_schema import strip_schema_prefix
 from onceflow.schemas.registry import RETRY_S
 

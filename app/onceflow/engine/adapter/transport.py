@@ -19,9 +19,9 @@ from onceflow.engine.adapter.faust_settings import (
     resolve_replication_factor,
     translate_faust_settings,
 )
-from onceflow.engine.adapter.replies import ReplyConsumer, ReplyReader
+from onceflow.engine.adapter.reply_consumer import ReplyConsumer, ReplyReader
 from onceflow.engine.adapter.topic import TopicArguments, build_topic_config
-from onceflow.engine.commit.membership import FaustRebalanceCallbacks
+from onceflow.engine.commit.group_membership import FaustRebalanceCallbacks
 from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.errors import ConfigError, TopologyError
 from onceflow.kafka.partitioner import partition_for

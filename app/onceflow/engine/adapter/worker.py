@@ -23,11 +23,11 @@ from mode.utils.imports import import_from_cwd
 from mode.utils.logging import FileLogProxy, level_number, redirect_logger
 
 from onceflow.coordinator.connection_options import DEFAULT_CLUSTER
-from onceflow.decisions.event_time.bounded_run import WorkerExitCondition
+from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
 from onceflow.engine.adapter.agent import Agent
 from onceflow.engine.adapter.faust_settings import is_setting_explicit, set_without_warning
 from onceflow.engine.adapter.transport import load_settings
-from onceflow.engine.runtime.repartition_names import (
+from onceflow.engine.runtime.repartition_topic_names import (
     adopt_repartition_names,
     may_need_other_repartition_names,
 )
@@ -36,10 +36,10 @@ from onceflow.environment import env, random_uuid
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.ids import SCHEME, new_worker_instance_id
 from onceflow.limits import LEFT_TASKS_S
-from onceflow.name_suffix import INPUT_TOPICS_VARIABLE, SUFFIX_VARIABLE, has_name_suffix
 from onceflow.observe import logs
 from onceflow.observe.logs import LIBRARY_PATHS
-from onceflow.state.directory import require_writable_directory
+from onceflow.output_name_suffix import INPUT_TOPICS_VARIABLE, SUFFIX_VARIABLE, has_name_suffix
+from onceflow.state.store_directory import require_writable_directory
 
 _PERMANENT_ERRORS = (
     ArithmeticError,

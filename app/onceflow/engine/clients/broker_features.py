@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import Partition
-from onceflow.kafka.features import BrokerFeature
+from onceflow.kafka.broker_features import BrokerFeature
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 

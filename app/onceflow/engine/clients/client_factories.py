@@ -11,7 +11,7 @@ from onceflow.environment import env
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka.admin import ConsumerGroupInfo, KafkaAdmin, describe_group, prefetch_metadata
-from onceflow.kafka.blocking_requests import SharedAdminClient
+from onceflow.kafka.blocking_admin_requests import SharedAdminClient
 from onceflow.kafka.changelog_reader import ReaderPool, fetch_next_timestamps
 from onceflow.kafka.configuration import ClientConfig, ClientHooks
 from onceflow.kafka.hanging_transactions import BlockedPartitionsReport, find_blocked_partitions
@@ -23,7 +23,7 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import TransientErrorTracker
+    from onceflow.engine.clients.worker_context import TransientErrorTracker
 
 T = TypeVar("T")
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError, Unreachable
 from onceflow.ids import Partition
-from onceflow.kafka.blocking_requests import CONSUMER_OFFSETS_TOPIC
+from onceflow.kafka.blocking_admin_requests import CONSUMER_OFFSETS_TOPIC
 from onceflow.kafka.hanging_transactions import (
     BlockedPartitionsReport,
     HangingTxnRepair,
@@ -26,7 +26,7 @@ from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.client_factories import AdminClientProvider
-    from onceflow.engine.clients.context import TransientErrorTracker
+    from onceflow.engine.clients.worker_context import TransientErrorTracker
 
 T = TypeVar("T")
 

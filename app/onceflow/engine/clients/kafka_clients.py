@@ -16,9 +16,9 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar, cast
 
-from onceflow.decisions.commit.marker import CommittedOffset, parse_marker
+from onceflow.decisions.commit.commit_marker import CommittedOffset, parse_marker
 from onceflow.engine.clients.client_factories import AdminClientProvider
-from onceflow.engine.clients.concurrency import run_concurrently
+from onceflow.engine.clients.concurrent_requests import run_concurrently
 from onceflow.engine.clients.hanging_transactions import HangingTxnRepairer
 from onceflow.engine.clients.upgrade_role import (
     ShadowPlainProducer,
@@ -28,7 +28,8 @@ from onceflow.engine.clients.upgrade_role import (
 from onceflow.environment import env
 from onceflow.errors import Fenced, OnceflowError, OutcomeUnknown, Unreachable
 from onceflow.ids import Incarnation, Offset, Partition
-from onceflow.kafka.blocking_requests import LogStartAndEndOffsets
+from onceflow.kafka.blocking_admin_requests import LogStartAndEndOffsets
+from onceflow.kafka.blocking_call_thread import BlockingCallThread, CallTimedOut
 from onceflow.kafka.changelog_reader import ChangelogReader, ReaderPool
 from onceflow.kafka.configuration import ClientConfig, ClientHooks
 from onceflow.kafka.errors import get_local_broker_hint
@@ -40,7 +41,6 @@ from onceflow.kafka.offsets import (
     OffsetsPending,
 )
 from onceflow.kafka.producer import TransactionalProducer
-from onceflow.kafka.threads import BlockingCallThread, CallTimedOut
 from onceflow.limits import (
     BATCH_BYTES,
     FENCE_S_MAX,
@@ -52,7 +52,7 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger, get_librdkafka_logger
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.clients.broker_features import OptionalBrokerFeatures
 
 T = TypeVar("T")

@@ -1,19 +1,19 @@
 """Backs up an application's offsets in a topic, in case Kafka deletes the committed ones.
 
-`decisions.commit.marker` says when a position is written and what it proves. Positions are written
-in the transaction that commits the offsets, so both always agree. Positions are read only where a
-committed offset is missing (at an application's first start, for a new partition, and after Kafka
-deleted offsets) and where tables are materialized from a topic. If the topic cannot be created or
-written, a warning is logged and the application works without it.
+`decisions.commit.commit_marker` says when a position is written and what it proves. Positions are
+written in the transaction that commits the offsets, so both always agree. Positions are read only
+where a committed offset is missing (at an application's first start, for a new partition, and after
+Kafka deleted offsets) and where tables are materialized from a topic. If the topic cannot be
+created or written, a warning is logged and the application works without it.
 
 A position also stores how far its partition's event time lags, which does not fit in a commit
 marker. Without it, a worker started after an hour would mistake a live topic for historical data.
 
 The topic also holds metadata records. Some help to route queries: each worker's addresses, written
 with each of its claims, and the names of tables whose entries are not partitioned by their keys.
-Others list the topics that the application has used (see `decisions.topic_identity`), the paused
-agents, or the format of typed keys. A metadata record is encoded as a position in a topic that
-cannot exist, so that earlier versions ignore it.
+Others list the topics that the application has used (see `decisions.recreated_topic_detection`),
+the paused agents, or the format of typed keys. A metadata record is encoded as a position in a
+topic that cannot exist, so that earlier versions ignore it.
 """
 
 from __future__ import annotations
@@ -24,21 +24,21 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import orjson
 
-from onceflow.decisions.commit.marker import (
+from onceflow.decisions.commit.commit_marker import (
     CommittedOffset,
     OffsetBackupRecord,
     restore_offsets_from_backup,
 )
-from onceflow.decisions.rescale import RescaleState
-from onceflow.decisions.topic_identity import RecordedTopicIdentity
-from onceflow.engine.clients.context import offset_backup_topic_name
+from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
+from onceflow.decisions.rescale_plan import RescaleState
 from onceflow.engine.clients.rescale_state import RESCALE_PARTITION, read_rescale_record
-from onceflow.engine.clients.state_provenance import build_first_offset_record
+from onceflow.engine.clients.state_origin_records import build_first_offset_record
 from onceflow.engine.clients.topic_creation import (
     TopicCreationPlan,
     TopicCreator,
     can_retention_delete_live_keys,
 )
+from onceflow.engine.clients.worker_context import offset_backup_topic_name
 from onceflow.environment import env
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.ids import Partition, is_same_topic
@@ -50,7 +50,7 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.decisions.commit.effects import PositionToCommit
+    from onceflow.decisions.commit.state_machine_effects import PositionToCommit
     from onceflow.engine.clients.kafka_clients import KafkaClients
 
 log = EventLogger(__name__)
@@ -478,7 +478,7 @@ class OffsetBackup:
         """Return the backed-up offsets of partitions whose committed offsets Kafka has deleted.
 
         Partitions that no worker has ever owned are left out. The backup of a partition may be
-        incomplete; `decisions.commit.marker` explains which data may be missing.
+        incomplete; `decisions.commit.commit_marker` explains which data may be missing.
 
         Raises:
             OffsetsPending: an open transaction blocks the read.

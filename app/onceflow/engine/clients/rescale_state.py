@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import orjson
 
-from onceflow.decisions.rescale import (
+from onceflow.decisions.rescale_plan import (
     PartitionCopyProgress,
     RescaledTopic,
     RescaleStage,

@@ -24,7 +24,7 @@ from onceflow.decisions.commit.copartition import (
     infer_topic_partitions,
 )
 from onceflow.errors import ConfigError, NameRefused, SerializationError, TopologyError, Unreachable
-from onceflow.kafka.blocking_requests import is_topic_auto_created
+from onceflow.kafka.blocking_admin_requests import is_topic_auto_created
 from onceflow.limits import TIMESTAMP_AHEAD_MAX_MS
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger

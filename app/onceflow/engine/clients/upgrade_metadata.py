@@ -2,9 +2,9 @@
 
 Each version stores these records in its offset backup topic.
 
-`decisions.upgrade.manifest` defines their contents, which are stored as JSON. Like all metadata
-records, they have the form of a position in a topic that cannot exist, so earlier releases ignore
-them.
+`decisions.upgrade.table_manifest` defines their contents, which are stored as JSON. Like all
+metadata records, they have the form of a position in a topic that cannot exist, so earlier releases
+ignore them.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from typing import Final, TypeAlias, TypeVar
 
 import msgspec
 
-from onceflow.decisions.commit.marker import OffsetBackupRecord
-from onceflow.decisions.upgrade.manifest import (
+from onceflow.decisions.commit.commit_marker import OffsetBackupRecord
+from onceflow.decisions.upgrade.table_manifest import (
     ChangelogCopyPosition,
     Deactivation,
     Manifest,

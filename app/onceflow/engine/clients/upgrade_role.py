@@ -1,7 +1,7 @@
 """Decides what this worker may read and send during a blue/green upgrade.
 
 `decisions.upgrade.cutover` has the rules. Each version records its role, and the progress of its
-workers, in its offset backup topic. `runtime.upgrade_watcher` reads these records.
+workers, in its offset backup topic. `runtime.upgrade_role_watcher` reads these records.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import orjson
 
-from onceflow.decisions.commit.marker import OffsetBackupRecord
+from onceflow.decisions.commit.commit_marker import OffsetBackupRecord
 from onceflow.decisions.event_time.watermarks import max_ignoring_none
 from onceflow.decisions.upgrade.cutover import (
     FROZEN_TIME_STAGES,
@@ -23,8 +23,8 @@ from onceflow.decisions.upgrade.cutover import (
     WindowClosingProgress,
     Windows,
 )
-from onceflow.decisions.upgrade.manifest import ActiveVersionPosition, Manifest, StandbyPlan
-from onceflow.engine.clients.upgrade_lineage import VersionLineage
+from onceflow.decisions.upgrade.table_manifest import ActiveVersionPosition, Manifest, StandbyPlan
+from onceflow.engine.clients.upgrade_version_history import VersionLineage
 from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.kafka.idempotent_producer import DeliveryReport
 

@@ -14,18 +14,18 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from onceflow.decisions.commit import effects as fx
-from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit import state_machine_effects as fx
+from onceflow.decisions.commit import state_machine_events as ev
+from onceflow.decisions.commit.commit_scheduling import CommitPacer, TableWriteStats
 from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.decisions.commit.epoch_states import UNDECIDED, EpochState
 from onceflow.decisions.commit.offset_tracking import TransactionPurpose
-from onceflow.decisions.commit.pacing import CommitPacer, TableWriteStats
 from onceflow.decisions.commit.state_machine import CommitStateMachine
-from onceflow.engine.clients.context import WorkerContext
-from onceflow.engine.commit.membership import enforce_revocation_timeouts
+from onceflow.engine.clients.worker_context import WorkerContext
+from onceflow.engine.commit.group_membership import enforce_revocation_timeouts
 from onceflow.engine.event_time.window_closing import get_wall_clock_timers
-from onceflow.engine.execution.gate import set_attempt_id
 from onceflow.engine.execution.input_partition import DeliveryWaitReason
+from onceflow.engine.execution.processing_gate import set_attempt_id
 from onceflow.engine.failures.poison_pill_search import BACKOFF_FACTOR
 from onceflow.environment import env
 from onceflow.errors import (
@@ -41,18 +41,18 @@ from onceflow.errors import (
 from onceflow.ids import Offset, Partition
 from onceflow.kafka.errors import ProducerFull
 from onceflow.limits import RETRY_BACKOFF_S_MAX
-from onceflow.observe.catalogue import TransactionOutcome
 from onceflow.observe.health import HeartbeatSource
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
+from onceflow.observe.metric_definitions import TransactionOutcome
 
 if TYPE_CHECKING:
-    from onceflow.engine.commit.open_epoch import OpenEpoch
-    from onceflow.engine.commit.takeover import PartitionTakeoverDriver
-    from onceflow.engine.commit.transaction_jobs import KafkaTransactionRunner
-    from onceflow.engine.commit.unassigned_sends import UnassignedSendCommitter
+    from onceflow.engine.commit.blocking_transaction_calls import KafkaTransactionRunner
+    from onceflow.engine.commit.open_epoch_effects import OpenEpoch
+    from onceflow.engine.commit.partition_takeover import PartitionTakeoverDriver
+    from onceflow.engine.commit.sends_without_assignment import UnassignedSendCommitter
     from onceflow.engine.commit.upgrade_listener import StandbyEpochListener
-    from onceflow.engine.delivery.two_phase import TwoPhaseCommitter
+    from onceflow.engine.delivery.two_phase_commit import TwoPhaseCommitter
     from onceflow.engine.failures.failure_handler import FailureHandler
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 
@@ -275,7 +275,7 @@ class EpochDriver:
             self._mark_stopped()
 
     async def commit_regularly(self) -> None:
-        """Request a commit whenever one is due; see `decisions.commit.pacing`."""
+        """Request a commit whenever one is due; see `decisions.commit.commit_scheduling`."""
         inbox, interval_s = self.inbox, self.context.settings.commit_interval_ms / 1000
         while not inbox.stopped.is_set():
             now_s = env.monotonic()

@@ -25,24 +25,24 @@ from onceflow.decisions.replay_checkpoints import (
     encode_checkpoint,
     oldest_checkpointed_offsets,
 )
-from onceflow.engine.clients.context import replay_checkpoint_topic, wall_ms
 from onceflow.engine.clients.topic_creation import TopicCreationPlan
-from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
+from onceflow.engine.clients.worker_context import replay_checkpoint_topic, wall_ms
+from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import Partition, TaskId
 from onceflow.kafka.admin import set_topic_configs
+from onceflow.kafka.broker_features import BrokerFeature
 from onceflow.kafka.changelog_reader import LOG_START, poll_until_end
-from onceflow.kafka.features import BrokerFeature
 from onceflow.limits import TOPICS_CHECK_INTERVAL_S
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import WorkerContext
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.clients.topic_creation import TopicCreator
+    from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager
 

@@ -1,7 +1,7 @@
 """Adapts the epochs of a worker to its version's role in a blue/green upgrade.
 
-`decisions.upgrade.manifest` explains what a standby does. A role changes only between two epochs,
-so an epoch either belongs to the active version or to the standby.
+`decisions.upgrade.table_manifest` explains what a standby does. A role changes only between two
+epochs, so an epoch either belongs to the active version or to the standby.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.clients.offset_backup import encode_backup_record
 from onceflow.engine.clients.upgrade_metadata import MetadataRecord, build_standby_plan_record
 from onceflow.engine.clients.upgrade_role import WorkerUpgradeReport, build_report_record
-from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
-from onceflow.engine.stores.epoch_seal import produce_record_with_retry
+from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
+from onceflow.engine.stores.changelog_flush import produce_record_with_retry
 from onceflow.ids import Offset, Partition
 
 if TYPE_CHECKING:
-    from onceflow.decisions.upgrade.manifest import StandbyPlan
-    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.decisions.upgrade.table_manifest import StandbyPlan
     from onceflow.engine.clients.offset_backup import OffsetBackup
-    from onceflow.engine.delivery.participants import TwoPhaseSinkSet
+    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkSet
     from onceflow.engine.intake.record_intake import RecordIntake
     from onceflow.engine.output.sender import OutputRecordSender
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager
-    from onceflow.engine.tasks.upgrade_table_copies import (
+    from onceflow.engine.tasks.upgrade_table_copier import (
         CopiedChangelogRecords,
         UpgradeTableCopier,
     )

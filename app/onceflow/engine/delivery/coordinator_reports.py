@@ -11,17 +11,20 @@ from typing import TYPE_CHECKING
 
 from onceflow.coordinator.connection_options import options_from_settings
 from onceflow.coordinator.messages import Finding
-from onceflow.decisions.commit.branch_recovery import SinkKafkaMismatchFound, SinkKafkaMismatchKind
-from onceflow.decisions.commit.marker import CommitMarker
-from onceflow.engine.clients.context import WorkerContext, wall_ms
-from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
+from onceflow.decisions.commit.commit_marker import CommitMarker
+from onceflow.decisions.commit.prepared_txn_recovery import (
+    SinkKafkaMismatchFound,
+    SinkKafkaMismatchKind,
+)
+from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
+from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.errors import ConfigError
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
 from onceflow.limits import COORDINATOR_STOP_S, COORDINATOR_TRY_S
 from onceflow.sinks.gid import Scope, format_gid
 
 if TYPE_CHECKING:
-    from onceflow.coordinator.reporter import CoordinatorReporter
+    from onceflow.coordinator.commit_reporter import CoordinatorReporter
     from onceflow.engine.clients.kafka_clients import KafkaClients
 
 
@@ -54,7 +57,7 @@ class CoordinatorEpochReporter(EpochListener):
         options = options_from_settings(context.settings, COORDINATOR_TRY_S)
         if options is None:
             return
-        from onceflow.coordinator.reporter import CoordinatorReporter, ReporterIdentity  # noqa: PLC0415 - few name a group
+        from onceflow.coordinator.commit_reporter import CoordinatorReporter, ReporterIdentity  # noqa: PLC0415 - few name a group
 
         app_id, worker_id = context.app.conf.id, context.settings.worker_id or ""
         scope = Scope.of(await clients.admin.fetch_cluster_id(), app_id)

@@ -22,8 +22,8 @@ from onceflow.decisions.outbox import (
     find_progress_mismatch,
     split_around_rejected_message,
 )
-from onceflow.engine.clients.context import WorkerContext, wall_ms
-from onceflow.engine.delivery.participants import STUCK_FACTOR
+from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
+from onceflow.engine.delivery.two_phase_participants import STUCK_FACTOR
 from onceflow.engine.failures.dead_letters import ROWS, SINK, build_dead_letter_headers
 from onceflow.environment import env
 from onceflow.errors import (
@@ -36,9 +36,9 @@ from onceflow.errors import (
     Unreachable,
 )
 from onceflow.ids import Partition, is_same_topic
+from onceflow.kafka.blocking_call_thread import BlockingCallThread
 from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader
 from onceflow.kafka.records import RecordRun
-from onceflow.kafka.threads import BlockingCallThread
 from onceflow.limits import (
     ADMIN_S_MAX,
     DEAD_LETTER_HEADER_BYTES_MAX,
@@ -54,18 +54,18 @@ from onceflow.limits import (
     SINK_OPEN_S_MAX,
     TRIM_INTERVAL_S,
 )
-from onceflow.observe import catalogue
+from onceflow.observe import metric_definitions
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.redaction import redact_text
-from onceflow.safe_text import encode_utf8
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.outbox import OnRefused, OutboxRun, OutboxSink, ProgressMoved, RefusedMessage
 from onceflow.sinks.sql_outbox import outbox_message_to_json
+from onceflow.text_sanitizing import encode_utf8
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.execution.epoch_inbox import CommitEventInbox
+    from onceflow.engine.execution.commit_event_queue import CommitEventInbox
     from onceflow.engine.output.sender import OutputRecordSender
 
 log = EventLogger(__name__)
@@ -272,9 +272,9 @@ class OutboxMonitor:
 
     def _update_metrics(self, lag: int, behind_s: float) -> None:
         update, name = self.context.metrics.update, self.outbox.sink.name
-        update(catalogue.OUTBOX_REFUSED, 0, name)
-        update(catalogue.OUTBOX_LAG, lag, name)
-        update(catalogue.OUTBOX_TIME_LAG, behind_s, name)
+        update(metric_definitions.OUTBOX_REFUSED, 0, name)
+        update(metric_definitions.OUTBOX_LAG, lag, name)
+        update(metric_definitions.OUTBOX_TIME_LAG, behind_s, name)
 
     async def _delete_applied_records(self) -> None:
         now_s = env.monotonic()
@@ -401,7 +401,7 @@ class OutboxSinkWriter(OutboxState):
     def _record_sink_failure(self, error: ParticipantUnavailable) -> None:
         if self.failing_since_s is None:
             self.failing_since_s = env.monotonic()
-        self.context.metrics.update(catalogue.PARTICIPANT_FAILURES, 1, self.sink.name)
+        self.context.metrics.update(metric_definitions.PARTICIPANT_FAILURES, 1, self.sink.name)
         log.error(
             LogEvent.PARTICIPANT_UNAVAILABLE,
             participant=self.sink.name,
@@ -572,7 +572,7 @@ class OutboxSinkWriter(OutboxState):
 
     async def _store_rejected_row(self, run: OutboxRun, error: RowsRefused) -> None:
         await self._apply_in_transaction([run.kept_aside(encode_utf8(str(error)).decode())])
-        self.context.metrics.update(catalogue.OUTBOX_REFUSED, 1, self.sink.name)
+        self.context.metrics.update(metric_definitions.OUTBOX_REFUSED, 1, self.sink.name)
         self._dead_letters.request_rescan()
         log.error(
             LogEvent.OUTBOX_REFUSED,
@@ -601,5 +601,7 @@ class OutboxSinkWriter(OutboxState):
             self.progress[run.number] = Progress(run.topic_id, run.next_offset)
         messages = sum(len(run.messages) for run in runs)
         took_s = env.monotonic() - started_s
-        self.context.metrics.update(catalogue.OUTBOX_APPLY_DURATION, took_s, self.sink.name)
-        self.context.metrics.update(catalogue.OUTBOX_APPLIED, messages, self.sink.name)
+        self.context.metrics.update(
+            metric_definitions.OUTBOX_APPLY_DURATION, took_s, self.sink.name
+        )
+        self.context.metrics.update(metric_definitions.OUTBOX_APPLIED, messages, self.sink.name)

@@ -10,14 +10,14 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, NamedTuple
 
-from onceflow.engine.clients.context import WorkerContext
 from onceflow.engine.clients.topic_creation import (
     OUTBOX_CONFIG,
     TopicCreationPlan,
     outbox_topic_name,
 )
+from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.delivery.outbox_applier import OutboxSinkWriter
-from onceflow.engine.delivery.participants import (
+from onceflow.engine.delivery.two_phase_participants import (
     collect_sinks,
     encode_for_sink,
     require_in_flight_record,
@@ -32,7 +32,7 @@ from onceflow.sinks.outbox import OnRefused, OutboxSink
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.execution.epoch_inbox import CommitEventInbox
+    from onceflow.engine.execution.commit_event_queue import CommitEventInbox
     from onceflow.engine.output.sender import OutputRecordSender
 
 log = EventLogger(__name__)

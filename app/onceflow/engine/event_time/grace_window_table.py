@@ -25,16 +25,20 @@ from onceflow.engine.event_time.windowed_table import (
     WindowSet,
     WindowWrapper,
 )
-from onceflow.engine.execution.effect_admission import LATE_RECORD, admit_send_or_write
-from onceflow.engine.execution.engine_loop import WrongThreadError, callable_from_any_thread
-from onceflow.engine.execution.event import RecordEvent, current_record, get_inherited_send_args
+from onceflow.engine.execution.record_event import (
+    RecordEvent,
+    current_record,
+    get_inherited_send_args,
+)
+from onceflow.engine.execution.side_effect_guard import LATE_RECORD, admit_send_or_write
 from onceflow.engine.execution.stream_reader import InFlightBatch
-from onceflow.engine.stores.expiry import WindowCloseTimeStore
-from onceflow.engine.stores.stored_table import StoredTable, parse_duration_ms
-from onceflow.engine.stores.table_cell import ABSENT
+from onceflow.engine.execution.worker_event_loop import WrongThreadError, callable_from_any_thread
+from onceflow.engine.stores.cache_entry import ABSENT
+from onceflow.engine.stores.table_base import StoredTable, parse_duration_ms
 from onceflow.engine.stores.table_partition import TablePartition
+from onceflow.engine.stores.window_expiry import WindowCloseTimeStore
 from onceflow.errors import ConfigError
-from onceflow.state.keys import GRACE_KEY
+from onceflow.state.key_encoding import GRACE_KEY
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.fixed_windows import HoppingWindows, WindowRange

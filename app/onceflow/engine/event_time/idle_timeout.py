@@ -11,7 +11,7 @@ from onceflow.decisions.event_time.watermarks import PartitionIdleTimeout
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.clients.worker_context import WorkerContext
 
 
 def set_idle_timeout(context: WorkerContext, topics: Iterable[str], idle_after: Any) -> None:

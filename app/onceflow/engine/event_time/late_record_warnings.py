@@ -14,8 +14,8 @@ from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.watermarks import FeedingTopics, WatermarkState
-    from onceflow.engine.clients.context import WorkerContext
-    from onceflow.engine.event_time.state_view import EventTimeStateView
+    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.event_time.state_registry_protocol import EventTimeStateView
 
 log = EventLogger(__name__)
 

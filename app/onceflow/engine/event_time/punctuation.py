@@ -20,32 +20,35 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
-from onceflow.decisions.commit import events as ev
-from onceflow.engine.event_time.callbacks import FailedCallbackTracker, WindowAndTimerCallbackRunner
-from onceflow.engine.event_time.due_queues import DueTimeQueue, create_due_queue
-from onceflow.engine.event_time.reader_watermarks import (
+from onceflow.decisions.commit import state_machine_events as ev
+from onceflow.engine.event_time.per_record_watermarks import (
     UNKNOWN_MS,
     ReaderWatermark,
     get_finished_offset,
     min_reader_watermark_ms,
 )
-from onceflow.engine.event_time.timer_partition import TimerOrSessionPartition
-from onceflow.engine.execution.effect_admission import mark_attempt_uncommittable
-from onceflow.engine.execution.event import current_record
+from onceflow.engine.event_time.timer_queues import DueTimeQueue, create_due_queue
+from onceflow.engine.event_time.timer_table_partition import TimerOrSessionPartition
+from onceflow.engine.event_time.window_and_timer_callbacks import (
+    FailedCallbackTracker,
+    WindowAndTimerCallbackRunner,
+)
 from onceflow.engine.execution.reader_lockstep import let_other_readers_catch_up
+from onceflow.engine.execution.record_event import current_record
+from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
 from onceflow.engine.execution.uncommitted_records import MaxEventTimeScanner
-from onceflow.engine.stores.stored_table import StoredTable
+from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.topology.dataflow_graph import is_used_by_agents_of_same_topic
 from onceflow.environment import env
 from onceflow.errors import ProcessingError, StaleAttempt
 from onceflow.ids import Partition, TaskId
-from onceflow.observe import catalogue
+from onceflow.observe import metric_definitions
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import WorkerContext
-    from onceflow.engine.event_time.state_view import EventTimeStateView
+    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.event_time.state_registry_protocol import EventTimeStateView
     from onceflow.engine.event_time.task_watermarks import TaskWatermarks
-    from onceflow.engine.execution.gate import RecordDeliveryGate, SubscriptionCursor
+    from onceflow.engine.execution.processing_gate import RecordDeliveryGate, SubscriptionCursor
     from onceflow.engine.execution.stream_reader import InFlightBatch
     from onceflow.engine.failures.failure_handler import FailureHandler
     from onceflow.engine.output.sender import OutputRecordSender
@@ -97,7 +100,7 @@ class _TaskCallbackSchedule:
     """Determines which timer or window callback of a task runs next in this epoch.
 
     It holds the task's stream readers and tables. The tables are sorted in the order in which their
-    callbacks run; see `decisions.event_time.firing_order`.
+    callbacks run; see `decisions.event_time.timer_firing_order`.
     """
 
     task: Task
@@ -347,7 +350,7 @@ class DueCallbackPunctuator:
             return
         arguments = due.queue.pop()
         due.part.record_closed(due_ms)
-        context.metrics.update(catalogue.WINDOWS_CLOSED, 1, due.table.name)
+        context.metrics.update(metric_definitions.WINDOWS_CLOSED, 1, due.table.name)
         if self._callbacks is None:
             self._callbacks = WindowAndTimerCallbackRunner(
                 context, self.state, self.sender, self.watermarks.tasks, self.skipped

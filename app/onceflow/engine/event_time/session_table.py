@@ -26,33 +26,33 @@ from onceflow.decisions.event_time.timer_index import (
     TimerOrSessionRow,
     total_value_bytes,
 )
-from onceflow.engine.event_time.callbacks import WindowOrTimerCallbackArgs
 from onceflow.engine.event_time.grace_window_table import (
     MergedWindowSet,
     check_write_has_single_record,
     divert_late_record,
 )
-from onceflow.engine.event_time.timer_partition import (
+from onceflow.engine.event_time.timer_table_partition import (
     TimerOrSessionCodec,
     TimerOrSessionPartition,
     timed_table_kind,
 )
+from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerCallbackArgs
 from onceflow.engine.event_time.windowed_table import WindowSet, WindowWrapper
-from onceflow.engine.execution.engine_loop import WrongThreadError, callable_from_any_thread
-from onceflow.engine.execution.event import RecordEvent, current_record
+from onceflow.engine.execution.record_event import RecordEvent, current_record
 from onceflow.engine.execution.stream_reader import InFlightBatch
-from onceflow.engine.stores.expiry import WindowCloseTimeStore
-from onceflow.engine.stores.query_lookup import WindowWrapperLookupMixin
-from onceflow.engine.stores.stored_table import (
+from onceflow.engine.execution.worker_event_loop import WrongThreadError, callable_from_any_thread
+from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
+from onceflow.engine.stores.table_base import (
     StoredTable,
     check_merge_is_callable,
     parse_duration_ms,
 )
-from onceflow.engine.stores.table_cell import ABSENT, TableCacheEntry
+from onceflow.engine.stores.table_lookup import WindowWrapperLookupMixin
+from onceflow.engine.stores.window_expiry import WindowCloseTimeStore
 from onceflow.engine.stores.window_type import LatenessPolicy, WindowRowFormat, WindowType
 from onceflow.errors import ConfigError
-from onceflow.state.keys import GRACE_KEY
-from onceflow.state.timer_rows import session_page_key, unpack_timer_or_session_row
+from onceflow.state.key_encoding import GRACE_KEY
+from onceflow.state.timer_codec import session_page_key, unpack_timer_or_session_row
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.fixed_windows import WindowRange

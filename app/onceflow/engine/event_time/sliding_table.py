@@ -36,10 +36,10 @@ from onceflow.engine.event_time.windowed_table import (
     WindowSet,
     WindowWrapper,
 )
-from onceflow.engine.execution.engine_loop import WrongThreadError, callable_from_any_thread
-from onceflow.engine.execution.event import current_record
+from onceflow.engine.execution.record_event import current_record
+from onceflow.engine.execution.worker_event_loop import WrongThreadError, callable_from_any_thread
 from onceflow.engine.serde.json_codec import is_json_serializer
-from onceflow.engine.serde.object_state import (
+from onceflow.engine.serde.object_serialization import (
     ANY,
     SequenceCodec,
     UnstorableError,
@@ -54,14 +54,14 @@ from onceflow.engine.serde.typed_json import (
     encode_typed_value,
     write_with_type_hint,
 )
-from onceflow.engine.stores.query_lookup import FoundRow
-from onceflow.engine.stores.stored_table import (
+from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
+from onceflow.engine.stores.table_base import (
     StoredTable,
     check_merge_is_callable,
     parse_duration_ms,
 )
-from onceflow.engine.stores.table_cell import ABSENT, TableCacheEntry
-from onceflow.engine.stores.typed_values import encode_untyped_row
+from onceflow.engine.stores.table_lookup import FoundRow
+from onceflow.engine.stores.typed_value_codec import encode_untyped_row
 from onceflow.engine.stores.window_type import WindowRowFormat, WindowType
 from onceflow.errors import ConfigError
 

@@ -13,9 +13,9 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-from onceflow.decisions.commit.events import PartitionStartPosition
-from onceflow.decisions.commit.marker import MarkerWatermark
-from onceflow.decisions.event_time.bounded_run import DueTimeRange, WindowClosingTargetWatermark
+from onceflow.decisions.commit.commit_marker import MarkerWatermark
+from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
+from onceflow.decisions.event_time.end_of_input import DueTimeRange, WindowClosingTargetWatermark
 from onceflow.decisions.event_time.watermarks import (
     FeedingTopics,
     InputWatermark,
@@ -25,21 +25,21 @@ from onceflow.decisions.event_time.watermarks import (
     min_watermark,
 )
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress
-from onceflow.engine.clients.context import WorkerContext, wall_ms
-from onceflow.engine.event_time.close_delay import get_window_timing
+from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.event_time.late_record_warnings import LateRecordWarner
-from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
+from onceflow.engine.event_time.window_close_delay import get_window_timing
+from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.environment import env
 from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
-from onceflow.observe import catalogue
+from onceflow.observe import metric_definitions
 
 if TYPE_CHECKING:
-    from onceflow.engine.event_time.state_view import EventTimeStateView
+    from onceflow.engine.event_time.state_registry_protocol import EventTimeStateView
     from onceflow.engine.event_time.upstream_watermarks import UpstreamWatermarks
+    from onceflow.engine.execution.consumer_lag_tracker import ReadProgress
     from onceflow.engine.execution.input_partition import InputPartition
-    from onceflow.engine.execution.read_progress import ReadProgress
-    from onceflow.engine.stores.expiry import EventTimeTable, ExpiringPartition
     from onceflow.engine.stores.task import OpenTasks, Task
+    from onceflow.engine.stores.window_expiry import EventTimeTable, ExpiringPartition
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
     from onceflow.ids import Offset
 
@@ -418,7 +418,9 @@ class TaskWatermarks(EpochListener):
         if partition.topic in self._graph.origins:
             return self._upstream.compute_event_time_progress(partition, position, self.age_ms)
         if future_count:
-            self._context.metrics.update(catalogue.RECORDS_AHEAD, future_count, partition.topic)
+            self._context.metrics.update(
+                metric_definitions.RECORDS_AHEAD, future_count, partition.topic
+            )
         if at.withheld_ms is not None:
             self._counted.append((at, at.withheld_ms))
             latest_ms, at.withheld_ms = max(at.withheld_ms, latest_ms or 0), None

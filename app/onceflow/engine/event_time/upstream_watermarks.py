@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
-from onceflow.decisions.commit.marker import CommittedOffset
+from onceflow.decisions.commit.commit_marker import CommittedOffset
 from onceflow.decisions.event_time.watermark_propagation import (
     PendingWatermarks,
     SourcePartitionSnapshot,
@@ -25,12 +25,12 @@ from onceflow.decisions.event_time.watermarks import (
 from onceflow.engine.clients.end_offsets import EndOffsetTracker
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
+from onceflow.kafka.librdkafka_statistics import RESPONSE_AGE_S_MAX
 from onceflow.kafka.offsets import OffsetReadConsistency
-from onceflow.kafka.statistics import RESPONSE_AGE_S_MAX
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import WorkerContext
     from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.execution.input_partition import InputPartitions
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 

@@ -5,7 +5,7 @@ Windows, sessions, timers, histories and joins all close this way, by the time s
 
 - The task's watermark closes windows permanently, even without another record. All tables of a task
   close in event-time order: a callback's writes carry the last timestamp of its window, and may go
-  into any window that fires later (`decisions.event_time.firing_order`).
+  into any window that fires later (`decisions.event_time.timer_firing_order`).
 - Windows with ``expires=`` use the newest record of their partition, so that reprocessing closes
   the same ones. If a late record recreates such a window, it is closed again.
 - Wall-clock timers fire before the watermark closes anything, like records of the epoch.
@@ -17,7 +17,7 @@ entries stay in the store and come first in the next epochs.
 Each task closes by its own watermark. The exception is the end of a bounded run, when no records
 remain to hold the watermarks back. Event time then advances in all tasks together, and waits
 wherever results must be processed first
-(`decisions.event_time.bounded_run.WindowClosingTargetWatermark`).
+(`decisions.event_time.end_of_input.WindowClosingTargetWatermark`).
 """
 
 from __future__ import annotations
@@ -28,26 +28,26 @@ from heapq import heapify, heappop, heapreplace
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from onceflow.decisions.event_time.bounded_run import (
+from onceflow.decisions.event_time.end_of_input import (
     WindowClosingTargetWatermark,
     round_up_to_second,
 )
-from onceflow.decisions.event_time.firing_order import FiringQueue
+from onceflow.decisions.event_time.timer_firing_order import FiringQueue
 from onceflow.decisions.upgrade.cutover import UpgradeStage
-from onceflow.engine.event_time.callbacks import (
+from onceflow.engine.event_time.due_entry_scan import MORE_DUE_KEY, DueEntryCollector
+from onceflow.engine.event_time.window_and_timer_callbacks import (
     WindowAndTimerCallbackRunner,
     WindowOrTimerCallbackArgs,
 )
-from onceflow.engine.event_time.due_rows import MORE_DUE_KEY, DueEntryCollector
-from onceflow.engine.stores.expiry import ExpiryTimeSource
-from onceflow.engine.stores.stored_table import StoredTable
+from onceflow.engine.stores.table_base import StoredTable
+from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.environment import env
 from onceflow.limits import EXPIRED_ROWS_PER_EPOCH
-from onceflow.observe import catalogue
+from onceflow.observe import metric_definitions
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import WorkerContext
-    from onceflow.engine.event_time.state_view import EventTimeStateView
+    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.event_time.state_registry_protocol import EventTimeStateView
     from onceflow.engine.event_time.task_watermarks import TaskWatermarks
     from onceflow.engine.stores.task import Task
 
@@ -258,7 +258,7 @@ class _DueWindowAndTimerCloser:
                 if each.table.unmatched_join is not None:  # no match may arrive later
                     each.table.unmatched_join.parts[each.part.number].record_closed(closed_ms)
             callbacks.context.metrics.update(
-                catalogue.WINDOWS_CLOSED, each.closed_count, each.table.name
+                metric_definitions.WINDOWS_CLOSED, each.closed_count, each.table.name
             )
             if watermark_ms is not None:
                 # Rows due after the watermark may be written into the range already scanned.

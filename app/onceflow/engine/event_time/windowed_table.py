@@ -19,31 +19,31 @@ from faust.types import EventT
 from faust.utils import iso8601
 from mode.utils.times import want_seconds
 
-from onceflow.columns.timestamps import (
+from onceflow.columns.timestamp_parsing import (
     PLAUSIBLE_UNTIL_MS,
     is_long_numeric_string,
     parse_timestamp_ms,
 )
 from onceflow.decisions.event_time.grace_period import ExpiringWindows
-from onceflow.engine.event_time.callbacks import WindowOrTimerCallbackArgs
-from onceflow.engine.event_time.due_rows import MORE_DUE_KEY, ClosedWindowCollector
-from onceflow.engine.execution.engine_loop import WrongThreadError
-from onceflow.engine.execution.event import RecordEvent, get_current_ref
-from onceflow.engine.stores.expiry import ExpiryTimeSource
-from onceflow.engine.stores.query_lookup import WindowWrapperLookupMixin
-from onceflow.engine.stores.stored_table import StoredTable, TableKindBehavior
-from onceflow.engine.stores.table_cell import ABSENT, TableCacheEntry
+from onceflow.engine.event_time.due_entry_scan import MORE_DUE_KEY, ClosedWindowCollector
+from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerCallbackArgs
+from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
+from onceflow.engine.execution.worker_event_loop import WrongThreadError
+from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
+from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior
 from onceflow.engine.stores.table_codec import UnwindowedTableCodec
+from onceflow.engine.stores.table_lookup import WindowWrapperLookupMixin
 from onceflow.engine.stores.table_partition import KeyConflict, TablePartition
+from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.errors import DeserializationError
-from onceflow.state.keys import (
+from onceflow.state.key_encoding import (
     AFTER_WINDOWS_KEY,
     build_window_store_key,
     split_window_key,
     to_changelog_key,
 )
 from onceflow.state.restore import StoreKeyLayout
-from onceflow.state.set_rows import BYTES_REPR_PREFIXES
+from onceflow.state.set_table_codec import BYTES_REPR_PREFIXES
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.fixed_windows import HoppingWindows

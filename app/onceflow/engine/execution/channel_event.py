@@ -7,9 +7,9 @@ from typing import Any
 from faust import Event
 from faust.types import AppT, Message
 
-from onceflow.engine.execution.effect_admission import CHANNEL_PUT, admit_send_or_write
-from onceflow.engine.execution.event import RecordEvent, current_event_ref
-from onceflow.engine.execution.gate import EpochAbortFlag, get_delivery_gate
+from onceflow.engine.execution.processing_gate import EpochAbortFlag, get_delivery_gate
+from onceflow.engine.execution.record_event import RecordEvent, current_event_ref
+from onceflow.engine.execution.side_effect_guard import CHANNEL_PUT, admit_send_or_write
 from onceflow.engine.execution.timestamp_propagation import InheritedEventTime
 
 _NO_GENERATION = -2

@@ -28,24 +28,28 @@ from faust.agents import current_agent
 
 from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.execution.channel_event import ChannelEvent
-from onceflow.engine.execution.event import AgentContextMarker, RecordEvent, get_current_ref
-from onceflow.engine.execution.external_call_targets import OPAQUE_DRIVERS, TARGETS, CallDescriber
+from onceflow.engine.execution.guarded_io_functions import OPAQUE_DRIVERS, TARGETS, CallDescriber
+from onceflow.engine.execution.record_event import AgentContextMarker, RecordEvent, get_current_ref
 from onceflow.errors import ConfigError
-from onceflow.name_suffix import has_name_suffix
+from onceflow.monkey_patching import FunctionPatcher
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import LIBRARY_PATHS, EventLogger
-from onceflow.patching import FunctionPatcher
+from onceflow.output_name_suffix import has_name_suffix
 from onceflow.settings import SilentCalls
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import WorkerContext
-    from onceflow.engine.execution.engine_loop import WorkerEventLoop
+    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.execution.worker_event_loop import WorkerEventLoop
 
 log = EventLogger(__name__)
 
 _EXEMPT_MODULES: Final = (
     *("onceflow.kafka.", "onceflow.schemas.", "onceflow.sinks.", "onceflow.coordinator."),
-    *("onceflow.environment.", "onceflow_consensus.", "onceflow.engine.execution.sensor_errors."),
+    *(
+        "onceflow.environment.",
+        "onceflow_consensus.",
+        "onceflow.engine.execution.sensor_error_isolation.",
+    ),
     *("opentelemetry.sdk.", "opentelemetry.exporter.", "sentry_sdk.transport."),
     *("sentry_sdk.worker.", "bdb.", "platform.", "ctypes.util.", "uuid."),
 )

@@ -15,7 +15,7 @@ from onceflow.engine.execution.savepoints import RecordUndoLog
 from onceflow.environment import env
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.gate import RecordDeliveryGate
+    from onceflow.engine.execution.processing_gate import RecordDeliveryGate
 
 
 @coroutine

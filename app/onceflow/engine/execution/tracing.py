@@ -17,14 +17,14 @@ from typing import TYPE_CHECKING, Any
 
 from faust.types import TP, AppT
 
-from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
-from onceflow.engine.execution.event import RecordEvent, current_record
-from onceflow.engine.execution.sensor_errors import SensorErrorGuard
+from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
+from onceflow.engine.execution.record_event import RecordEvent, current_record
+from onceflow.engine.execution.sensor_error_isolation import SensorErrorGuard
 from onceflow.environment import env
-from onceflow.safe_text import format_error
+from onceflow.text_sanitizing import format_error
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.gate import RecordDeliveryGate
+    from onceflow.engine.execution.processing_gate import RecordDeliveryGate
     from onceflow.engine.execution.stream_reader import SuspectedFailureRecords
     from onceflow.ids import Partition
 

@@ -6,7 +6,7 @@ from bisect import bisect_left
 from collections import deque
 from typing import Any, NamedTuple
 
-from onceflow.columns.batch import RecordBatch
+from onceflow.columns.record_batch import RecordBatch
 from onceflow.decisions.event_time.watermarks import EventTimeSummary, summarize_timestamps
 from onceflow.engine.execution.batch_slicing import slice_record_run, split_record_run
 from onceflow.kafka.records import RecordRun

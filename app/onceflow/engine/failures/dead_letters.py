@@ -7,7 +7,7 @@ one dead letter, however often the epoch is reprocessed.
 `onceflow dlq replay` sends such records back to their topic. It adds the dead letter's header
 `READERS`, as the last one, with the application's id, so that only the agents that failed on the
 record receive it again. Other readers of the topic have processed it long ago.
-`clients.upgrade_lineage` has the rules for an application with several versions.
+`clients.upgrade_version_history` has the rules for an application with several versions.
 """
 
 from __future__ import annotations
@@ -21,21 +21,21 @@ from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
-from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.error_policy import FailureAction
-from onceflow.engine.clients.context import WorkerContext, wall_ms
-from onceflow.engine.clients.upgrade_lineage import DeadLetterLocation, VersionLineage
-from onceflow.engine.execution.epoch_inbox import CommitEventInbox, EpochEnded, EpochListener
+from onceflow.engine.clients.upgrade_version_history import DeadLetterLocation, VersionLineage
+from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
+from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
 from onceflow.engine.execution.stream_reader import FailureOffsetRange, SuspectedFailureRecords
 from onceflow.errors import SerializationError
 from onceflow.ids import Partition
 from onceflow.kafka.records import Headers, RecordRun
 from onceflow.limits import DEAD_LETTER_HEADER_BYTES_MAX
-from onceflow.observe import catalogue
+from onceflow.observe import metric_definitions
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.redaction import redact_text
-from onceflow.safe_text import REASON_BYTES_MAX, ErrorText, encode_utf8, format_error
+from onceflow.text_sanitizing import REASON_BYTES_MAX, ErrorText, encode_utf8, format_error
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
@@ -310,7 +310,7 @@ class DeadLetterWriter(EpochListener):
                 error=text.reason,
                 stack=text.stack,
             )
-        self.context.metrics.update(catalogue.RECORD_FAILURES, 1, culprits.partition.topic)
+        self.context.metrics.update(metric_definitions.RECORD_FAILURES, 1, culprits.partition.topic)
         return text
 
     def apply_failure_action(
@@ -329,7 +329,7 @@ class DeadLetterWriter(EpochListener):
         where = {"topic": partition.topic, "partition": partition.number, "offset": offset}
         if action is FailureAction.SKIP:
             self.context.metrics.update(
-                catalogue.RECORDS_DROPPED, 1, catalogue.RecordDropReason.SKIPPED
+                metric_definitions.RECORDS_DROPPED, 1, metric_definitions.RecordDropReason.SKIPPED
             )
             if _count_failure_and_should_log(self._ended, agent):
                 log.warning(LogEvent.RECORD_SKIPPED, agent=agent, error=error.reason, **where)
@@ -372,7 +372,7 @@ class DeadLetterWriter(EpochListener):
                     f"the first {_LOGGED_MAX} were logged individually",
                 )
         for (agent, _, at), error in self.written:
-            self.context.metrics.update(catalogue.DEAD_LETTERS, 1, at.partition.topic)
+            self.context.metrics.update(metric_definitions.DEAD_LETTERS, 1, at.partition.topic)
             self.context.status_board.record_dead_letter(
                 *at.partition, at.offset, agent, error, wall_ms() / 1000
             )

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.error_policy import (
     UNLIMITED_RETRIES,
     AbortAndRetry,
@@ -26,15 +26,23 @@ from onceflow.decisions.error_policy import (
     RecordFailure,
     without_retries,
 )
-from onceflow.engine.clients.context import WorkerContext, wall_ms
+from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.execution.batch_slicing import slice_record_run
-from onceflow.engine.execution.epoch_inbox import CommitEventInbox, EpochEnded, EpochListener
-from onceflow.engine.execution.event import RecordEvent, current_record, identify_failure_suspects
-from onceflow.engine.execution.gate import RecordDeliveryGate, SubscriptionCursor, set_drain_limit
+from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
+from onceflow.engine.execution.processing_gate import (
+    RecordDeliveryGate,
+    SubscriptionCursor,
+    set_drain_limit,
+)
 from onceflow.engine.execution.reader_lockstep import (
     make_readers_wait_for_priority,
     prioritize_reader,
     shrink_lockstep_slices,
+)
+from onceflow.engine.execution.record_event import (
+    RecordEvent,
+    current_record,
+    identify_failure_suspects,
 )
 from onceflow.engine.execution.savepoints import RecordUndoLog
 from onceflow.engine.execution.stream_reader import (
@@ -45,7 +53,7 @@ from onceflow.engine.execution.stream_reader import (
     StreamReader,
     SuspectedFailureRecords,
 )
-from onceflow.engine.execution.subscription import SubscribedTopic, explain_decode_error
+from onceflow.engine.execution.topic_subscription import SubscribedTopic, explain_decode_error
 from onceflow.engine.failures.poison_pill_search import PoisonPillIsolator
 from onceflow.engine.failures.skip_without_abort import (
     AgentRecordFailure,
@@ -72,8 +80,8 @@ from onceflow.limits import REFUSED_BACKOFF_S, RETRY_BACKOFF_S_MAX, WATCH_S
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.redaction import redact_text
-from onceflow.safe_text import format_error
 from onceflow.settings import OnError, Settings
+from onceflow.text_sanitizing import format_error
 
 if TYPE_CHECKING:
     from onceflow.engine.failures.dead_letters import DeadLetterWriter

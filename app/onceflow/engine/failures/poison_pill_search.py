@@ -20,7 +20,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.error_policy import (
     CommitAttemptCountBeforeRetry,
     FailureAction,
@@ -39,8 +39,8 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.epoch_inbox import CommitEventInbox
-    from onceflow.engine.execution.gate import RecordDeliveryGate, SubscriptionCursor
+    from onceflow.engine.execution.commit_event_queue import CommitEventInbox
+    from onceflow.engine.execution.processing_gate import RecordDeliveryGate, SubscriptionCursor
     from onceflow.engine.failures.dead_letters import DeadLetterWriter
 
 log = EventLogger(__name__)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from onceflow.engine.execution.event import current_record, identify_failure_suspects
+from onceflow.engine.execution.record_event import current_record, identify_failure_suspects
 from onceflow.engine.execution.stream_reader import FailureOffsetRange, SuspectedFailureRecords
 from onceflow.errors import (
     ConfigError,

@@ -13,21 +13,21 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.error_policy import ProcessRecordsInOwnEpoch
-from onceflow.engine.execution.epoch_inbox import CommitEventInbox, EpochEnded, EpochListener
+from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
 from onceflow.engine.execution.stream_reader import FailureOffsetRange, SuspectedFailureRecords
 from onceflow.errors import ConfigError, OnceflowError, ProcessingError, SerializationError
 from onceflow.ids import CommitEpoch, Offset
+from onceflow.kafka.blocking_call_thread import CallTimedOut
 from onceflow.kafka.broker_probe import examine_topics
-from onceflow.kafka.threads import CallTimedOut
 from onceflow.limits import COMMIT_S_MAX, REFUSED_BACKOFF_S
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import WorkerContext
     from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.failures.failure_handler import FailureHandler
     from onceflow.engine.failures.rejected_sends import RejectedSend, RejectedSendTracker
     from onceflow.engine.output.sender import OutputRecordSender

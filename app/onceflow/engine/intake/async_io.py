@@ -1,9 +1,9 @@
 """Async I/O: calls a function for each record before its agent receives it (``ahead=``).
 
-The records wait in the queues of `RecordIntake`, and `decisions.async_io` decides which calls start
-and which records are delivered. So no epoch waits for a call. Results are kept until their records
-are committed: after an abort the agent gets them again, unmodified (`async_io_results`). Event loop
-only.
+The records wait in the queues of `RecordIntake`, and `decisions.async_io_scheduling` decides which
+calls start and which records are delivered. So no epoch waits for a call. Results are kept until
+their records are committed: after an abort the agent gets them again, unmodified
+(`async_io_results`). Event loop only.
 
 Writing results to a topic would preserve them across a crash, at the price of one more transaction
 before each record. An application that needs this can write such a topic itself.
@@ -21,7 +21,11 @@ from contextvars import copy_context
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-from onceflow.decisions.async_io import AsyncCallRecords, AsyncCallScheduler, ResultMemoryBudget
+from onceflow.decisions.async_io_scheduling import (
+    AsyncCallRecords,
+    AsyncCallScheduler,
+    ResultMemoryBudget,
+)
 from onceflow.decisions.error_policy import ApplyFailureActionNow, FailureKind
 from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.execution.async_io_results import (
@@ -31,31 +35,31 @@ from onceflow.engine.execution.async_io_results import (
     estimate_memory_bytes,
 )
 from onceflow.engine.execution.batch_slicing import slice_record_run
-from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
-from onceflow.engine.execution.event import (
+from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
+from onceflow.engine.execution.input_partition import InputPartition, InputPartitions
+from onceflow.engine.execution.record_event import (
     AheadEvent,
     CurrentRecordWeakRef,
     RecordEvent,
     current_event_ref,
 )
-from onceflow.engine.execution.input_partition import InputPartition, InputPartitions
 from onceflow.engine.execution.stream_reader import (
     FailureOffsetRange,
     InFlightBatch,
     SuspectedFailureRecords,
 )
-from onceflow.engine.execution.user_errors import reraise_interruption
+from onceflow.engine.execution.user_error_classification import reraise_interruption
 from onceflow.engine.failures.dead_letters import is_for_other_app, resolve_recipients
 from onceflow.environment import env
 from onceflow.errors import ConfigError, ProcessingError
 from onceflow.ids import AttemptId, Partition
 from onceflow.kafka.records import RecordRun
-from onceflow.observe import catalogue
+from onceflow.observe import metric_definitions
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import WorkerContext
-    from onceflow.engine.execution.gate import SubscriptionCursor
-    from onceflow.engine.execution.subscription import SubscribedTopic
+    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.execution.processing_gate import SubscriptionCursor
+    from onceflow.engine.execution.topic_subscription import SubscribedTopic
     from onceflow.engine.execution.tracing import RecordTracerHolder
     from onceflow.engine.failures.failure_handler import FailureHandler
 
@@ -197,7 +201,7 @@ class AgentAsyncCallRunner:
         size_bytes = self._estimate_result_bytes(results)
         self.scheduler.on_call_returned(partition, size_bytes)
         update = self._manager.context.metrics.update
-        update(catalogue.CALL_DURATION, env.monotonic() - begun_s, self.name)
+        update(metric_definitions.CALL_DURATION, env.monotonic() - begun_s, self.name)
         if error is None:
             for offset, record in records.items():
                 result = AsyncCallResult(results.get(offset), size_bytes // len(records))
@@ -205,7 +209,7 @@ class AgentAsyncCallRunner:
                 if record.tried:
                     self._manager.failures.policy.on_retry_succeeded(self.name)
         else:
-            update(catalogue.CALL_FAILURES, 1, self.name)
+            update(metric_definitions.CALL_FAILURES, 1, self.name)
             kind = FailureKind.TOO_SLOW if timeout.expired() else None
             self._on_call_failed(partition, records, error, kind)
         self.start_ready_calls()
@@ -544,7 +548,9 @@ class AsyncCallManager(EpochListener):
 
     def update_metrics(self) -> None:
         for name, each in self.agents.items():
-            self.context.metrics.update(catalogue.CALLS_RUNNING, each.scheduler.running, name)
+            self.context.metrics.update(
+                metric_definitions.CALLS_RUNNING, each.scheduler.running, name
+            )
 
     @property
     def is_busy(self) -> bool:

@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from onceflow.decisions.rescale import RescaledTopic
-from onceflow.engine.clients.context import WorkerContext
+from onceflow.decisions.rescale_plan import RescaledTopic
+from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.execution.batch_slicing import slice_record_run
 from onceflow.engine.execution.timestamp_propagation import prepare_resend_time
 from onceflow.engine.failures.dead_letters import (
@@ -30,7 +30,7 @@ from onceflow.observe.logs import EventLogger
 from onceflow.schemas.registered_schema import strip_schema_prefix
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.epoch_inbox import CommitEventInbox
+    from onceflow.engine.execution.commit_event_queue import CommitEventInbox
     from onceflow.engine.execution.stream_reader import InFlightBatch
     from onceflow.engine.failures.dead_letters import DeadLetterWriter
 

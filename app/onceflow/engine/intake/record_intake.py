@@ -17,19 +17,19 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.error_policy import FailurePolicy
-from onceflow.engine.clients.context import WorkerContext
+from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.execution import reader_lockstep
 from onceflow.engine.execution.batch_slicing import split_record_run
-from onceflow.engine.execution.epoch_inbox import CommitEventInbox, EpochEnded, EpochListener
+from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
+from onceflow.engine.execution.consumer_lag_tracker import ReadProgress
 from onceflow.engine.execution.input_partition import (
     DeliveryWaitReason,
     InputPartition,
     InputPartitions,
     QueuedRecordRun,
 )
-from onceflow.engine.execution.read_progress import ReadProgress
 from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.engine.execution.timestamp_extraction import assign_event_times
 from onceflow.engine.failures.dead_letters import (
@@ -42,15 +42,15 @@ from onceflow.engine.failures.dead_letters import (
 from onceflow.engine.failures.poison_pill_search import PoisonPillIsolator
 from onceflow.engine.intake.misrouted_records import MisroutedRecordHandler
 from onceflow.engine.intake.schema_prefetch import SchemaPrefetcher
-from onceflow.engine.intake.table_waits import TableWaitTracker
+from onceflow.engine.intake.table_catch_up_wait import TableWaitTracker
 from onceflow.environment import env
 from onceflow.errors import Unreachable, invariant
 from onceflow.ids import Offset, Partition
 from onceflow.kafka.records import RecordRun
-from onceflow.observe import catalogue
+from onceflow.observe import metric_definitions
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.gate import RecordDeliveryGate, SubscriptionCursor
+    from onceflow.engine.execution.processing_gate import RecordDeliveryGate, SubscriptionCursor
     from onceflow.engine.intake.async_io import AsyncCallManager
     from onceflow.engine.intake.topic_registry import TopicRegistry
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
@@ -190,8 +190,8 @@ class RecordIntake(EpochListener):
     def _ingest_records(self, at: InputPartition, run: RecordRun) -> None:
         """Queue records that were just polled, or that are reprocessed after an abort."""
         update = self.context.metrics.update
-        update(catalogue.RECORDS_CONSUMED, len(run), run.topic, run.number)
-        update(catalogue.RUNS_CONSUMED, 1, run.topic, run.number)
+        update(metric_definitions.RECORDS_CONSUMED, len(run), run.topic, run.number)
+        update(metric_definitions.RUNS_CONSUMED, 1, run.topic, run.number)
         for part in self.misrouted.split_out_special_records(run):
             self._enqueue_records(at, part)
 
@@ -471,7 +471,9 @@ class RecordIntake(EpochListener):
             self.poll.mark_finished(run.partition, len(run), run.size_bytes)
         began_s = self._began_s.pop(id(run), None)
         if began_s is not None:
-            self.context.metrics.update(catalogue.RECORD_LATENCY, env.monotonic() - began_s)
+            self.context.metrics.update(
+                metric_definitions.RECORD_LATENCY, env.monotonic() - began_s
+            )
         if not self.records:  # otherwise an idle worker checks for a commit a second later
             self.gate.progress.set()
         self.records += len(run)

@@ -12,9 +12,9 @@ from typing import Final, NamedTuple
 
 from faust.types import AppT, SchemaT
 
-from onceflow.engine.clients.context import WorkerContext
 from onceflow.engine.clients.topic_creation import get_topic_plans
-from onceflow.engine.execution.epoch_inbox import CommitEventInbox
+from onceflow.engine.clients.worker_context import WorkerContext
+from onceflow.engine.execution.commit_event_queue import CommitEventInbox
 from onceflow.engine.serde.schema_codec import (
     SchemaAwareCodec,
     SchemaSerde,

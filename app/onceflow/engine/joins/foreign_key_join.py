@@ -39,9 +39,9 @@ from onceflow.decisions.joins.table_join import (
     plan_foreign_key_join_actions,
     plan_subscriber_ranges_to_notify,
 )
-from onceflow.engine.clients.components import get_component_registry
+from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.faust_internals import model_fields
-from onceflow.engine.execution.event import current_record
+from onceflow.engine.execution.record_event import current_record
 from onceflow.engine.intake.topic_registry import TopicRegistry
 from onceflow.engine.joins.table_join import (
     PLAIN_KEYS,
@@ -54,8 +54,8 @@ from onceflow.engine.joins.table_join import (
     check_tables_joinable,
 )
 from onceflow.engine.serde.topic_codecs import TopicCodecs
-from onceflow.engine.stores.stored_table import StoredTable
-from onceflow.engine.stores.table_cell import TableCacheEntry
+from onceflow.engine.stores.cache_entry import TableCacheEntry
+from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.stores.topic_materialization import build_misplaced_key_error
@@ -63,10 +63,9 @@ from onceflow.environment import env
 from onceflow.errors import ConfigError, ProcessingError, SerializationError
 from onceflow.ids import TaskId
 from onceflow.kafka.partitioner import partition_for
-from onceflow.observe import catalogue
+from onceflow.observe import metric_definitions
 from onceflow.observe.health import format_task_name
-from onceflow.safe_text import format_error
-from onceflow.state.foreign_key_rows import (
+from onceflow.state.foreign_key_join_codec import (
     PENDING_RANGE,
     SUBSCRIBER_RANGE,
     ForeignKeySubscriber,
@@ -81,6 +80,7 @@ from onceflow.state.foreign_key_rows import (
     unpack_subscriber,
     unpack_subscription_state,
 )
+from onceflow.text_sanitizing import format_error
 
 if TYPE_CHECKING:
     from onceflow.engine.event_time.task_watermarks import TaskWatermarks
@@ -545,7 +545,7 @@ class ForeignKeyJoin(TableJoin):
         if is_first or subscribers.is_behind or unfinished:
             label = format_task_name(TaskId(self.right.partition_count, number))
             self.context.metrics.update(
-                catalogue.JOIN_UPDATES_PENDING, unfinished, label, self.name
+                metric_definitions.JOIN_UPDATES_PENDING, unfinished, label, self.name
             )
         subscribers.is_behind = unfinished > 0 or any(before.values())
         return responses

@@ -27,18 +27,18 @@ from onceflow.decisions.joins.stream_join import (
     block_starts_between,
     find_block_aligned_range,
 )
-from onceflow.engine.event_time.due_rows import ClosedWindowCollector
+from onceflow.engine.event_time.due_entry_scan import ClosedWindowCollector
 from onceflow.engine.event_time.grace_window_table import GraceWindowPartition
-from onceflow.engine.stores.epoch_seal import PartitionRowChanges
+from onceflow.engine.stores.changelog_flush import PartitionRowChanges
 from onceflow.environment import env
 from onceflow.errors import ConfigError
-from onceflow.state.join_buffer_rows import (
+from onceflow.state.join_buffer_codec import (
     BufferedRecord,
     BufferedRecordBlock,
     pack_buffered_records,
     unpack_buffered_records,
 )
-from onceflow.state.keys import (
+from onceflow.state.key_encoding import (
     BOUNDS_BYTES,
     GRACE_KEY,
     SIDES_KEY,

@@ -21,28 +21,28 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from faust.serializers.codecs import Codec
 
-from onceflow.decisions.commit.events import PartitionStartPosition
+from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
 from onceflow.decisions.joins.stream_join import JoinKind
 from onceflow.decisions.joins.table_join import JoinedPair, join_values
-from onceflow.engine.clients.components import get_component_registry
-from onceflow.engine.clients.context import DeclaredJoin
+from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.topic_creation import (
     REPARTITION_CONFIG,
     clear_declared_partition_counts,
 )
+from onceflow.engine.clients.worker_context import DeclaredJoin
 from onceflow.engine.output.sender import OutputRecordSender
 from onceflow.engine.serde.typed_json import read_leading_hint
-from onceflow.engine.stores.epoch_seal import produce_timestamped_results
-from onceflow.engine.stores.stored_table import StoredTable, TableKindBehavior
-from onceflow.engine.stores.table_cell import TableCacheEntry
+from onceflow.engine.stores.cache_entry import TableCacheEntry
+from onceflow.engine.stores.changelog_flush import produce_timestamped_results
+from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior
 from onceflow.engine.stores.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.topology.dataflow_graph import get_dataflow_graph
 from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.ids import Incarnation, Partition, TaskId
-from onceflow.observe import catalogue
-from onceflow.state.join_buffer_rows import pack_joined_values, unpack_joined_values
+from onceflow.observe import metric_definitions
+from onceflow.state.join_buffer_codec import pack_joined_values, unpack_joined_values
 from onceflow.state.restore import StoreKeyLayout
 
 if TYPE_CHECKING:
@@ -288,8 +288,12 @@ class TableJoin(ABC):
     def settle(self) -> None:
         """Update the metrics for the records that the committed epoch emitted."""
         if self._sent is not None:
-            self.context.metrics.update(catalogue.PAIRS_JOINED, self._sent.pairs, self.name)
-            self.context.metrics.update(catalogue.JOINED_UNMATCHED, self._sent.unmatched, self.name)
+            self.context.metrics.update(
+                metric_definitions.PAIRS_JOINED, self._sent.pairs, self.name
+            )
+            self.context.metrics.update(
+                metric_definitions.JOINED_UNMATCHED, self._sent.unmatched, self.name
+            )
             self._sent = None
 
     async def send_joined_pairs(

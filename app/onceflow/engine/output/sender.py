@@ -22,16 +22,11 @@ from weakref import ref
 from faust.types import TP, AppT, FutureMessage
 from faust.types.tuples import RecordMetadata
 
-from onceflow.engine.clients.components import get_component_registry
+from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.execution.channel_event import ChannelEvent
-from onceflow.engine.execution.effect_admission import (
-    SEND,
-    admit_send_or_write,
-    mark_attempt_uncommittable,
-    reject_write_outside_transaction,
-)
-from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
-from onceflow.engine.execution.event import (
+from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
+from onceflow.engine.execution.processing_gate import EpochAbortFlag, RecordDeliveryGate
+from onceflow.engine.execution.record_event import (
     AgentContextMarker,
     CurrentRecordWeakRef,
     RecordEvent,
@@ -39,8 +34,13 @@ from onceflow.engine.execution.event import (
     current_record,
     get_current_ref,
 )
-from onceflow.engine.execution.gate import EpochAbortFlag, RecordDeliveryGate
 from onceflow.engine.execution.savepoints import Savepoint
+from onceflow.engine.execution.side_effect_guard import (
+    SEND,
+    admit_send_or_write,
+    mark_attempt_uncommittable,
+    reject_write_outside_transaction,
+)
 from onceflow.engine.execution.timestamp_propagation import (
     EventTimeHeader,
     InheritedEventTime,

@@ -16,8 +16,8 @@ import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from onceflow.engine.clients.context import WorkerContext
 from onceflow.engine.clients.topic_creation import PAIRS_SUFFIX, REPARTITION_SUFFIX, ROWS_SUFFIX
+from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.tables.global_table import list_non_global_changelogs
 from onceflow.environment import env
 from onceflow.errors import TopologyError
@@ -27,7 +27,7 @@ from onceflow.kafka.offsets import OffsetReadConsistency
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.offset_backup import OffsetBackup
-    from onceflow.engine.commit.membership import GroupMembership
+    from onceflow.engine.commit.group_membership import GroupMembership
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 
 _RECHECK_S = 1.0

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.clients.faust_internals import app_tasks
-from onceflow.patching import FunctionPatcher
+from onceflow.monkey_patching import FunctionPatcher
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.clients.worker_context import WorkerContext
 
 _FRAMEWORKS: Final = ("faust.", "mode.", "onceflow.engine.")
 """The module prefixes of the framework services that make up a worker."""

@@ -17,7 +17,7 @@ from onceflow.kafka.offsets import OffsetReadConsistency
 from onceflow.limits import STATE_MARKERS_EVERY_S
 
 if TYPE_CHECKING:
-    from onceflow.decisions.commit.marker import CommittedOffset
+    from onceflow.decisions.commit.commit_marker import CommittedOffset
     from onceflow.engine.clients.kafka_clients import KafkaClients
 
 

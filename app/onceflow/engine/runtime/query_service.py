@@ -24,9 +24,9 @@ from onceflow.decisions.query_routing import (
     evaluate_partition_ownership,
     list_partitions_left_to_query,
 )
-from onceflow.engine.clients.context import wall_ms
 from onceflow.engine.clients.offset_backup import QueryRoutingDirectory, WorkerEndpoint
-from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
+from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.runtime.commit_marker_reader import CommitMarkerReader
 from onceflow.engine.runtime.query_responses import (
     ResponseJson,
@@ -34,8 +34,8 @@ from onceflow.engine.runtime.query_responses import (
     build_value_response,
     to_client_error,
 )
-from onceflow.engine.serde.key_identity import deserialize_key_structure
-from onceflow.engine.tables.query_reads import (
+from onceflow.engine.serde.key_equality import deserialize_key_structure
+from onceflow.engine.tables.interactive_query_reads import (
     FormattedRow,
     RowPage,
     StoredTablePartition,
@@ -56,21 +56,21 @@ from onceflow.engine.tables.row_layouts import (
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unanswered
 from onceflow.http.query_api import InputPosition, QueryClient, StateQuery
-from onceflow.http.query_handoff import PendingQuery
+from onceflow.http.query_thread_bridge import PendingQuery
 from onceflow.ids import LEADER_SUFFIX, Incarnation, Partition, TaskId
 from onceflow.kafka.offsets import OffsetReadConsistency
 from onceflow.kafka.partitioner import partition_for
 from onceflow.limits import STATE_OWNER_CHECK_S, STATE_WAIT_S_MAX
 
 if TYPE_CHECKING:
-    from onceflow.decisions.commit.marker import CommitMarker
-    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.decisions.commit.commit_marker import CommitMarker
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.offset_backup import OffsetBackup
+    from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.commit.epoch_driver import EpochDriver
-    from onceflow.engine.commit.membership import GroupMembership
-    from onceflow.engine.execution.epoch_inbox import CommitEventInbox
-    from onceflow.engine.stores.global_replica import GlobalReplicaManager
+    from onceflow.engine.commit.group_membership import GroupMembership
+    from onceflow.engine.execution.commit_event_queue import CommitEventInbox
+    from onceflow.engine.stores.global_table_replica import GlobalReplicaManager
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager
     from onceflow.state.task_store import TaskStore

@@ -15,35 +15,35 @@ from typing import Any
 
 from faust.types import AppT
 
-from onceflow.columns.arrow import preload_arrow_if_imported
-from onceflow.decisions.rescale import RescaleStage
-from onceflow.engine.clients.components import get_component_registry
-from onceflow.engine.clients.concurrency import run_concurrently
+from onceflow.columns.lazy_pyarrow import preload_arrow_if_imported
+from onceflow.decisions.rescale_plan import RescaleStage
+from onceflow.engine.clients.component_registry import get_component_registry
+from onceflow.engine.clients.concurrent_requests import run_concurrently
 from onceflow.engine.clients.topic_creation import DEAD_LETTER_PLAN
 from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
 from onceflow.engine.execution.external_call_guard import ExternalCallGuard
 from onceflow.engine.execution.input_partition import DeliveryWaitReason
 from onceflow.engine.failures.failure_handler import resolve_failure_options
 from onceflow.engine.runtime.background_tasks import BackgroundTaskController
-from onceflow.engine.runtime.bounded_run import BoundedRunDriver
-from onceflow.engine.runtime.query_lookup import look_up_key
+from onceflow.engine.runtime.component_wiring import EngineComponents
 from onceflow.engine.runtime.query_service import QueryService
-from onceflow.engine.runtime.repartition_names import check_repartition_names
+from onceflow.engine.runtime.repartition_topic_names import check_repartition_names
 from onceflow.engine.runtime.stall_detection import WorkerStallMonitor
 from onceflow.engine.runtime.status_collector import StatusCollector
+from onceflow.engine.runtime.stop_at_end_of_input import BoundedRunDriver
+from onceflow.engine.runtime.table_lookup import look_up_key
 from onceflow.engine.runtime.topology_description import (
     find_blocked_input_topics,
     warn_of_orphaned_records,
 )
-from onceflow.engine.runtime.wiring import EngineComponents
-from onceflow.engine.stores.query_lookup import LookupClient
+from onceflow.engine.stores.table_lookup import LookupClient
 from onceflow.engine.stores.topic_materialization import make_agent_wait_for_tables
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.environment import env
 from onceflow.errors import ApplicationEnded, ConfigError, DataAtRisk
 from onceflow.http.access_control import HttpSecurity
 from onceflow.http.query_api import QueryClient
-from onceflow.http.query_handoff import WorkerQueryReceiver
+from onceflow.http.query_thread_bridge import WorkerQueryReceiver
 from onceflow.http.server import HttpAddress, HttpDataSources, HttpServer, ListenAddressOrigin
 from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.kafka.admin import MetadataCache
@@ -55,7 +55,7 @@ from onceflow.limits import (
     TRIM_INTERVAL_S,
     YOUNG_OBJECTS_MAX,
 )
-from onceflow.observe import catalogue
+from onceflow.observe import metric_definitions
 from onceflow.observe.health import HeartbeatSource, TaskState, WorkerState
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger, bind_process_log_keys, print_to_console
@@ -171,7 +171,7 @@ class EngineRuntime(EngineComponents):
         self.status.publish_identity()
         self._start_http_server()
         self.context.metrics.update(
-            catalogue.BUILD_INFO,
+            metric_definitions.BUILD_INFO,
             1,
             self.app.conf.id,
             self.context.settings.worker_id or "",
@@ -397,8 +397,8 @@ class EngineRuntime(EngineComponents):
             await topic_creator.require_dead_letter_topic(self.context.dead_letter_topic)
         for name in names:
             self.context.partition_counts[name] = self.topic_creator.partition_counts[name]
-            self.context.metrics.update(catalogue.RECORD_FAILURES, 0, name)
-            self.context.metrics.update(catalogue.DEAD_LETTERS, 0, name)
+            self.context.metrics.update(metric_definitions.RECORD_FAILURES, 0, name)
+            self.context.metrics.update(metric_definitions.DEAD_LETTERS, 0, name)
         self.intake.waits.check_copartitioning(self.context.partition_counts)
         outboxes = await self.outbox_sinks.create_topics()
         await self.offset_backup.declare_topic()
@@ -443,21 +443,21 @@ class EngineRuntime(EngineComponents):
         self._measured_s = env.monotonic()
         update, poll = self.context.metrics.update, self.intake.poll
         if poll is not None:
-            update(catalogue.POLL_INTERVAL, poll.heartbeat_age_s)
-            update(catalogue.RECORDS_IN_FLIGHT, poll.flight.records)
-            update(catalogue.IN_FLIGHT_BYTES, poll.flight.size_bytes)
+            update(metric_definitions.POLL_INTERVAL, poll.heartbeat_age_s)
+            update(metric_definitions.RECORDS_IN_FLIGHT, poll.flight.records)
+            update(metric_definitions.IN_FLIGHT_BYTES, poll.flight.size_bytes)
         self.epochs.two_phase.update_metrics()
         tasks = self.context.health.count_tasks_by_state()
         for state in TaskState:
-            update(catalogue.TASKS, tasks[state], catalogue.ACTIVE_ROLE, state)
+            update(metric_definitions.TASKS, tasks[state], metric_definitions.ACTIVE_ROLE, state)
         self.tasks.update_metrics()
         for watermark in self.tasks.watermarks.iter_watermark_statuses():
             if watermark.watermark_s is not None:
-                update(catalogue.EVENT_CLOCK, watermark.watermark_s, *watermark.partition)
+                update(metric_definitions.EVENT_CLOCK, watermark.watermark_s, *watermark.partition)
         held = self.intake.get_waiting_partitions(DeliveryWaitReason.TABLES)
         for topic in self.intake.waits.waits:
             records = sum([at.queued_records for at in held if at.partition.topic == topic])
-            update(catalogue.RECORDS_WAITING, records, topic)
+            update(metric_definitions.RECORDS_WAITING, records, topic)
         self.intake.calls.update_metrics()
         self.status.measure()
 

@@ -25,18 +25,18 @@ from onceflow.errors import OnceflowError, StandsStill, Unreachable
 from onceflow.ids import Offset, Partition
 from onceflow.kafka.backpressure import BackpressureState
 from onceflow.kafka.offsets import OffsetsPending
-from onceflow.observe import catalogue
+from onceflow.observe import metric_definitions
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.safe_text import format_error
+from onceflow.text_sanitizing import format_error
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import WorkerContext
     from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.commit.epoch_driver import EpochDriver
-    from onceflow.engine.commit.membership import GroupMembership
-    from onceflow.engine.execution.epoch_inbox import CommitEventInbox
-    from onceflow.engine.execution.gate import RecordDeliveryGate
+    from onceflow.engine.commit.group_membership import GroupMembership
+    from onceflow.engine.execution.commit_event_queue import CommitEventInbox
+    from onceflow.engine.execution.processing_gate import RecordDeliveryGate
     from onceflow.engine.failures.failure_handler import FailureHandler
     from onceflow.engine.intake.record_intake import RecordIntake
     from onceflow.engine.output.sender import OutputRecordSender
@@ -76,7 +76,7 @@ class WorkerStallMonitor:
         why = "" if stall is None else self._describe_stall(stall)
         self.context.health.set_stall_reason(why or self.intake.schemas.wait_reason)
         self.context.metrics.update(
-            catalogue.STALL_SECONDS, 0.0 if stall is None else stall.stalled_s
+            metric_definitions.STALL_SECONDS, 0.0 if stall is None else stall.stalled_s
         )
         if stall is not None and not self._is_logged:
             log.error(

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING
 from onceflow.coordinator.connection_options import DEFAULT_CLUSTER, options_from_settings
 from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.clients.broker_features import DENIED_BACKOFF_S
-from onceflow.engine.clients.context import wall_ms
-from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
+from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
+from onceflow.engine.execution.consumer_lag_tracker import compute_lag
 from onceflow.engine.execution.input_partition import DeliveryWaitReason, InputPartition
-from onceflow.engine.execution.read_progress import compute_lag
 from onceflow.engine.runtime.topology_description import TopicRole, Topology, describe_topology
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError
@@ -35,7 +35,7 @@ from onceflow.limits import (
     PAGE_NODES_MAX,
     PAGE_PARTITIONS_MAX,
 )
-from onceflow.observe import catalogue
+from onceflow.observe import metric_definitions
 from onceflow.observe.health import ROLE_NAMES, TaskState, format_task_name
 from onceflow.observe.status_snapshot import (
     ConsumerGroupRow,
@@ -55,10 +55,10 @@ from onceflow.observe.status_snapshot import (
 )
 
 if TYPE_CHECKING:
-    from onceflow.coordinator.client import CoordinatorClusterStatus
     from onceflow.coordinator.connection_options import ClientOptions
+    from onceflow.coordinator.transaction_log_client import CoordinatorClusterStatus
+    from onceflow.engine.runtime.component_wiring import EngineComponents
     from onceflow.engine.runtime.query_service import QueryService
-    from onceflow.engine.runtime.wiring import EngineComponents
 
 _GROUP_POLL_S = 10.0
 """How often a worker fetches the consumer group's description. The interval is long because every
@@ -160,7 +160,7 @@ class StatusCollector(EpochListener):
         runtime.context.health.role(role)
         first_version = (runtime.app.conf.id, *runtime.context.upgrade.ancestors)[-1]
         labels = {"role": ROLE_NAMES[role.stage], "lineage": first_version, "other": role.other}
-        runtime.context.metrics.update(catalogue.UPGRADE_ROLE, 1, *labels.values())
+        runtime.context.metrics.update(metric_definitions.UPGRADE_ROLE, 1, *labels.values())
         if self._role_labels and self._role_labels != labels:
             runtime.context.metrics.remove_gauges(**self._role_labels)
         self._role_labels = labels
@@ -205,7 +205,7 @@ class StatusCollector(EpochListener):
             )
 
     async def _watch_coordinator(self, options: ClientOptions) -> None:
-        from onceflow.coordinator.client import fetch_coordinator_cluster_status  # noqa: PLC0415 - rarely configured
+        from onceflow.coordinator.transaction_log_client import fetch_coordinator_cluster_status  # noqa: PLC0415 - rarely configured
 
         scope = self._runtime.coordinator_reports.scope
         while True:
@@ -222,14 +222,16 @@ class StatusCollector(EpochListener):
         runtime.context.transient_errors.has_committed = True
         for task in runtime.tasks.open:
             runtime.context.metrics.update(
-                catalogue.LAST_COMMIT, wall_ms() / 1000, format_task_name(task)
+                metric_definitions.LAST_COMMIT, wall_ms() / 1000, format_task_name(task)
             )
 
     def on_abort(self, ended: EpochEnded) -> None:
         """Count the epoch's output records."""
         del ended
         for topic, records in self._runtime.sender.take_produced_counts():
-            self._runtime.context.metrics.update(catalogue.RECORDS_PRODUCED, records, topic)
+            self._runtime.context.metrics.update(
+                metric_definitions.RECORDS_PRODUCED, records, topic
+            )
             self._runtime.produced.add(topic)
 
     def sample_lag(self) -> None:
@@ -392,7 +394,7 @@ class StatusCollector(EpochListener):
         """Yield the in-doubt transactions of other workers from the transaction log."""
         if self.coordinator_view is None or self._runtime.coordinator_reports.scope is None:
             return
-        from onceflow.coordinator.client import build_in_doubt_row  # noqa: PLC0415 - see above
+        from onceflow.coordinator.transaction_log_client import build_in_doubt_row  # noqa: PLC0415 - see above
 
         for row in self.coordinator_view.in_doubt:
             if row.transaction.incarnation != self._runtime.context.incarnation:

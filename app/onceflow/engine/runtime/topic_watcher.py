@@ -14,24 +14,24 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from onceflow.decisions.topic_identity import RecordedTopicIdentity
-from onceflow.engine.clients.concurrency import run_concurrently
-from onceflow.engine.clients.context import WorkerContext
+from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
+from onceflow.engine.clients.concurrent_requests import run_concurrently
+from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.delivery.outbox_sinks import check_outbox_topic_config
 from onceflow.engine.stores.store_manager import validate_changelog_configs
 from onceflow.engine.stores.topic_id_check import TopicIdGuard
 from onceflow.engine.tables.global_table import list_non_global_changelogs
 from onceflow.errors import ConfigError, DataAtRisk, OnceflowError, TopologyError, Unreachable
 from onceflow.ids import NO_TOPIC_ID, Partition, is_same_topic
-from onceflow.kafka.features import ACCEPT_NO_TOPIC_IDS, NO_TOPIC_IDS, BrokerFeature
+from onceflow.kafka.broker_features import ACCEPT_NO_TOPIC_IDS, NO_TOPIC_IDS, BrokerFeature
 from onceflow.limits import ADMIN_RETRY_S, TOPICS_CHECK_INTERVAL_S, TOPICS_FINAL_CHECK_S
 
 if TYPE_CHECKING:
+    from onceflow.engine.clients.json_key_quoting import KeyQuotingResolver
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.clients.key_quoting import KeyQuotingResolver
     from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.runtime.app_id_conflict import AppIdConflictDetector
-    from onceflow.engine.runtime.query_proof_partition import ProbePartitionSelector
+    from onceflow.engine.runtime.strong_read_probe_partition import ProbePartitionSelector
     from onceflow.engine.stores.store_manager import StoreManager
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.kafka.admin import TopicDescription

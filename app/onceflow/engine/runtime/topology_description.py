@@ -13,7 +13,6 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any
 
-from onceflow.engine.clients.context import DeclaredJoin
 from onceflow.engine.clients.offset_backup import OFFSET_BACKUP_PLAN
 from onceflow.engine.clients.topic_creation import (
     DEAD_LETTER_PLAN,
@@ -25,6 +24,7 @@ from onceflow.engine.clients.topic_creation import (
     TopicCreationPlan,
     outbox_topic_name,
 )
+from onceflow.engine.clients.worker_context import DeclaredJoin
 from onceflow.engine.commit.replay_checkpointer import COMPACTION_LAG_CONFIG, plan_checkpoint_topic
 from onceflow.engine.tables.timers import DormantTimers
 from onceflow.engine.tables.versioned_table import VersionedTable
@@ -37,9 +37,9 @@ from onceflow.state.restore import StoreKeyLayout
 
 if TYPE_CHECKING:
     from onceflow.columns.aggregate_spec import AggregateSpec
-    from onceflow.engine.clients.context import WorkerContext
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.runtime.wiring import EngineComponents
+    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.runtime.component_wiring import EngineComponents
     from onceflow.errors import NameRefused
 
 log = EventLogger(__name__)

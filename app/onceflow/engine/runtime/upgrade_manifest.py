@@ -1,4 +1,6 @@
-"""Describes an application's tables and dataflow in the terms of `decisions.upgrade.manifest`."""
+"""Describes an application's tables and dataflow in the terms of
+`decisions.upgrade.table_manifest`.
+"""
 
 from __future__ import annotations
 
@@ -11,21 +13,21 @@ from faust.types import AgentT
 
 from onceflow.columns.type_inspection import has_fields
 from onceflow.decisions.joins.stream_join import JoinInterval
-from onceflow.decisions.upgrade.manifest import TableDefinition
 from onceflow.decisions.upgrade.standby_planning import DataflowProcessor
+from onceflow.decisions.upgrade.table_manifest import TableDefinition
 from onceflow.engine.serde.json_codec import is_json_serializer
-from onceflow.engine.stores.expiry import ExpiryTimeSource
-from onceflow.engine.stores.stored_table import StoredTable
-from onceflow.engine.tables.aggregate import WindowedAggregate
-from onceflow.engine.tables.join_table import StreamJoinBufferTable
+from onceflow.engine.stores.table_base import StoredTable
+from onceflow.engine.stores.window_expiry import ExpiryTimeSource
+from onceflow.engine.tables.stream_join_table import StreamJoinBufferTable
 from onceflow.engine.tables.timers import DormantTimers, Timers
 from onceflow.engine.tables.versioned_table import VersionedTable
+from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 from onceflow.engine.topology.agent_inspection import find_reachable_objects, get_topic_names
 from onceflow.engine.topology.dataflow_graph import is_onceflow_function
 from onceflow.state.restore import StoreKeyLayout
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 

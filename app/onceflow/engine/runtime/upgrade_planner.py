@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
-from onceflow.decisions.upgrade.manifest import Manifest, TableDefinition, resolve_source_table_name
 from onceflow.decisions.upgrade.standby_planning import (
     DataflowProcessor,
     StandbyDataflow,
@@ -20,6 +19,11 @@ from onceflow.decisions.upgrade.standby_planning import (
     find_invalidated_tables,
     match_tables_across_versions,
     plan_standby,
+)
+from onceflow.decisions.upgrade.table_manifest import (
+    Manifest,
+    TableDefinition,
+    resolve_source_table_name,
 )
 from onceflow.engine.clients.offset_backup import find_known_topics
 from onceflow.engine.clients.topic_creation import outbox_topic_name
@@ -30,7 +34,7 @@ from onceflow.engine.clients.upgrade_metadata import (
     find_standby_plan,
 )
 from onceflow.engine.clients.upgrade_role import find_version_info
-from onceflow.engine.delivery.participants import collect_sinks
+from onceflow.engine.delivery.two_phase_participants import collect_sinks
 from onceflow.engine.runtime.upgrade_manifest import (
     build_dataflow_processors,
     build_table_definitions,
@@ -40,8 +44,8 @@ from onceflow.ids import LEADER_SUFFIX
 from onceflow.settings import SilentCalls
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import WorkerContext
     from onceflow.engine.clients.topic_creation import TopicCreator
+    from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 

@@ -6,16 +6,16 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from onceflow.engine.clients.offset_backup import OffsetBackup
-from onceflow.engine.stores.expiry import ExpiryTimeSource
+from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import fetch_next_timestamps
 from onceflow.limits import ADMIN_S_MAX
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import WorkerContext
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.topic_creation import TopicCreator
+    from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 

@@ -36,11 +36,11 @@ from onceflow.columns.json_parsing import (
 from onceflow.columns.model_decoding import ModelDataOrigin, ModelReader, has_fields
 from onceflow.columns.scalar_conversion import to_builtin_scalar
 from onceflow.columns.type_inspection import is_named_tuple, is_pydantic_model
-from onceflow.engine.clients.context import get_context
-from onceflow.engine.clients.key_quoting import get_key_quoting
+from onceflow.engine.clients.json_key_quoting import get_key_quoting
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
+from onceflow.engine.clients.worker_context import get_context
 from onceflow.engine.serde.json_codec import is_json_serializer, write_json
-from onceflow.engine.serde.key_identity import (
+from onceflow.engine.serde.key_equality import (
     check_key_lossless,
     encode_canonical_key,
     encode_key_json,
@@ -55,8 +55,8 @@ from onceflow.engine.serde.typed_codecs import (
 from onceflow.engine.serde.typed_json import decode_typed_value, encode_typed_value, has_type_hint
 from onceflow.engine.serde.value_encoder import iter_input_topics
 from onceflow.errors import ConfigError, SerializationError
-from onceflow.state.keys import to_record_key
-from onceflow.state.set_rows import BYTES_REPR_PREFIXES, unquote_raw_bytes
+from onceflow.state.key_encoding import to_record_key
+from onceflow.state.set_table_codec import BYTES_REPR_PREFIXES, unquote_raw_bytes
 
 KEY_HEADER: Final = "onceflow-key"
 """The header that holds the exact key of a repartitioned record. It is added only if the key cannot

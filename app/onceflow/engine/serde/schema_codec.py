@@ -23,15 +23,15 @@ from faust.serializers import codecs as faust_codecs
 from faust.serializers.codecs import Codec, get_codec
 from faust.types import AppT, ModelT
 
-from onceflow.columns.external_form import (
+from onceflow.columns.model_decoding import ModelReader
+from onceflow.columns.plain_data_conversion import (
     OutputValueFormat,
     PlainDataConverter,
     SerializedFieldSet,
     get_declared_fields,
 )
-from onceflow.columns.model_decoding import ModelReader
 from onceflow.columns.type_inspection import has_fields
-from onceflow.engine.clients.context import get_context
+from onceflow.engine.clients.worker_context import get_context
 from onceflow.engine.serde.json_codec import (
     get_faust_model_options,
     has_custom_decoding,

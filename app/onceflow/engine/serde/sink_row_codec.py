@@ -15,17 +15,17 @@ from typing import Any, cast
 
 from faust.serializers.codecs import Codec
 
-from onceflow.columns.external_form import (
+from onceflow.columns.json_parsing import bytes_to_json_value
+from onceflow.columns.plain_data_conversion import (
     PlainDataConverter,
     SerializedFieldSet,
     may_contain_custom_objects,
 )
-from onceflow.columns.json_parsing import bytes_to_json_value
 from onceflow.columns.type_inspection import has_fields
 from onceflow.engine.serde.json_codec import write_json
 from onceflow.engine.serde.typed_json import decode_typed_value, encode_typed_value
 from onceflow.errors import SerializationError
-from onceflow.sinks.rows import Delete, is_row_collection, to_rows_or_deletions
+from onceflow.sinks.row_conversion import Delete, is_row_collection, to_rows_or_deletions
 
 _AS_IN_SINKS = PlainDataConverter(SerializedFieldSet.ALL)
 

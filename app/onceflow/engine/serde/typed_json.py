@@ -56,13 +56,13 @@ from onceflow.engine.serde.json_codec import (
     get_faust_model_options,
     write_table_json,
 )
-from onceflow.engine.serde.json_patches import (
+from onceflow.engine.serde.json_type_patches import (
     NO_PATCH,
     TypeTaggedValue,
     apply_json_patch,
     compute_json_patch,
 )
-from onceflow.engine.serde.object_state import (
+from onceflow.engine.serde.object_serialization import (
     FACTORIES,
     UNTYPED,
     StateCodec,
@@ -72,7 +72,7 @@ from onceflow.engine.serde.object_state import (
     iter_nested_codecs,
     restore_from_state,
 )
-from onceflow.engine.serde.scalar_state import get_zone_name
+from onceflow.engine.serde.scalar_serialization import get_zone_name
 
 _STRICT = (
     orjson.OPT_PASSTHROUGH_SUBCLASS

@@ -16,13 +16,13 @@ from typing import Any, NamedTuple, Protocol, cast
 from faust.exceptions import ValueDecodeError
 from faust.types import AppT, ModelT, SchemaT, TopicT
 
-from onceflow.columns.external_form import (
+from onceflow.columns.model_decoding import ModelReader, is_structured_type
+from onceflow.columns.plain_data_conversion import (
     OutputValueFormat,
     PlainDataConverter,
     SerializedFieldSet,
     may_contain_custom_objects,
 )
-from onceflow.columns.model_decoding import ModelReader, is_structured_type
 from onceflow.columns.type_inspection import (
     CLASSES_CACHED_MAX,
     collect_nested_types,
@@ -36,7 +36,7 @@ from onceflow.columns.type_inspection import (
     is_pydantic_v1,
     is_union,
 )
-from onceflow.engine.clients.context import get_context
+from onceflow.engine.clients.worker_context import get_context
 from onceflow.engine.serde.json_codec import (
     convert_unsupported_json_value,
     is_json_first_codec,

@@ -23,7 +23,7 @@ from json import JSONDecoder
 from typing import Any, Final, cast
 
 from onceflow.engine.serde.json_codec import format_json_key
-from onceflow.engine.serde.key_identity import (
+from onceflow.engine.serde.key_equality import (
     DIGITS_MAX,
     IGNORED,
     FixedJsonKeyPart,
@@ -35,7 +35,7 @@ from onceflow.engine.serde.key_identity import (
     get_key_structure,
     is_canonicalizable_number,
 )
-from onceflow.state.set_rows import build_set_key_prefix
+from onceflow.state.set_table_codec import build_set_key_prefix
 from onceflow.state.task_store import TaskStore
 
 Seek = Callable[[bytes, bytes], bytes | None]

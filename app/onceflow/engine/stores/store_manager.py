@@ -27,28 +27,28 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
-from onceflow.engine.clients.components import get_component_registry
-from onceflow.engine.clients.context import WorkerContext, wall_ms
+from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.topic_creation import (
     TopicCreator,
     can_retention_delete_live_keys,
     has_finite_retention,
 )
+from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.stores.static_member_id import StaticMemberId
 from onceflow.environment import env
 from onceflow.errors import DataAtRisk, TopologyError
 from onceflow.ids import Incarnation
-from onceflow.observe import catalogue
+from onceflow.observe import metric_definitions
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.state.database import StoreMemoryBudget
-from onceflow.state.directory import StoreDirectory
 from onceflow.state.open_file_budget import (
     compute_open_files_per_store,
     min_open_file_limit,
     raise_open_file_limit,
 )
 from onceflow.state.restore import StoreKeyLayout
+from onceflow.state.rocksdb_database import StoreMemoryBudget
+from onceflow.state.store_directory import StoreDirectory
 from onceflow.state.task_store import StoreIdentity, TaskStore
 
 if TYPE_CHECKING:
@@ -203,9 +203,11 @@ class StoreManager:
         """Measure memory and free disk space; warn when the stores' indexes outgrow the cache."""
         if self.directory.exists():
             free_bytes = shutil.disk_usage(self.directory).free
-            self._context.metrics.update(catalogue.DATA_DIRECTORY_FREE, free_bytes)
+            self._context.metrics.update(metric_definitions.DATA_DIRECTORY_FREE, free_bytes)
         if self._budget is not None:
-            self._context.metrics.update(catalogue.ROCKSDB_BLOCK_CACHE, self._budget.cache_bytes())
+            self._context.metrics.update(
+                metric_definitions.ROCKSDB_BLOCK_CACHE, self._budget.cache_bytes()
+            )
             if index_bytes > max(self._budget.total_bytes // 2, 2 * self._warned_index_bytes):
                 self._warned_index_bytes = index_bytes
                 log.warning(

@@ -28,7 +28,7 @@ from onceflow.columns.type_inspection import (
 from onceflow.engine.clients.faust_internals import model_fields
 from onceflow.engine.serde.json_codec import is_json_serializer, write_table_json
 from onceflow.engine.serde.key_codecs import build_key_decoder
-from onceflow.engine.serde.key_identity import (
+from onceflow.engine.serde.key_equality import (
     KeyEncodingCount,
     check_key_lossless,
     count_equal_key_encodings,
@@ -43,7 +43,7 @@ from onceflow.engine.serde.typed_json import (
 )
 from onceflow.engine.stores.value_codec import ValueCodec
 from onceflow.errors import SerializationError
-from onceflow.state.set_rows import unquote_raw_bytes
+from onceflow.state.set_table_codec import unquote_raw_bytes
 
 if TYPE_CHECKING:
     from faust.tables.table import Table

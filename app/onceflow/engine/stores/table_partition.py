@@ -17,18 +17,19 @@ from typing import Any, Final, Protocol
 
 from faust.exceptions import KeyDecodeError
 
-from onceflow.decisions.event_time.bounded_run import DueTimeRange
+from onceflow.decisions.event_time.end_of_input import DueTimeRange
 from onceflow.decisions.joins.table_join import TableValueChange
-from onceflow.engine.execution.event import RecordEvent, get_current_ref
+from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
 from onceflow.engine.execution.savepoints import Savepoint
-from onceflow.engine.serde.key_identity import (
+from onceflow.engine.serde.key_equality import (
     KeyEncodingCount,
     contains_enum_or_model,
     encode_key_json,
     get_key_classes,
 )
 from onceflow.engine.serde.typed_json import read_leading_hint
-from onceflow.engine.stores.epoch_seal import PartitionRowChanges
+from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
+from onceflow.engine.stores.changelog_flush import PartitionRowChanges
 from onceflow.engine.stores.equal_key_lookup import (
     Seek,
     SortedKeyView,
@@ -36,17 +37,16 @@ from onceflow.engine.stores.equal_key_lookup import (
     has_same_quote_count,
     iter_equal_keys,
 )
-from onceflow.engine.stores.expiry import (
+from onceflow.engine.stores.window_expiry import (
     ExpiredRows,
     ExpiringPartition,
     ExpiryScanner,
     WindowCloseTimeStore,
 )
-from onceflow.engine.stores.table_cell import ABSENT, TableCacheEntry
 from onceflow.environment import env
 from onceflow.errors import SerializationError
 from onceflow.kafka.records import RecordRun
-from onceflow.state.keys import (
+from onceflow.state.key_encoding import (
     BOUNDS_BYTES,
     GRACE_KEY,
     expired_key_range,

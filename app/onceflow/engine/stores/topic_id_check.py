@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import orjson
 
-from onceflow.decisions.rescale import RescaledTopic
+from onceflow.decisions.rescale_plan import RescaledTopic
 from onceflow.environment import token_hex
 from onceflow.errors import DataAtRisk
 from onceflow.ids import NO_TOPIC_ID, is_same_topic

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, ClassVar, Protocol
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.grace_period import LatenessCutoffs
-    from onceflow.engine.stores.query_lookup import FoundRow
+    from onceflow.engine.stores.table_lookup import FoundRow
 
 
 class WindowRowFormat(Enum):

@@ -1,6 +1,6 @@
 """One partition of a columnar aggregate, with fixed-length windows or session windows.
 
-`columns.aggregate` and `columns.sessions` do the arithmetic.
+`columns.windowed_aggregation` and `columns.session_aggregation` do the arithmetic.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-from onceflow.columns.aggregate_rows import (
+from onceflow.columns.aggregate_row_codec import (
     GRACE_KEY,
     WINDOW_KEYS_END,
     decode_window_start_ms,
@@ -22,19 +22,19 @@ from onceflow.columns.aggregate_spec import (
     format_window_keys,
     format_windows_as_json,
 )
-from onceflow.columns.batch import RecordBatch
-from onceflow.columns.grouping import WindowTimeSlicer, find_records_before
-from onceflow.columns.sessions import (
+from onceflow.columns.record_batch import RecordBatch
+from onceflow.columns.session_aggregation import (
     SESSION_KEY_PREFIX,
     ColumnarSessionAggregator,
     SessionAggregate,
     extract_key_from_timer_index,
     sessions_to_columns,
 )
-from onceflow.decisions.event_time.bounded_run import DueTimeRange
+from onceflow.columns.window_key_grouping import WindowTimeSlicer, find_records_before
+from onceflow.decisions.event_time.end_of_input import DueTimeRange
 from onceflow.decisions.event_time.grace_period import ClosedWindowBounds, build_late_headers
-from onceflow.engine.stores.epoch_seal import PartitionRowChanges
-from onceflow.engine.stores.expiry import (
+from onceflow.engine.stores.changelog_flush import PartitionRowChanges
+from onceflow.engine.stores.window_expiry import (
     ExpiredRows,
     ExpiringPartition,
     ExpiryScanner,
@@ -43,7 +43,7 @@ from onceflow.engine.stores.expiry import (
 from onceflow.state.task_store import TaskStore
 
 if TYPE_CHECKING:
-    from onceflow.columns.aggregate import ColumnarWindowAggregator
+    from onceflow.columns.windowed_aggregation import ColumnarWindowAggregator
     from onceflow.decisions.event_time.session_windows import SessionWindows
 
 

@@ -24,14 +24,14 @@ from typing import Any
 from faust.tables.globaltable import GlobalTable as FaustGlobalTable
 from faust.types import AppT
 
-from onceflow.engine.execution.engine_loop import WrongThreadError, callable_from_any_thread
-from onceflow.engine.serde.key_identity import KeyEncodingCount
-from onceflow.engine.stores.global_replica import (
+from onceflow.engine.execution.worker_event_loop import WrongThreadError, callable_from_any_thread
+from onceflow.engine.serde.key_equality import KeyEncodingCount
+from onceflow.engine.stores.cache_entry import ABSENT
+from onceflow.engine.stores.global_table_replica import (
     GlobalTableReplica,
     ReplicaSpec,
     get_replica_manager,
 )
-from onceflow.engine.stores.table_cell import ABSENT
 from onceflow.engine.stores.table_partition import (
     TablePartition,
     extract_type_hint,
@@ -41,7 +41,7 @@ from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 from onceflow.engine.tables.table import Table
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.state.keys import BOUNDS_BYTES
+from onceflow.state.key_encoding import BOUNDS_BYTES
 from onceflow.state.restore import StoreKeyLayout
 
 log = EventLogger(__name__)

@@ -18,9 +18,9 @@ from typing import Any, ClassVar, NamedTuple
 import orjson
 from faust.exceptions import DecodeError
 
-from onceflow.columns import sessions
-from onceflow.columns.aggregate_rows import GRACE_KEY as GRACE_KEY_OF_AGGREGATE
-from onceflow.columns.aggregate_rows import (
+from onceflow.columns import session_aggregation
+from onceflow.columns.aggregate_row_codec import GRACE_KEY as GRACE_KEY_OF_AGGREGATE
+from onceflow.columns.aggregate_row_codec import (
     NUMBERS_KEY,
     SIZE_KEY,
     START_BYTES,
@@ -35,12 +35,12 @@ from onceflow.decisions.joins.stream_join import JoinInterval, JoinSide
 from onceflow.engine.serde.json_codec import is_json_serializer, write_json
 from onceflow.engine.serde.typed_json import decode_typed_value, has_type_hint
 from onceflow.engine.stores.window_type import WindowRowFormat
-from onceflow.engine.tables.aggregate import WindowedAggregate
 from onceflow.engine.tables.timers import Timers
 from onceflow.engine.tables.versioned_table import VersionedTable
-from onceflow.state import versioned_rows
-from onceflow.state.join_buffer_rows import unpack_buffered_records
-from onceflow.state.keys import (
+from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
+from onceflow.state import versioned_table_codec
+from onceflow.state.join_buffer_codec import unpack_buffered_records
+from onceflow.state.key_encoding import (
     BOUNDS_BYTES,
     GRACE_KEY,
     SIDES_KEY,
@@ -49,13 +49,13 @@ from onceflow.state.keys import (
     to_record_key,
 )
 from onceflow.state.restore import StoreKeyLayout
-from onceflow.state.set_rows import (
+from onceflow.state.set_table_codec import (
     build_set_key_prefix,
     quote_raw_bytes,
     split_member_key,
     unquote_raw_bytes,
 )
-from onceflow.state.timer_rows import ROWS_FROM, to_main_row_key, unpack_timer_or_session_row
+from onceflow.state.timer_codec import ROWS_FROM, to_main_row_key, unpack_timer_or_session_row
 
 SET_LAYOUTS = {StoreKeyLayout.SETS: False, StoreKeyLayout.WINDOWED_SETS: True}
 """Maps each key layout of set tables to whether it is windowed."""
@@ -252,7 +252,7 @@ class VersionedRowDecoder(TableRowDecoder):
 
     def key_suffix(self, form: bytes) -> bytes:
         """Return the store key of a key's head row, which holds its current value."""
-        return versioned_rows.HEADS_FROM + form
+        return versioned_table_codec.HEADS_FROM + form
 
     def split_key(self, store_key: bytes) -> RowKeyParts:
         """Split a store key into its parts. The window bounds in the store key distinguish the rows
@@ -264,7 +264,7 @@ class VersionedRowDecoder(TableRowDecoder):
     def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:
         """Return each stored version of the value, with the period in which it was valid."""
         del key
-        content = versioned_rows.unpack_version_row(row)
+        content = versioned_table_codec.unpack_version_row(row)
         if isinstance(content, VersionTreeHead):
             versions = [(_FOREVER_MS, content.latest)]
         else:
@@ -337,7 +337,7 @@ class AggregateRowDecoder:
 class SessionAggregateDecoder(AggregateRowDecoder):
     """Decodes the rows of a session aggregate. Each row may hold several sessions."""
 
-    rows_from: ClassVar[bytes] = sessions.SESSION_KEY_PREFIX
+    rows_from: ClassVar[bytes] = session_aggregation.SESSION_KEY_PREFIX
     open_ms: ClassVar[int] = 0
     bounds_bytes: ClassVar[int] = 0
 
@@ -347,7 +347,7 @@ class SessionAggregateDecoder(AggregateRowDecoder):
     def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:
         del key
         gap_ms = self.spec.gap_ms or 0
-        _, found = sessions.SessionRowCodec(self.spec.numbers).unpack(row)
+        _, found = session_aggregation.SessionRowCodec(self.spec.numbers).unpack(row)
         return [
             (
                 WindowBounds(each.first_ms, each.last_ms + gap_ms),

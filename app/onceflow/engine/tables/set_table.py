@@ -20,10 +20,11 @@ from faust.tables import sets as faust_sets
 from faust.types import AppT, TopicT
 
 from onceflow.engine.event_time.windowed_table import WindowSet, WindowWrapper
-from onceflow.engine.execution.engine_loop import callable_from_any_thread
+from onceflow.engine.execution.worker_event_loop import callable_from_any_thread
 from onceflow.engine.serde.json_codec import is_json_serializer
-from onceflow.engine.serde.key_identity import KeyEncodingCount, count_equal_key_encodings
-from onceflow.engine.stores.epoch_seal import PartitionRowChanges
+from onceflow.engine.serde.key_equality import KeyEncodingCount, count_equal_key_encodings
+from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
+from onceflow.engine.stores.changelog_flush import PartitionRowChanges
 from onceflow.engine.stores.equal_key_lookup import (
     Seek,
     committed_key_seeker,
@@ -31,16 +32,15 @@ from onceflow.engine.stores.equal_key_lookup import (
     iter_equal_keys,
     iter_equal_set_prefixes,
 )
-from onceflow.engine.stores.stored_table import TableKindBehavior
-from onceflow.engine.stores.table_cell import ABSENT, TableCacheEntry
+from onceflow.engine.stores.table_base import TableKindBehavior
 from onceflow.engine.stores.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.tables.global_table import ReplicatedTable
 from onceflow.engine.tables.table import Table
 from onceflow.errors import ConfigError
-from onceflow.state.keys import BOUNDS_BYTES, encode_window_bounds, split_window_key
+from onceflow.state.key_encoding import BOUNDS_BYTES, encode_window_bounds, split_window_key
 from onceflow.state.restore import StoreKeyLayout
-from onceflow.state.set_rows import (
+from onceflow.state.set_table_codec import (
     ADD,
     DISCARD,
     PRESENT,

@@ -6,20 +6,20 @@ from collections.abc import Container, Iterable
 from typing import TYPE_CHECKING, cast
 
 from onceflow.engine.joins.table_join import JoinRegistry
-from onceflow.engine.stores.expiry import ExpiryTimeSource
-from onceflow.engine.tables.aggregate import AggregateRegistry, WindowedAggregate
+from onceflow.engine.stores.window_expiry import ExpiryTimeSource
+from onceflow.engine.tables.windowed_aggregate import AggregateRegistry, WindowedAggregate
 
 if TYPE_CHECKING:
     from faust.types import AppT
 
-    from onceflow.engine.stores.stored_table import StoredTable
+    from onceflow.engine.stores.table_base import StoredTable
 
 
 class StatefulOperatorRegistry:
     """The stateful operators of one application.
 
     Lower layers use it through `topology.dataflow_graph.TableAndAggregateProvider` and
-    `event_time.state_view.EventTimeStateView`.
+    `event_time.state_registry_protocol.EventTimeStateView`.
 
     Attributes:
         aggregates: the columnar aggregates, in the order of their declaration.

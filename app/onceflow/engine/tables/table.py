@@ -19,8 +19,8 @@ from onceflow.engine.event_time.windowed_table import (
     with_window_expiry,
 )
 from onceflow.engine.joins.foreign_key_join import JoinOptions, join_tables
-from onceflow.engine.stores.query_lookup import LookupMixin
-from onceflow.engine.stores.stored_table import StoredTable, TableKindBehavior
+from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior
+from onceflow.engine.stores.table_lookup import LookupMixin
 from onceflow.engine.stores.topic_materialization import materialize_topic, write_latest_values
 from onceflow.engine.stores.window_type import WindowType
 from onceflow.errors import ConfigError

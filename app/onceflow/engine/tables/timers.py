@@ -12,16 +12,16 @@ from typing import Any, NamedTuple, NoReturn, cast
 from faust.types import AppT
 
 from onceflow.decisions.event_time.timer_index import TimerOrSession, timer_due_ms
-from onceflow.engine.event_time.callbacks import WindowOrTimerCallbackArgs
-from onceflow.engine.event_time.timer_partition import (
+from onceflow.engine.event_time.timer_table_partition import (
     TimerOrSessionCodec,
     TimerOrSessionPartition,
     timed_table_kind,
 )
+from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerCallbackArgs
 from onceflow.engine.event_time.windowed_table import to_unix_seconds
-from onceflow.engine.execution.engine_loop import callable_from_any_thread
-from onceflow.engine.stores.expiry import ExpiryTimeSource
-from onceflow.engine.stores.stored_table import parse_duration_ms
+from onceflow.engine.execution.worker_event_loop import callable_from_any_thread
+from onceflow.engine.stores.table_base import parse_duration_ms
+from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.engine.tables.table import Table
 from onceflow.errors import ConfigError
 

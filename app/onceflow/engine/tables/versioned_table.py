@@ -1,9 +1,9 @@
 """Versioned tables, which keep past values: ``app.Table(..., history=86400)``.
 
 Such a table is filled by ``follow(topic)``. `decisions.event_time.versioned_values` assigns a key's
-versions to rows, and `state.versioned_rows` defines the row format. Old rows are deleted as the
-task's watermark advances. This works as for windows with a grace period, except that no callback
-runs.
+versions to rows, and `state.versioned_table_codec` defines the row format. Old rows are deleted as
+the task's watermark advances. This works as for windows with a grace period, except that no
+callback runs.
 """
 
 from __future__ import annotations
@@ -28,25 +28,25 @@ from onceflow.decisions.event_time.versioned_values import (
     find_version_at,
 )
 from onceflow.engine.clients.faust_internals import get_table_current_time_s
-from onceflow.engine.event_time.due_rows import ClosedWindowCollector
+from onceflow.engine.event_time.due_entry_scan import ClosedWindowCollector
 from onceflow.engine.event_time.grace_window_table import GraceWindowPartition, is_part_of_batch
 from onceflow.engine.event_time.windowed_table import (
     CLOSING_WINDOWED_KIND,
     WindowedCodec,
     to_unix_seconds,
 )
-from onceflow.engine.execution.engine_loop import WrongThreadError
-from onceflow.engine.execution.event import current_record
+from onceflow.engine.execution.record_event import current_record
+from onceflow.engine.execution.worker_event_loop import WrongThreadError
 from onceflow.engine.serde.topic_codecs import TopicCodecs
-from onceflow.engine.stores.stored_table import StoredTable, parse_duration_ms
-from onceflow.engine.stores.table_cell import ABSENT, TableCacheEntry
+from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
+from onceflow.engine.stores.table_base import StoredTable, parse_duration_ms
 from onceflow.engine.stores.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.topic_materialization import decode_change_key, materialize_topic
 from onceflow.engine.tables.table import Table
 from onceflow.errors import ConfigError, HistoryGone
-from onceflow.observe import catalogue
-from onceflow.state.keys import split_window_key
-from onceflow.state.versioned_rows import (
+from onceflow.observe import metric_definitions
+from onceflow.state.key_encoding import split_window_key
+from onceflow.state.versioned_table_codec import (
     HEADS_FROM,
     build_version_node_key,
     pack_version_row,
@@ -55,7 +55,7 @@ from onceflow.state.versioned_rows import (
 )
 
 if TYPE_CHECKING:
-    from onceflow.columns.batch import RecordBatch
+    from onceflow.columns.record_batch import RecordBatch
 
 _CACHE_BYTES_MAX: Final = 8_000_000
 """The memory limit for the rows that a partition keeps cached between epochs."""
@@ -472,7 +472,7 @@ class VersionedTable(Table):
         return next(having, None if None in found else NO_VERSION)
 
     def _build_history_expired_error(self, key: Any, timestamp: Any) -> HistoryGone:
-        self.context.metrics.update(catalogue.LATE_LOOKUPS, 1, self.name)
+        self.context.metrics.update(metric_definitions.LATE_LOOKUPS, 1, self.name)
         return HistoryGone(
             f"Table {self.name}: the value of {key!r} at {timestamp} is no longer available, "
             f"because the table has retained at most {self.history.grace_ms / 1000} s of history. "

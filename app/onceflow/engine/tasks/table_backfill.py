@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from faust.exceptions import DecodeError
 
-from onceflow.columns.batch import RecordBatch
+from onceflow.columns.record_batch import RecordBatch
 from onceflow.engine.execution.batch_slicing import split_record_run
-from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
+from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.timestamp_extraction import assign_event_times
 from onceflow.engine.execution.uncommitted_records import BackfillChunk, BackfillRecords
 from onceflow.engine.failures.dead_letters import (

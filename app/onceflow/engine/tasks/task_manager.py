@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from onceflow.decisions.commit.copartition import find_fully_assigned_tasks as tasks_of
 from onceflow.decisions.commit.crash_points import CrashPoint
-from onceflow.engine.clients.context import WorkerContext, wall_ms
+from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.event_time.task_watermarks import TaskWatermarks
 from onceflow.engine.event_time.upstream_watermarks import UpstreamWatermarks
 from onceflow.engine.stores.task import OpenTasks, Task
-from onceflow.engine.tables.query_reads import has_keys_in_wrong_partition
+from onceflow.engine.tables.interactive_query_reads import has_keys_in_wrong_partition
 from onceflow.engine.tables.row_layouts import RowDecoder, create_row_decoder
 from onceflow.engine.tasks.table_backfill import TableBackfill
 from onceflow.environment import env
@@ -34,7 +34,7 @@ from onceflow.limits import (
     RESTORE_PROGRESS_S,
     STORE_HEARTBEAT_S,
 )
-from onceflow.observe import catalogue
+from onceflow.observe import metric_definitions
 from onceflow.observe.health import TaskState, WorkerState, format_task_name
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -43,10 +43,10 @@ from onceflow.state.task_store import TableChanges, TaskStore
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.execution.read_progress import ReadProgress
+    from onceflow.engine.execution.consumer_lag_tracker import ReadProgress
     from onceflow.engine.intake.topic_registry import TopicRegistry
-    from onceflow.engine.stores.epoch_seal import EpochStoreChanges
-    from onceflow.engine.stores.global_replica import GlobalReplicaManager
+    from onceflow.engine.stores.changelog_flush import EpochStoreChanges
+    from onceflow.engine.stores.global_table_replica import GlobalReplicaManager
     from onceflow.engine.stores.static_member_id import StaticMemberId
     from onceflow.engine.stores.store_manager import StoreManager, WorkerLivenessFiles
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
@@ -327,7 +327,7 @@ class TaskManager:
         self, restoring: _TablePartitionBeingRestored, remaining: int
     ) -> None:
         task, table = format_task_name(restoring.task), restoring.table
-        self._context.metrics.update(catalogue.RESTORE_REMAINING, remaining, task, table)
+        self._context.metrics.update(metric_definitions.RESTORE_REMAINING, remaining, task, table)
         self._context.status_board.update_restore_progress(task, table, remaining)
 
     def update_metrics(self) -> None:
@@ -338,13 +338,18 @@ class TaskManager:
             for name, source in self._get_tables_of_task(task.id).items():
                 part = source.parts.get(task.id.number)
                 if part is not None and part.event_time_s is not None:
-                    update(catalogue.EVENT_TIME_WATERMARK, part.event_time_s, label, name)
+                    update(metric_definitions.EVENT_TIME_WATERMARK, part.event_time_s, label, name)
             for name, sizes in store.read_table_sizes().items():
-                update(catalogue.STORE_BYTES, sizes.sst_bytes, label, name)
-                update(catalogue.ROCKSDB_MEMTABLES, sizes.memtable_bytes, label, name)
+                update(metric_definitions.STORE_BYTES, sizes.sst_bytes, label, name)
+                update(metric_definitions.ROCKSDB_MEMTABLES, sizes.memtable_bytes, label, name)
                 pending_bytes = sizes.pending_compaction_bytes
-                update(catalogue.ROCKSDB_PENDING_COMPACTION, pending_bytes, label, name)
-                update(catalogue.ROCKSDB_BACKGROUND_ERRORS, sizes.background_errors, label, name)
+                update(metric_definitions.ROCKSDB_PENDING_COMPACTION, pending_bytes, label, name)
+                update(
+                    metric_definitions.ROCKSDB_BACKGROUND_ERRORS,
+                    sizes.background_errors,
+                    label,
+                    name,
+                )
                 index_bytes += sizes.index_bytes
         self._store_manager.update_metrics(index_bytes)
 

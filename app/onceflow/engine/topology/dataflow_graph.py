@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from faust.types import AgentT, AppT
 
-from onceflow.engine.clients.components import get_component_registry
+from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.topology.agent_inspection import (
     AgentTopicsAndTables,
     ObjectsUsedByCode,
@@ -30,7 +30,7 @@ from onceflow.engine.topology.agent_inspection import (
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.clients.worker_context import WorkerContext
 
 
 class UpstreamTopicSources(NamedTuple):

@@ -12,7 +12,7 @@ from onceflow.engine.commit.replay_checkpointer import (
 from onceflow.engine.runtime.topology_description import TopicRole
 from onceflow.kafka import broker_probe
 from onceflow.kafka.admin import KafkaAdmin
-from onceflow.kafka.features import ACCEPT_NO_TOPIC_IDS, NO_TOPIC_IDS, BrokerFeature
+from onceflow.kafka.broker_features import ACCEPT_NO_TOPIC_IDS, NO_TOPIC_IDS, BrokerFeature
 from onceflow.operate.check.rules import AppKafkaState, CheckFindingFactory, Finding
 from onceflow.operate.topology import AclResourceType
 from onceflow.settings import Settings

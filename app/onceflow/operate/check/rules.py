@@ -19,16 +19,16 @@ from onceflow.engine.runtime.topology_description import TableNode, TopicNode, T
 from onceflow.engine.stores.topic_materialization import materializer_agent_name
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.kafka.admin import ConsumerGroupInfo
-from onceflow.kafka.blocking_requests import CONSUMER_OFFSETS_TOPIC
+from onceflow.kafka.blocking_admin_requests import CONSUMER_OFFSETS_TOPIC
+from onceflow.kafka.broker_features import BrokerFeature
 from onceflow.kafka.broker_probe import (
     ClusterInspectionResult,
     TopicInspectionResult,
     TransactionProbeResult,
 )
-from onceflow.kafka.features import BrokerFeature
-from onceflow.kafka.membership import TOO_OLD, TOO_OLD_ACTION, supports_consumer_protocol
+from onceflow.kafka.group_membership import TOO_OLD, TOO_OLD_ACTION, supports_consumer_protocol
 from onceflow.observe.redaction import redact_text
-from onceflow.operate.progress import pluralize
+from onceflow.operate.progress_reporting import pluralize
 from onceflow.operate.topology import AclNeededBy, AclResourceType, KafkaResources
 from onceflow.settings import GroupProtocol, Settings
 
@@ -252,7 +252,7 @@ def _check_offsets_retention(
 ) -> Finding:
     """Check how long Kafka retains committed offsets.
 
-    `decisions.commit.marker` describes what happens after the offsets expire.
+    `decisions.commit.commit_marker` describes what happens after the offsets expire.
     """
     minutes = int(broker["offsets.retention.minutes"])
     days = minutes / 1_440

@@ -28,11 +28,14 @@ from typing import Any, NamedTuple
 import orjson
 
 from onceflow.decisions.event_time.grace_period import compute_closed_window_bounds
-from onceflow.decisions.topic_identity import RecordedTopicIdentity
-from onceflow.engine.clients.context import dead_letter_topic_name
+from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
 from onceflow.engine.clients.offset_backup import find_known_topics
-from onceflow.engine.clients.upgrade_lineage import ObsoleteDeadLetters, get_shadow_replay_id
 from onceflow.engine.clients.upgrade_metadata import find_manifest, find_standby_plan
+from onceflow.engine.clients.upgrade_version_history import (
+    ObsoleteDeadLetters,
+    get_shadow_replay_id,
+)
+from onceflow.engine.clients.worker_context import dead_letter_topic_name
 from onceflow.engine.execution.timestamp_extraction import TimestampExtractor, assign_event_times
 from onceflow.engine.failures import dead_letters as named
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
@@ -42,9 +45,9 @@ from onceflow.engine.runtime.topology_description import (
     describe_topology,
     find_reachable_nodes,
 )
-from onceflow.engine.tables.aggregate import WindowedAggregate
 from onceflow.engine.tables.timers import Timers
 from onceflow.engine.tables.versioned_table import VersionedTable
+from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.changelog_reader import LOG_START, read_to_end
@@ -57,7 +60,7 @@ from onceflow.operate.lag import (
     open_admin_clients,
     try_parse_commit_marker,
 )
-from onceflow.operate.upgrade_lineage import AppVersionFamily, read_version_family
+from onceflow.operate.upgrade_version_history import AppVersionFamily, read_version_family
 
 
 def receipt_topic_name(dead_letters: str) -> str:
@@ -196,7 +199,7 @@ class RedriveVersionRouter:
     ``owner`` is the version whose dead-letter queue holds the record. If the record failed while
     that version was active, the record goes to the currently active version. If the record failed
     in shadow mode, it goes only to the standby version in which it failed.
-    `engine.clients.upgrade_lineage` defines the rules.
+    `engine.clients.upgrade_version_history` defines the rules.
     """
 
     family: AppVersionFamily

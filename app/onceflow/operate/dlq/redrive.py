@@ -41,7 +41,7 @@ from onceflow.errors import ConfigError, DataAtRisk, TopologyError
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import read_to_end
-from onceflow.kafka.command_writer import CliTransactionWriter, OutgoingRecord
+from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.limits import REPLAY_BYTES_MAX, REPLAY_DEAD_LETTERS_MAX
 from onceflow.operate.dlq.dead_letters import (
@@ -52,7 +52,7 @@ from onceflow.operate.dlq.dead_letters import (
     get_source_partition,
 )
 from onceflow.operate.lag import read_offset_backup_topic
-from onceflow.operate.upgrade_lineage import AppVersionFamily
+from onceflow.operate.upgrade_version_history import AppVersionFamily
 
 REPLAY_HEADER = "onceflow-replay-of"
 """Header of a replayed record that identifies its dead letter: ``topic/partition/offset``."""

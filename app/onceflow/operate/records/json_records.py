@@ -18,8 +18,8 @@ from onceflow.columns.json_parsing import parse_strict_json
 from onceflow.engine.tables.row_layouts import decode_for_display
 from onceflow.kafka.records import Headers, RecordRun
 from onceflow.operate.schema_decoding import decode_with_schema
-from onceflow.safe_text import encode_utf8, format_json
 from onceflow.schemas.schema_cache import SchemaCache
+from onceflow.text_sanitizing import encode_utf8, format_json
 
 _NEWLINES_TO_SPACES: Final = bytes.maketrans(b"\n\r", b"  ")
 """A translation table that puts a JSON document on one line.

@@ -18,9 +18,9 @@ from stat import S_ISREG
 from typing import Any, NamedTuple, cast
 
 from onceflow.columns.json_parsing import encode_plain_json, read_json
-from onceflow.columns.timestamps import parse_timestamp_ms
+from onceflow.columns.timestamp_parsing import parse_timestamp_ms
 from onceflow.errors import ConfigError
-from onceflow.safe_text import encode_utf8
+from onceflow.text_sanitizing import encode_utf8
 
 _CHUNK_BYTES = 1 << 16
 _LINE_BYTES_MAX = 1 << 24

@@ -13,8 +13,8 @@ from difflib import get_close_matches
 from typing import Any
 
 from onceflow.engine.adapter.joins import find_declared_topic
-from onceflow.engine.clients.context import wall_ms
 from onceflow.engine.clients.topic_creation import get_retention_ms
+from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
@@ -24,10 +24,10 @@ from onceflow.kafka.errors import ProducerFull
 from onceflow.kafka.idempotent_producer import NonTransactionalProducer
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import FLUSH_S_MAX
-from onceflow.operate.records.line_encoder import LineFormat, LineToRecordEncoder
+from onceflow.operate.records.input_line_encoder import LineFormat, LineToRecordEncoder
 from onceflow.operate.records.line_parser import InputLine
-from onceflow.operate.target import CommandTarget
-from onceflow.safe_text import format_duration
+from onceflow.operate.target_app import CommandTarget
+from onceflow.text_sanitizing import format_duration
 
 _DEFAULT_RETENTION_MS = 7 * 86_400_000
 

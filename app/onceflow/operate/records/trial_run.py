@@ -19,7 +19,7 @@ from onceflow.engine.serde.schema_codec import use_json_for_schemas
 from onceflow.engine.tables.row_layouts import create_row_decoder, decode_for_display
 from onceflow.observe.logs import strip_library_frames
 from onceflow.operate.dlq.dead_letters import split_dead_letter_headers
-from onceflow.operate.records.line_encoder import LineFormat, LineToRecordEncoder
+from onceflow.operate.records.input_line_encoder import LineFormat, LineToRecordEncoder
 from onceflow.operate.records.line_parser import InputLine
 from onceflow.operate.state.table_reader import (
     ChangelogBatch,

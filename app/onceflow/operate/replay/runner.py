@@ -47,11 +47,15 @@ from onceflow.operate.records.trial_run import (
     DecodedOutputRecord,
     decode_produced_record,
 )
-from onceflow.operate.replay.log_view import RecordedInputReader, ReplayLog, slice_polled_records
+from onceflow.operate.replay.point_in_time_topics import (
+    RecordedInputReader,
+    ReplayLog,
+    slice_polled_records,
+)
 from onceflow.operate.replay.state_history import StateHistory
-from onceflow.safe_text import format_timestamp
 from onceflow.settings import SilentCalls
 from onceflow.testing import TopologyDriver
+from onceflow.text_sanitizing import format_timestamp
 
 _DEBUGGER_TIMEOUT_S: Final = 86_400.0
 """The timeout for processing in a replay: one day, because the user may be in a debugger."""

@@ -6,12 +6,12 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Any, NamedTuple
 
-from onceflow.decisions.rescale import KeyPartitioningChecker
-from onceflow.engine.event_time.close_delay import get_window_timing
+from onceflow.decisions.rescale_plan import KeyPartitioningChecker
+from onceflow.engine.event_time.window_close_delay import get_window_timing
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.serde.typed_json import count_state_hints
-from onceflow.engine.stores.expiry import ExpiryTimeSource
-from onceflow.engine.stores.stored_table import StoredTable
+from onceflow.engine.stores.table_base import StoredTable
+from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.engine.tables.row_layouts import RowDecoder, WindowBounds, create_row_decoder
 from onceflow.engine.tables.timers import Timers
 from onceflow.ids import Partition, TaskId
@@ -19,7 +19,7 @@ from onceflow.kafka.changelog_reader import LOG_START, read_to_end
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.partitioner import partitions_for
 from onceflow.operate.replay.runner import ReplayRunner
-from onceflow.operate.state.table_entries import (
+from onceflow.operate.state.comparable_entries import (
     decode_entry_value,
     extract_comparable_entries,
     is_entry_window_expired,

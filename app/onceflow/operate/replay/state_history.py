@@ -2,7 +2,7 @@
 
 The workers' replay checkpoints record the application's offsets; see
 `decisions.replay_checkpoints`. The topics show whether Kafka still has the records that a
-checkpoint refers to; see `decisions.compaction`.
+checkpoint refers to; see `decisions.changelog_compaction_horizon`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from itertools import chain
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from onceflow.decisions.compaction import (
+from onceflow.decisions.changelog_compaction_horizon import (
     ChangelogEntry,
     IntactHistoryStart,
     find_intact_history_start,
@@ -27,7 +27,7 @@ from onceflow.decisions.replay_checkpoints import (
     find_time_of_offset,
     latest_compatible_checkpoints,
 )
-from onceflow.engine.clients.context import replay_checkpoint_topic, wall_ms
+from onceflow.engine.clients.worker_context import replay_checkpoint_topic, wall_ms
 from onceflow.engine.commit.replay_checkpointer import (
     COMPACTION_LAG_CONFIG,
     describe_compaction_lag_problem,
@@ -38,12 +38,12 @@ from onceflow.engine.tables.row_layouts import SET_LAYOUTS, RowFilter
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.admin import KafkaAdmin
+from onceflow.kafka.broker_features import BrokerFeature
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.features import BrokerFeature
 from onceflow.kafka.records import RecordRun
 from onceflow.operate.state.table_reader import TableChangelogSource, fold_changelog_to_rows
-from onceflow.safe_text import format_timestamp
+from onceflow.text_sanitizing import format_timestamp
 
 _ENABLE_HISTORY_ADVICE: Final = (
     "Set state_history (for example state_history=24h) and restart the workers; the history is "

@@ -27,8 +27,8 @@ from math import inf
 from typing import Any
 from uuid import uuid4
 
-from onceflow.decisions.commit.marker import OffsetBackupRecord, parse_marker
-from onceflow.decisions.rescale import (
+from onceflow.decisions.commit.commit_marker import OffsetBackupRecord, parse_marker
+from onceflow.decisions.rescale_plan import (
     PartitionCopyProgress,
     RescaledTopic,
     RescaleStage,
@@ -37,7 +37,6 @@ from onceflow.decisions.rescale import (
     list_new_partitions_for_split,
     used_partition_counts,
 )
-from onceflow.engine.clients.context import offset_backup_topic_name, wall_ms
 from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.engine.clients.rescale_state import (
     RESCALE_KEY,
@@ -46,13 +45,14 @@ from onceflow.engine.clients.rescale_state import (
     read_rescale_record,
 )
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX, outbox_topic_name
+from onceflow.engine.clients.worker_context import offset_backup_topic_name, wall_ms
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.row_layouts import create_row_decoder
 from onceflow.errors import DataAtRisk
 from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import ChangelogReader, fetch_next_timestamps
-from onceflow.kafka.command_writer import (
+from onceflow.kafka.cli_transaction_writer import (
     CliTransactionWriter,
     OutgoingPartitionBatch,
     OutgoingRecord,
@@ -66,7 +66,7 @@ from onceflow.kafka.offsets import (
 from onceflow.kafka.partitioner import partition_for
 from onceflow.limits import ADMIN_S_MAX, OFFSETS_S_MAX, RESCALE_SAMPLE_RECORDS
 from onceflow.operate.lag import open_admin_clients
-from onceflow.operate.progress import PrintLine, create_progress_reporter
+from onceflow.operate.progress_reporting import PrintLine, create_progress_reporter
 from onceflow.operate.rescale.planning import (
     SAME_AS_RECORD_KEY,
     InputProducerRunState,

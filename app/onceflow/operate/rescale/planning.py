@@ -1,8 +1,8 @@
 """Plans a rescale of a stopped application, and lists the reasons that block it.
 
-`decisions.rescale` explains why a rescale takes two steps. All input topics, changelogs, outboxes
-and repartition topics with the same partition count grow together, because partition N of all of
-them forms one task.
+`decisions.rescale_plan` explains why a rescale takes two steps. All input topics, changelogs,
+outboxes and repartition topics with the same partition count grow together, because partition N of
+all of them forms one task.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from onceflow.decisions.commit.marker import PartitionReleaseState, parse_marker
-from onceflow.decisions.rescale import (
+from onceflow.decisions.commit.commit_marker import PartitionReleaseState, parse_marker
+from onceflow.decisions.rescale_plan import (
     REPARTITION_ADVICE,
     KeyPartitioningChecker,
     RescaledTopic,

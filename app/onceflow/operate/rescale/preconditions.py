@@ -16,12 +16,12 @@ from collections.abc import Iterator, Mapping
 from math import inf
 from typing import Any
 
-from onceflow.decisions.rescale import REPARTITION_ADVICE, RescaledTopic
+from onceflow.decisions.rescale_plan import REPARTITION_ADVICE, RescaledTopic
 from onceflow.engine.runtime.runtime import EngineRuntime
-from onceflow.engine.stores.expiry import ExpiryTimeSource
-from onceflow.engine.stores.key_warnings import iter_misplaced_records
-from onceflow.engine.stores.stored_table import StoredTable
-from onceflow.engine.tables.join_table import StreamJoinBufferTable
+from onceflow.engine.stores.key_mismatch_warnings import iter_misplaced_records
+from onceflow.engine.stores.table_base import StoredTable
+from onceflow.engine.stores.window_expiry import ExpiryTimeSource
+from onceflow.engine.tables.stream_join_table import StreamJoinBufferTable
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.partitioner import partition_for

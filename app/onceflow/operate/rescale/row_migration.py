@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
-from onceflow.decisions.rescale import (
+from onceflow.decisions.rescale_plan import (
     KeyPartitioningChecker,
     PartitionCopyProgress,
     list_new_partitions_for_split,
@@ -34,15 +34,15 @@ from onceflow.engine.tables.row_layouts import (
 )
 from onceflow.errors import ConfigError
 from onceflow.kafka.changelog_reader import LOG_START
-from onceflow.kafka.command_writer import OutgoingPartitionBatch
+from onceflow.kafka.cli_transaction_writer import OutgoingPartitionBatch
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.partitioner import partitions_for
 from onceflow.limits import RESCALE_MEMORY_BYTES
 from onceflow.operate.rescale.planning import SAME_AS_RECORD_KEY
 from onceflow.operate.state.changelog_rows import ChangedRows, ChangelogRowAccessor, KeyForm, Keys
-from onceflow.state.keys import to_record_key
+from onceflow.state.key_encoding import to_record_key
 from onceflow.state.restore import StoreKeyLayout
-from onceflow.state.set_rows import BYTES_REPR_PREFIXES, unquote_raw_bytes
+from onceflow.state.set_table_codec import BYTES_REPR_PREFIXES, unquote_raw_bytes
 
 _QUOTE = ord('"')
 _FIRST_AND_LAST = itemgetter(0, -1)

@@ -27,15 +27,15 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
-from onceflow.decisions.commit.marker import OffsetBackupRecord
+from onceflow.decisions.commit.commit_marker import OffsetBackupRecord
 from onceflow.decisions.replay_checkpoints import encode_reset_checkpoint
-from onceflow.engine.clients.context import (
+from onceflow.engine.clients.kafka_clients import transactional_id, transactional_ids
+from onceflow.engine.clients.offset_backup import encode_backup_record, encode_topic_tombstone
+from onceflow.engine.clients.worker_context import (
     offset_backup_topic_name,
     replay_checkpoint_topic,
     wall_ms,
 )
-from onceflow.engine.clients.kafka_clients import transactional_id, transactional_ids
-from onceflow.engine.clients.offset_backup import encode_backup_record, encode_topic_tombstone
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.engine.stores.topic_id_check import FILE_NAME
@@ -43,7 +43,7 @@ from onceflow.engine.tables.row_layouts import create_row_decoder
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin, describe_group
-from onceflow.kafka.command_writer import CliTransactionWriter, OutgoingRecord
+from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.offsets import (
     CommittedOffsetReader,
@@ -53,7 +53,7 @@ from onceflow.kafka.offsets import (
 from onceflow.kafka.producer import fence_transactional_id
 from onceflow.limits import ADMIN_S_MAX, FENCE_S_MAX, OFFSETS_S_MAX, TOMBSTONES_MAX
 from onceflow.operate.lag import fetch_committed_offsets, load_offset_backup, open_admin_clients
-from onceflow.operate.progress import PrintLine, create_progress_reporter
+from onceflow.operate.progress_reporting import PrintLine, create_progress_reporter
 from onceflow.operate.reset.planning import (
     EMPTYING_SUFFIX,
     RESET_GUARD,
@@ -66,7 +66,7 @@ from onceflow.operate.reset.planning import (
     TableResetMode,
 )
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
-from onceflow.state.directory import MARKER_NAME, StoreDirectory
+from onceflow.state.store_directory import MARKER_NAME, StoreDirectory
 
 
 async def collect_app_state(

@@ -23,7 +23,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import NamedTuple
 
-from onceflow.decisions.commit.marker import (
+from onceflow.decisions.commit.commit_marker import (
     NO_COMMIT_EPOCH,
     CommitMarker,
     OffsetBackupRecord,

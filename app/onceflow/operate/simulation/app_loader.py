@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 
 from onceflow.engine.adapter.worker import import_app
 from onceflow.errors import SerializationError
-from onceflow.operate.simulation.call_sites import UserCodeDetector
-from onceflow.operate.target import prepare_runtime
-from onceflow.patching import Patch, find_import_spec_with_patch
+from onceflow.monkey_patching import Patch, find_import_spec_with_patch
+from onceflow.operate.simulation.source_line_attribution import UserCodeDetector
+from onceflow.operate.target_app import prepare_runtime
 from onceflow.simulation.scheduler import Scheduler, SimulatedProcess
 from onceflow.simulation.sinks import SimulatedDatabase
 from onceflow.sinks.outbox import OutboxSink

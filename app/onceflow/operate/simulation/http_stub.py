@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 
 from msgspec import UNSET
 
-from onceflow.operate.simulation.protocol import StubResponse
+from onceflow.operate.simulation.sandbox_messages import StubResponse
 
 
 class HttpRequest(NamedTuple):

@@ -20,17 +20,17 @@ from types import ModuleType
 from typing import Any, Final
 
 from onceflow.environment import env
-from onceflow.operate.simulation.call_sites import (
-    OperationOriginTracker,
-    current_event,
-    format_frame_location,
-    get_event_identity,
-)
-from onceflow.operate.simulation.protocol import (
+from onceflow.operate.simulation.sandbox_messages import (
     NondeterminismCause,
     OperationOrigin,
     Run,
     RunSchedule,
+)
+from onceflow.operate.simulation.source_line_attribution import (
+    OperationOriginTracker,
+    current_event,
+    format_frame_location,
+    get_event_identity,
 )
 
 _IGNORED_PACKAGES: Final = frozenset(

@@ -19,33 +19,33 @@ from onceflow.engine.adapter.worker import import_app
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.engine.serde.schema_codec import install_schema_formats, use_json_for_schemas
 from onceflow.errors import ConfigError, OnceflowError
-from onceflow.operate.records.line_encoder import LineFormat, LineToRecordEncoder
+from onceflow.operate.records.input_line_encoder import LineFormat, LineToRecordEncoder
 from onceflow.operate.records.line_parser import InputLine, KeyTimeExtractor
 from onceflow.operate.simulation.app_loader import AppModuleIsolator
-from onceflow.operate.simulation.call_sites import (
-    OperationOriginTracker,
-    UserCodeDetector,
-    format_frame_location,
-    iter_stack_frames,
-)
+from onceflow.operate.simulation.duplicate_http_calls import HttpCallRecorder
 from onceflow.operate.simulation.http_stub import HttpStub
-from onceflow.operate.simulation.launcher import (
+from onceflow.operate.simulation.result_collection import list_input_topics
+from onceflow.operate.simulation.sandbox import START_THREAD, Sandbox
+from onceflow.operate.simulation.sandbox_launcher import (
     PRELOAD_VARIABLE,
     build_blocked_operation_finding,
     build_input_error,
 )
-from onceflow.operate.simulation.protocol import (
+from onceflow.operate.simulation.sandbox_messages import (
     InputFile,
     InputRecord,
     Inspect,
     SandboxTaskOutcome,
     SandboxTaskRequest,
 )
-from onceflow.operate.simulation.repeated_calls import HttpCallRecorder
-from onceflow.operate.simulation.results import list_input_topics
-from onceflow.operate.simulation.sandbox import START_THREAD, Sandbox
 from onceflow.operate.simulation.scenario import SimulationScenario
-from onceflow.operate.target import prepare_runtime
+from onceflow.operate.simulation.source_line_attribution import (
+    OperationOriginTracker,
+    UserCodeDetector,
+    format_frame_location,
+    iter_stack_frames,
+)
+from onceflow.operate.target_app import prepare_runtime
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.scheduler import Scheduler, SimulationError
 from onceflow.simulation.simulation import Simulation

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Final, cast
 
 from onceflow.decisions.commit.crash_points import CrashPoint
-from onceflow.decisions.event_time.bounded_run import WorkerExitCondition
+from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.errors import OnceflowError
@@ -25,10 +25,17 @@ from onceflow.operate.simulation.app_loader import (
     SimulatedAppFactory,
     allow_duplicate_metrics,
 )
-from onceflow.operate.simulation.call_sites import OperationOriginTracker
+from onceflow.operate.simulation.app_variable_reset import (
+    VariableChangeTracer,
+    VariableSnapshot,
+    get_agent_frames,
+    snapshot_variables,
+)
+from onceflow.operate.simulation.duplicate_http_calls import HttpCallRecorder
 from onceflow.operate.simulation.http_stub import HttpStub
 from onceflow.operate.simulation.nondeterminism_probes import NondeterminismCallPatcher
-from onceflow.operate.simulation.protocol import (
+from onceflow.operate.simulation.result_collection import RunResultCollector, is_order_independent
+from onceflow.operate.simulation.sandbox_messages import (
     InputRecord,
     NondeterminismCause,
     OperationOrigin,
@@ -36,14 +43,7 @@ from onceflow.operate.simulation.protocol import (
     RunSchedule,
     SandboxTaskOutcome,
 )
-from onceflow.operate.simulation.repeated_calls import HttpCallRecorder
-from onceflow.operate.simulation.results import RunResultCollector, is_order_independent
-from onceflow.operate.simulation.variables import (
-    VariableChangeTracer,
-    VariableSnapshot,
-    get_agent_frames,
-    snapshot_variables,
-)
+from onceflow.operate.simulation.source_line_attribution import OperationOriginTracker
 from onceflow.simulation.faults import Fault, FaultKind, inject_faults
 from onceflow.simulation.scheduler import START_WALL_S
 from onceflow.simulation.simulation import Simulation

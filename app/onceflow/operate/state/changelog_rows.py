@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import NamedTuple
 
-from onceflow.columns.aggregate_rows import START_BYTES
+from onceflow.columns.aggregate_row_codec import START_BYTES
 from onceflow.engine.tables.row_layouts import (
     SET_LAYOUTS,
     AggregateRowDecoder,
@@ -18,17 +18,17 @@ from onceflow.engine.tables.row_layouts import (
 )
 from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import LOG_START, read_to_end
-from onceflow.kafka.command_writer import OutgoingPartitionBatch
+from onceflow.kafka.cli_transaction_writer import OutgoingPartitionBatch
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import RESCALE_PIECE_BYTES, RESCALE_PIECE_RECORDS
-from onceflow.operate.progress import ProgressCallback
+from onceflow.operate.progress_reporting import ProgressCallback
 from onceflow.operate.state.table_reader import fold_changelog_to_rows
-from onceflow.state.join_buffer_rows import strip_timer_names
-from onceflow.state.keys import from_changelog_key, to_changelog_key
+from onceflow.state.join_buffer_codec import strip_timer_names
+from onceflow.state.key_encoding import from_changelog_key, to_changelog_key
 from onceflow.state.restore import StoreKeyLayout
-from onceflow.state.set_rows import ADD, DISCARD, encode_operation_key, split_member_key
-from onceflow.state.timer_rows import extract_table_key_json
+from onceflow.state.set_table_codec import ADD, DISCARD, encode_operation_key, split_member_key
+from onceflow.state.timer_codec import extract_table_key_json
 
 ChangedRows = Mapping[bytes, bytes | None]
 """Maps the key of each changed row to its new value, or to None if it was deleted.

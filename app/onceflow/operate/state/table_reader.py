@@ -38,9 +38,9 @@ from onceflow.kafka.changelog_reader import ReaderPool, open_reader_pool, read_t
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.limits import STATE_ROWS_HELD_MAX, STATE_ROWS_MAX
 from onceflow.operate.lag import read_offset_backup_topic
-from onceflow.state.keys import from_changelog_keys
+from onceflow.state.key_encoding import from_changelog_keys
 from onceflow.state.restore import StoreKeyLayout
-from onceflow.state.set_rows import set_operations_to_rows
+from onceflow.state.set_table_codec import set_operations_to_rows
 
 _FIRST_SERVER_ERROR_STATUS = 500
 """The lowest HTTP status code that means a server error.

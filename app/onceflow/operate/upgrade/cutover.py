@@ -16,8 +16,12 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage, WindowClosingProgress
-from onceflow.decisions.upgrade.manifest import ChangelogCopyPosition, Deactivation, StandbyPlan
-from onceflow.engine.clients.state_provenance import iter_inherited_corrections
+from onceflow.decisions.upgrade.table_manifest import (
+    ChangelogCopyPosition,
+    Deactivation,
+    StandbyPlan,
+)
+from onceflow.engine.clients.state_origin_records import iter_inherited_corrections
 from onceflow.engine.clients.upgrade_metadata import (
     MetadataRecord,
     build_copy_position_record,
@@ -31,7 +35,7 @@ from onceflow.errors import OnceflowError, OutcomeUnknown, TransactionAborted, U
 from onceflow.ids import Partition
 from onceflow.kafka.offsets import OffsetReadConsistency, OffsetsPending
 from onceflow.limits import CUTOVER_S_MAX
-from onceflow.operate.upgrade.backlog import (
+from onceflow.operate.upgrade.cutover_blockers import (
     BacklogRange,
     CutoverBacklogReader,
     VersionPairOffsets,
@@ -48,11 +52,15 @@ from onceflow.operate.upgrade.status import (
     find_static_cutover_blockers,
     report_accepted_blockers,
 )
-from onceflow.operate.upgrade.versions import VersionPairReader, VersionSnapshot, open_version_pair
+from onceflow.operate.upgrade.version_state_reader import (
+    VersionPairReader,
+    VersionSnapshot,
+    open_version_pair,
+)
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import EngineRuntime
-    from onceflow.kafka.command_writer import CliTransactionWriter
+    from onceflow.kafka.cli_transaction_writer import CliTransactionWriter
 
 PrintMessage: TypeAlias = Callable[[str], None]
 

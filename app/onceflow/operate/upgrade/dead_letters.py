@@ -11,17 +11,13 @@ from typing import TYPE_CHECKING, Final
 from msgspec import structs
 
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES
-from onceflow.decisions.upgrade.manifest import StandbyPlan
+from onceflow.decisions.upgrade.table_manifest import StandbyPlan
 from onceflow.engine.clients.offset_backup import encode_backup_record
-from onceflow.engine.clients.state_provenance import iter_correction_keys, iter_first_offset_keys
-from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
-from onceflow.engine.clients.upgrade_lineage import (
-    DeadLetterLocation,
-    ObsoleteDeadLetters,
-    build_obsolete_dead_letter_records,
-    build_standby_reset_record,
-    iter_retired_dead_letters,
+from onceflow.engine.clients.state_origin_records import (
+    iter_correction_keys,
+    iter_first_offset_keys,
 )
+from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.clients.upgrade_metadata import (
     MetadataRecords,
     find_manifest,
@@ -29,15 +25,22 @@ from onceflow.engine.clients.upgrade_metadata import (
     iter_standby_metadata_keys,
 )
 from onceflow.engine.clients.upgrade_role import find_role
+from onceflow.engine.clients.upgrade_version_history import (
+    DeadLetterLocation,
+    ObsoleteDeadLetters,
+    build_obsolete_dead_letter_records,
+    build_standby_reset_record,
+    iter_retired_dead_letters,
+)
 from onceflow.engine.runtime.topology_description import may_be_internal_topic
-from onceflow.engine.runtime.upgrade_dead_letters import DeadLetterReader
+from onceflow.engine.runtime.upgrade_dead_letter_reader import DeadLetterReader
 from onceflow.environment import env
 from onceflow.ids import Partition
 from onceflow.kafka.offsets import OffsetReadConsistency
 from onceflow.limits import OFFSETS_S_MAX
 from onceflow.operate.dlq.dead_letters import DeadLetterId, RedriveReceipt, open_dlq_of_version
 from onceflow.operate.reset.planning import ResetPlan, StoppedAppState, TableResetMode
-from onceflow.operate.upgrade_lineage import (
+from onceflow.operate.upgrade_version_history import (
     AppVersionFamily,
     find_standby_copy_blockers,
     read_version_family,

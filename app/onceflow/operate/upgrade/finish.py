@@ -18,11 +18,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, UpgradeRole, UpgradeStage
-from onceflow.engine.clients.context import (
-    dead_letter_topic_name,
-    offset_backup_topic_name,
-    replay_checkpoint_topic,
-)
 from onceflow.engine.clients.kafka_clients import transactional_ids
 from onceflow.engine.clients.offset_backup import (
     QueryRoutingDirectory,
@@ -35,7 +30,14 @@ from onceflow.engine.clients.topic_creation import (
     ROWS_SUFFIX,
     outbox_topic_name,
 )
-from onceflow.engine.clients.upgrade_lineage import (
+from onceflow.engine.clients.upgrade_metadata import MetadataRecord, MetadataRecords, find_manifest
+from onceflow.engine.clients.upgrade_role import (
+    build_role_record,
+    find_version_info,
+    find_worker_reports,
+)
+from onceflow.engine.clients.upgrade_role_writer import acquire_role_writer
+from onceflow.engine.clients.upgrade_version_history import (
     ObsoleteDeadLetters,
     build_dead_letter_records,
     build_former_version_record,
@@ -44,19 +46,17 @@ from onceflow.engine.clients.upgrade_lineage import (
     find_retired_versions,
     select_records_kept_after_retirement,
 )
-from onceflow.engine.clients.upgrade_metadata import MetadataRecord, MetadataRecords, find_manifest
-from onceflow.engine.clients.upgrade_role import (
-    build_role_record,
-    find_version_info,
-    find_worker_reports,
+from onceflow.engine.clients.worker_context import (
+    dead_letter_topic_name,
+    offset_backup_topic_name,
+    replay_checkpoint_topic,
 )
-from onceflow.engine.clients.upgrade_role_writer import acquire_role_writer
+from onceflow.engine.runtime.retired_version_check import strip_version_suffix
 from onceflow.engine.runtime.topology_description import describe_topology
-from onceflow.engine.runtime.upgrade_retirement import strip_version_suffix
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import LEADER_SUFFIX, POSITIONS_SUFFIX, Partition
 from onceflow.kafka.admin import delete_group
-from onceflow.kafka.command_writer import OutgoingRecord
+from onceflow.kafka.cli_transaction_writer import OutgoingRecord
 from onceflow.kafka.offsets import OffsetReadConsistency
 from onceflow.kafka.producer import fence_transactional_id
 from onceflow.limits import FENCE_S_MAX, OFFSETS_S_MAX
@@ -65,16 +65,16 @@ from onceflow.operate.dlq.dead_letters import (
     open_dlq_of_version,
     receipt_topic_name,
 )
-from onceflow.operate.progress import pluralize
+from onceflow.operate.progress_reporting import pluralize
 from onceflow.operate.reset.planning import StoppedAppState, find_worker_instances_to_fence
 from onceflow.operate.upgrade.dead_letters import read_agent_failures
-from onceflow.operate.upgrade.sink_bookkeeping import (
+from onceflow.operate.upgrade.sink_cleanup import (
     delete_bookkeeping,
     find_unfinished_sink_work,
     get_app_sinks,
 )
-from onceflow.operate.upgrade.versions import fetch_version_metadata
-from onceflow.operate.upgrade_lineage import AppVersionFamily, read_version_family
+from onceflow.operate.upgrade.version_state_reader import fetch_version_metadata
+from onceflow.operate.upgrade_version_history import AppVersionFamily, read_version_family
 from onceflow.sinks.outbox import OutboxSink
 
 if TYPE_CHECKING:

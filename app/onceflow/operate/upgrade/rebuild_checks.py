@@ -21,10 +21,10 @@ from heapq import nsmallest
 from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from onceflow.decisions.commit.marker import parse_marker
+from onceflow.decisions.commit.commit_marker import parse_marker
 from onceflow.decisions.upgrade.cutover import UpgradeStage, WindowClosingProgress
-from onceflow.decisions.upgrade.manifest import StandbyPlan, StandbyTablePlan
-from onceflow.engine.clients.state_provenance import StateCorrection, find_corrections
+from onceflow.decisions.upgrade.table_manifest import StandbyPlan, StandbyTablePlan
+from onceflow.engine.clients.state_origin_records import StateCorrection, find_corrections
 from onceflow.engine.clients.upgrade_role import merge_closed_windows
 from onceflow.engine.tables.row_layouts import create_row_decoder
 from onceflow.environment import env
@@ -37,8 +37,18 @@ from onceflow.kafka.changelog_reader import (
 )
 from onceflow.kafka.offsets import OffsetsPending
 from onceflow.kafka.records import RecordRun
-from onceflow.operate.upgrade.backlog import BacklogKind, BacklogRange, CutoverBacklogReader
-from onceflow.operate.upgrade.comparison import (
+from onceflow.operate.upgrade.cutover_blockers import (
+    BacklogKind,
+    BacklogRange,
+    CutoverBacklogReader,
+)
+from onceflow.operate.upgrade.legacy_state_edits import (
+    AppDowntime,
+    find_corrections_during,
+    find_downtimes,
+)
+from onceflow.operate.upgrade.missing_input_check import RebuildInputChecker, has_windows
+from onceflow.operate.upgrade.table_comparison import (
     RebuildComparisonResult,
     RebuiltTableComparator,
     VersionEntryDifference,
@@ -47,13 +57,7 @@ from onceflow.operate.upgrade.comparison import (
     is_user_timer_table,
     select_row_decoder,
 )
-from onceflow.operate.upgrade.input_coverage import RebuildInputChecker, has_windows
-from onceflow.operate.upgrade.unrecorded_corrections import (
-    AppDowntime,
-    find_corrections_during,
-    find_downtimes,
-)
-from onceflow.operate.upgrade.versions import VersionPairReader, VersionSnapshot
+from onceflow.operate.upgrade.version_state_reader import VersionPairReader, VersionSnapshot
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import EngineRuntime

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, ConsumerGroupState, KafkaError, Uuid
 
 from onceflow.ids import Partition
-from onceflow.kafka.blocking_requests import CONSUMER_OFFSETS_TOPIC
+from onceflow.kafka.blocking_admin_requests import CONSUMER_OFFSETS_TOPIC
 from onceflow.simulation.kafka.group import ConsumerGroup, GroupMetadata
 from onceflow.simulation.kafka.log import (
     PartitionLog,

@@ -12,7 +12,7 @@ from confluent_kafka import OFFSET_INVALID, KafkaError, Message, TopicPartition
 from onceflow.ids import Partition
 from onceflow.simulation.kafka.client import SimulatedClientCore
 from onceflow.simulation.kafka.fetcher import Fetcher
-from onceflow.simulation.kafka.member import (
+from onceflow.simulation.kafka.group_member import (
     ClassicProtocolMembership,
     IncrementalProtocolMembership,
     RebalanceCallbackKind,

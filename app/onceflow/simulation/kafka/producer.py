@@ -16,7 +16,7 @@ from onceflow.simulation.kafka.group import GroupMetadata
 from onceflow.simulation.kafka.log import ProducerEpoch, Record, estimate_record_bytes
 from onceflow.simulation.kafka.network import Request, create_immediate_reply_handler
 from onceflow.simulation.kafka.offsets import Offsets
-from onceflow.simulation.kafka.sender import DeliveryCallback, QueuedRecord, RecordSender
+from onceflow.simulation.kafka.producer_sender import DeliveryCallback, QueuedRecord, RecordSender
 
 T = TypeVar("T")
 

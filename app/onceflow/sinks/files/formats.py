@@ -27,12 +27,17 @@ from urllib.parse import quote
 import msgspec
 import orjson
 
-from onceflow.columns.arrow import ArrowSchema, is_columnar
-from onceflow.columns.external_form import json_default
+from onceflow.columns.lazy_pyarrow import ArrowSchema, is_columnar
 from onceflow.columns.parquet_encoding import ParquetRowEncoder, RowValues, write_parquet
+from onceflow.columns.plain_data_conversion import json_default
 from onceflow.errors import DataAtRisk, SerializationError
 from onceflow.limits import FILES_DIRECTORY_BYTES_MAX
-from onceflow.sinks.rows import Delete, Row, reject_non_finite_floats, to_rows_or_deletions
+from onceflow.sinks.row_conversion import (
+    Delete,
+    Row,
+    reject_non_finite_floats,
+    to_rows_or_deletions,
+)
 
 _MAGIC: Final = b"ofseg001"
 _TAIL: Final = struct.Struct("<II8s")

@@ -39,15 +39,6 @@ from onceflow.environment import env
 from onceflow.errors import DataAtRisk
 from onceflow.ids import BranchId, Incarnation
 from onceflow.limits import FILES_ADOPT_S, FILES_ROLL_CHECK_S
-from onceflow.sinks.files.branches import (
-    PreparedTransactionFiles,
-    create_directory_durably,
-    open_directory,
-    parse_buffer_file_name,
-    remove_file,
-    replace_durably,
-    sync_directory,
-)
 from onceflow.sinks.files.formats import (
     BufferFileFooter,
     BufferFileSectionLocation,
@@ -56,6 +47,15 @@ from onceflow.sinks.files.formats import (
     locate_buffer_file_sections,
     read_footer,
     read_section,
+)
+from onceflow.sinks.files.transaction_files import (
+    PreparedTransactionFiles,
+    create_directory_durably,
+    open_directory,
+    parse_buffer_file_name,
+    remove_file,
+    replace_durably,
+    sync_directory,
 )
 
 _MANIFEST: Final = "manifest"

@@ -24,14 +24,7 @@ from onceflow.environment import Thread, env, token_hex
 from onceflow.errors import ConfigError, DataAtRisk, ParticipantUnavailable, Unreachable
 from onceflow.ids import BranchId, Incarnation
 from onceflow.limits import FILES_ROLL_CHECK_S
-from onceflow.name_suffix import add_name_suffix
-from onceflow.sinks.files.branches import (
-    DirectoryVisibility,
-    PreparedTransactionFiles,
-    SinkDirectoryInfo,
-    read_host_identity,
-    verify_sink_directory,
-)
+from onceflow.output_name_suffix import add_name_suffix
 from onceflow.sinks.files.formats import (
     JsonFormat,
     OutputDirectoryRows,
@@ -40,9 +33,16 @@ from onceflow.sinks.files.formats import (
     encode_buffer_file,
 )
 from onceflow.sinks.files.rolling import FileRoller, FileRolloverLimits
+from onceflow.sinks.files.transaction_files import (
+    DirectoryVisibility,
+    PreparedTransactionFiles,
+    SinkDirectoryInfo,
+    read_host_identity,
+    verify_sink_directory,
+)
 from onceflow.sinks.gid import Scope, derive_sink_name, validate_sink_name
 from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Participant
-from onceflow.sinks.rows import build_sink_not_open_error
+from onceflow.sinks.row_conversion import build_sink_not_open_error
 
 _FORMATS: Final = ("json", "parquet")
 

@@ -24,9 +24,9 @@ from typing import Final, TypeVar
 from onceflow.errors import ParticipantUnavailable, Superseded
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.limits import FINISH_S_MAX, PARTICIPANT_LOCK_S_MAX, PREPARE_S_MAX
-from onceflow.name_suffix import add_name_suffix
+from onceflow.output_name_suffix import add_name_suffix
 from onceflow.sinks.gid import Scope, derive_sink_name, format_gid, parse_gid, validate_sink_name
-from onceflow.sinks.mysql.rows import MySQLRowEncoder
+from onceflow.sinks.mysql.row_encoding import MySQLRowEncoder
 from onceflow.sinks.mysql.session import (
     LOCK_WAIT_TIMEOUT,
     XAER_NOTA,
@@ -42,7 +42,7 @@ from onceflow.sinks.mysql.table_checks import (
     create_sink_table,
 )
 from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Participant, Standing
-from onceflow.sinks.rows import build_sink_not_open_error, resolve_key_columns
+from onceflow.sinks.row_conversion import build_sink_not_open_error, resolve_key_columns
 
 _T = TypeVar("_T")
 

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from onceflow.errors import ConfigError, Unreachable
-from onceflow.sinks.mysql.rows import (
+from onceflow.sinks.mysql.row_encoding import (
     MySQLColumn,
     get_literal_formatter,
     quote_identifier,
@@ -18,7 +18,7 @@ from onceflow.sinks.mysql.rows import (
     quote_table_name,
 )
 from onceflow.sinks.mysql.session import MySQLError, MySQLSession, format_error
-from onceflow.sinks.rows import format_column_definitions
+from onceflow.sinks.row_conversion import format_column_definitions
 
 MARKERS: Final = "onceflow_markers"
 """The name of the table that records the last commit of each worker instance.

@@ -19,7 +19,7 @@ from onceflow.limits import FINISH_S_MAX, PREPARE_S_MAX
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.outbox import OnRefused, OutboxRun
 from onceflow.sinks.participant import EncodedRows
-from onceflow.sinks.postgresql.rows import (
+from onceflow.sinks.postgresql.row_encoding import (
     PostgreSQLRowEncoder,
     ShapedRow,
     ValidatedArrowTable,
@@ -30,7 +30,7 @@ from onceflow.sinks.postgresql.session import PostgreSQLSession, format_error, i
 from onceflow.sinks.postgresql.table_checks import ensure_internal_table, validate_sink_table
 from onceflow.sinks.postgresql.type_encoding import PostgreSQLColumn
 from onceflow.sinks.postgresql.writer import BEGIN, RowDataError, TableWriter
-from onceflow.sinks.rows import build_sink_not_open_error
+from onceflow.sinks.row_conversion import build_sink_not_open_error
 from onceflow.sinks.sql_outbox import SqlOutbox, decode_outbox_message, encode_outbox_messages
 
 _TABLES: Final = {

@@ -21,11 +21,11 @@ from psycopg import errors as pg_errors
 from onceflow.errors import ConfigError, ParticipantUnavailable, RowsRefused, Superseded
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.limits import FENCE_ROW_LOCK_S, FINISH_S_MAX, PREPARE_S_MAX
-from onceflow.name_suffix import add_name_suffix
+from onceflow.output_name_suffix import add_name_suffix
 from onceflow.sinks.gid import Scope, derive_sink_name, format_gid, parse_gid, validate_sink_name
 from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Participant, Standing
 from onceflow.sinks.postgresql.outbox import PostgreSQLOutbox
-from onceflow.sinks.postgresql.rows import PostgreSQLRowEncoder
+from onceflow.sinks.postgresql.row_encoding import PostgreSQLRowEncoder
 from onceflow.sinks.postgresql.session import PostgreSQLSession, format_error, is_data_error
 from onceflow.sinks.postgresql.table_checks import (
     MARKER_COLUMNS,
@@ -35,7 +35,7 @@ from onceflow.sinks.postgresql.table_checks import (
     validate_sink_table,
 )
 from onceflow.sinks.postgresql.writer import BEGIN, RowDataError, TableWriter, find_rejected_rows
-from onceflow.sinks.rows import build_sink_not_open_error, resolve_key_columns
+from onceflow.sinks.row_conversion import build_sink_not_open_error, resolve_key_columns
 
 _T = TypeVar("_T")
 

@@ -19,7 +19,7 @@ from onceflow.sinks.postgresql.type_encoding import (
     PostgreSQLColumn,
     classify_column_type,
 )
-from onceflow.sinks.rows import format_column_definitions, quote_identifier
+from onceflow.sinks.row_conversion import format_column_definitions, quote_identifier
 
 MARKERS: Final = "onceflow_markers"
 """The name of the table that records the last commit of each worker instance.

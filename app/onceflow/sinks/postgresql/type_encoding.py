@@ -29,10 +29,10 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from onceflow.columns.external_form import json_default
+from onceflow.columns.plain_data_conversion import json_default
 from onceflow.columns.scalar_conversion import may_convert_to_builtin_scalar, to_builtin_scalar
 from onceflow.errors import SerializationError
-from onceflow.sinks.rows import prepare_for_msgspec, to_json_text_rejecting_nan
+from onceflow.sinks.row_conversion import prepare_for_msgspec, to_json_text_rejecting_nan
 
 _DAY: Final = r"\d{4}-\d\d-\d\d"
 _CLOCK: Final = r"\d\d:\d\d(?::\d\d(?:\.\d+)?)?"

@@ -21,7 +21,7 @@ import psycopg
 from onceflow.columns import csv_encoding
 from onceflow.limits import PARTICIPANT_LOCK_S_MAX, PREPARE_S_MAX
 from onceflow.sinks.participant import EncodedRows
-from onceflow.sinks.postgresql.rows import (
+from onceflow.sinks.postgresql.row_encoding import (
     ShapedRow,
     StatementBatch,
     arrow_to_text_rows,
@@ -36,7 +36,7 @@ from onceflow.sinks.postgresql.type_encoding import (
     ColumnTypeCategory,
     PostgreSQLColumn,
 )
-from onceflow.sinks.rows import quote_identifier
+from onceflow.sinks.row_conversion import quote_identifier
 
 BEGIN: Final = (
     "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE;"

@@ -11,10 +11,10 @@ import sys
 import time
 from pathlib import Path
 
-from onceflow_consensus.testing.simulator.engines import ENGINES
+from onceflow_consensus.testing.simulator.engines_under_test import ENGINES
+from onceflow_consensus.testing.simulator.fault_plan import SimulationPlan, generate_plan
 from onceflow_consensus.testing.simulator.known_bugs import KNOWN_BUGS
-from onceflow_consensus.testing.simulator.mutations import install_mutation
-from onceflow_consensus.testing.simulator.plan import SimulationPlan, generate_plan
+from onceflow_consensus.testing.simulator.mutation_testing import install_mutation
 from onceflow_consensus.testing.simulator.runner import (
     SeedSweepResult,
     find_seed_that_detects_bug,

@@ -23,10 +23,10 @@ from onceflow_consensus.raft.messages import (
     RaftSnapshot,
 )
 from onceflow_consensus.storage.durable_log import DurableLog, WriteRequest
-from onceflow_consensus.storage.records import BATCH_MAGIC, LogBase
+from onceflow_consensus.storage.record_format import BATCH_MAGIC, LogBase
 from onceflow_consensus.storage.segments import list_segments
 from onceflow_consensus.testing.memory_disk import MemoryDisk, PowerCutError
-from onceflow_consensus.testing.simulator.plan import DiskKind
+from onceflow_consensus.testing.simulator.fault_plan import DiskKind
 
 SEGMENT_BYTES = 1536
 """The segment size. It is small, so that a run creates and deletes several segments."""

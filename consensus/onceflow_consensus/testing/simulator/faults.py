@@ -13,11 +13,11 @@ from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.testing.simulator import requests
 from onceflow_consensus.testing.simulator.disks import AtomicWriteDisk
 from onceflow_consensus.testing.simulator.environment import TICK_MS, SimulatedNetwork
-from onceflow_consensus.testing.simulator.plan import Action, ActionKind
+from onceflow_consensus.testing.simulator.fault_plan import Action, ActionKind
 from onceflow_consensus.testing.simulator.process import CrashPoint, ProcessState, SimulatedProcess
 from onceflow_consensus.testing.simulator.replica import SimulatedReplica, send_snapshot
 from onceflow_consensus.testing.simulator.safety_checker import CheckedProperty, SafetyViolation
-from onceflow_consensus.testing.simulator.world import SimulatedCluster
+from onceflow_consensus.testing.simulator.simulated_cluster import SimulatedCluster
 
 _PASSES_MS = (1, 2, 3, 4, 6, 9)
 _TICKS_MS = (4, 6, 15, 25)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from onceflow_consensus.testing.simulator.mutations import Mutation
+from onceflow_consensus.testing.simulator.mutation_testing import Mutation
 
 _RAFT = r"""
 majority-minus-one: quorum.majority:majority_size
@@ -70,7 +70,7 @@ leading-before-the-own-vote-is-durable: raft.election:handle_vote_response
 - result is VoteResult.WON and state.peer_id in state.tracker.votes
 + result is VoteResult.WON
 
-answers-of-older-terms-accepted: raft.step:_admit_term
+answers-of-older-terms-accepted: raft.message_dispatch:_admit_term
 -         _handle_stale_term(state, message)
 -         return False
 +         _handle_stale_term(state, message)
@@ -78,7 +78,7 @@ answers-of-older-terms-accepted: raft.step:_admit_term
 +             message.kind is MessageKind.APP_RESP and not message.rejected
 +         )
 
-not-stepping-down: raft.step:_admit_higher_term
+not-stepping-down: raft.message_dispatch:_admit_higher_term
 -     if not is_hypothetical:
 +     if state.role is Role.LEADER and kind is MessageKind.APP_RESP:
 +         return False
@@ -89,9 +89,9 @@ entries-of-earlier-terms-committed-by-counting: raft.replication:advance_commit
 + if index <= state.log.commit_index:
 
 rejection-counted-as-acknowledgement: raft.replication:handle_append_response
--         _handle_accept_rejection(state, progress, message)
+-         _handle_rejection(state, progress, message)
 -         return
-+         _handle_accept_rejection(state, progress, message)
++         _handle_rejection(state, progress, message)
 
 more-acknowledged-than-proven: raft.follower:handle_append
 - _acknowledge(state, message.sender, proven)
@@ -109,7 +109,7 @@ more-committed-than-proven: raft.log:append_from_leader
 - log.commit_to(min(commit_index, proven_index))
 + log.commit_to(min(commit_index, log.last_index))
 
-heartbeat-commits-what-the-follower-lacks: raft.sending:broadcast_heartbeat
+heartbeat-commits-what-the-follower-lacks: raft.outgoing_messages:broadcast_heartbeat
 - commit_index = min(progress.match_index, state.log.commit_index)
 + commit_index = state.log.commit_index
 
@@ -120,7 +120,7 @@ write-report-for-replaced-entries-believed: raft.proposals:handle_persisted
 +         held_term = state.log.term_at(message.index) or 0
 +         state.log.unstable.stable_to(EntryId(held_term, message.index))
 
-progress-kept-from-an-earlier-leadership: raft.tracker:ProgressTracker.reset
+progress-kept-from-an-earlier-leadership: raft.progress_tracker:ProgressTracker.reset
 - last_index if peer_id == own_id else 0
 + last_index if peer_id == own_id else min(last_index, self.progress[peer_id].match_index)
 
@@ -166,7 +166,7 @@ joint-configuration-never-left: raft.proposals:applied_to
 - propose_as_leader(state, leave)
 + return
 
-transfer-never-given-up: raft.step:_tick_leader
+transfer-never-given-up: raft.message_dispatch:_tick_leader
 -         state.transferee = NO_PEER
 """
 
@@ -175,11 +175,11 @@ replaced-log-counted-as-accepted: paxos.state:PaxosState._reset_ballot_state
 - self.tracker.reset(self.peer_id, 0)
 + self.tracker.reset(self.peer_id, self.log.last_index)
 
-promise-of-a-lower-ballot: paxos.step:_admit_ballot
+promise-of-a-lower-ballot: paxos.message_dispatch:_admit_ballot
 - elif message.ballot != state.promised:
 + elif message.ballot != state.promised and message.kind is not PaxosKind.ACCEPT:
 
-two-owners-of-a-number: paxos.step:_admit_ballot
+two-owners-of-a-number: paxos.message_dispatch:_admit_ballot
 - elif message.ballot != state.promised:
 + elif message.term != state.promised.number:
 
@@ -215,7 +215,7 @@ entries-of-lower-ballots-decided-by-counting: paxos.log_replication:advance_deci
 - is_own = state.log.matches(EntryId(state.promised.number, index))
 + is_own = True
 
-answers-of-other-ballots-counted: paxos.step:step
+answers-of-other-ballots-counted: paxos.message_dispatch:step
 - is_expected = state.phase is not ProposerPhase.FOLLOW and message.term == state.promised.number
 + is_expected = state.phase is not ProposerPhase.FOLLOW
 
@@ -242,7 +242,7 @@ read-without-a-confirmation: raft.state:ReadQueue.take_confirmed
 - newly = voters.committed_index(self._acked) - self._confirmed_count
 + newly = len(self)
 
-ballot-given-up-never: paxos.step:_tick_proposer
+ballot-given-up-never: paxos.message_dispatch:_tick_proposer
 - state.step_down(PhaseChangeCause.STALLED)
 + pass
 """

@@ -17,7 +17,7 @@ from onceflow_consensus.raft.confchange import (
 from onceflow_consensus.raft.ready import PeerSendResult
 from onceflow_consensus.testing.simulator.process import ProcessState
 from onceflow_consensus.testing.simulator.replica import SimulatedReplica
-from onceflow_consensus.testing.simulator.world import SimulatedCluster
+from onceflow_consensus.testing.simulator.simulated_cluster import SimulatedCluster
 
 _MAX_PROCESSES = 8
 _PADDING_BYTES = (0, 0, 0, 10, 50)

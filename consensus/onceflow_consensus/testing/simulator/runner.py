@@ -22,10 +22,10 @@ from onceflow_consensus.errors import ConsensusError, InvariantViolation
 from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.raft.messages import NO_PEER
 from onceflow_consensus.testing.simulator.environment import TICK_MS
+from onceflow_consensus.testing.simulator.fault_plan import SimulationPlan, generate_plan
 from onceflow_consensus.testing.simulator.faults import perform_action
 from onceflow_consensus.testing.simulator.known_bugs import KNOWN_BUGS
-from onceflow_consensus.testing.simulator.mutations import install_mutation
-from onceflow_consensus.testing.simulator.plan import SimulationPlan, generate_plan
+from onceflow_consensus.testing.simulator.mutation_testing import install_mutation
 from onceflow_consensus.testing.simulator.process import ProcessState
 from onceflow_consensus.testing.simulator.replica import SimulatedReplica
 from onceflow_consensus.testing.simulator.safety_checker import (
@@ -33,7 +33,7 @@ from onceflow_consensus.testing.simulator.safety_checker import (
     SafetyViolation,
     has_pending_conf_change,
 )
-from onceflow_consensus.testing.simulator.world import SimulatedCluster
+from onceflow_consensus.testing.simulator.simulated_cluster import SimulatedCluster
 
 _WITHOUT_ONE_SHARE = 0.3
 _MAX_TICKS = 300

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from simulation.workers.mutations.source import Edit
 
-GATE = "engine.execution.gate"
+GATE = "engine.execution.processing_gate"
 DRIVER = "engine.commit.epoch_driver"
 AGENT = "engine.adapter.agent"
 STREAM = "engine.adapter.stream"
@@ -42,7 +42,7 @@ def carry_over(gate, with_rows):
 
 @__import__("types").coroutine
 def suspended_if_carried(running, gate):
-    from onceflow.engine.execution.event import current_record
+    from onceflow.engine.execution.record_event import current_record
 
     async def run():
         await running
@@ -92,7 +92,9 @@ _FORWARD = """\
 
 _RUN_ACTOR = "(with_savepoints(coro, runtime.gate, undo_until_s) if undo_until_s else coro)"
 _RUNTIME_IMPORT = "from onceflow.engine.runtime.runtime import "
-_IMPORT = f"from onceflow.engine.execution.gate import suspended_if_carried\n{_RUNTIME_IMPORT}"
+_IMPORT = (
+    f"from onceflow.engine.execution.processing_gate import suspended_if_carried\n{_RUNTIME_IMPORT}"
+)
 
 CARRY_OVER = (
     # The closing gate treats a carried record as unread.
@@ -137,7 +139,7 @@ CARRY_OVER = (
     ),
     # The next epoch is aborted if the record had an effect anyway, or the assignment changed.
     Edit(
-        "engine.execution.effect_admission",
+        "engine.execution.side_effect_guard",
         "    if gate.is_committing or (\n",
         "    if record in gate.carried.values():\n"
         "        gate.is_torn = True\n"

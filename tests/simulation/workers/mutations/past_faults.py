@@ -77,13 +77,15 @@ _FAILING_RECORDS = (
         "filter-before-take",
         "The current record of filter().take() is a filtered one, so the agent's effects fail.",
         Edit(
-            "engine.adapter.take", "current_event_ref.set(CurrentRecordWeakRef(events[-1]))", "pass"
+            "engine.adapter.stream_take",
+            "current_event_ref.set(CurrentRecordWeakRef(events[-1]))",
+            "pass",
         ),
     ),
     Mutation(
         "shared-sink-blames-other-agent",
         "A sink that two agents share rejects a row without naming it; the last agent is blamed.",
-        Edit("engine.delivery.two_phase", "if not rejected and (", "if False and ("),
+        Edit("engine.delivery.two_phase_commit", "if not rejected and (", "if False and ("),
     ),
     Mutation(
         "retry-of-overtaken-record",
@@ -136,7 +138,7 @@ _EVENT_TIME = (
         "due-windows-wait",
         "Windows that an epoch had no time for wait for the idle interval.",
         Edit(
-            "engine.commit.open_epoch",
+            "engine.commit.open_epoch_effects",
             "return not context.is_event_time_frozen and (",
             "return False and (",
         ),
@@ -153,7 +155,7 @@ _EVENT_TIME = (
         "chained-windows-late-at-end",
         "A bounded run closes a downstream window together with the last upstream windows.",
         Edit(
-            "engine.runtime.bounded_run",
+            "engine.runtime.stop_at_end_of_input",
             "if not chained.has_downstream_tables or not awaited:",
             "if True:",
         ),
@@ -170,8 +172,12 @@ _STRONG_READ = Mutation(
     "A strong read commits offset metadata that is not a commit marker, on which workers exit.",
     Edit("kafka.offsets", "None, marker.encode()", "None, token_hex(8)"),
     Edit("kafka.offsets", " if p.topic != group + POSITIONS_SUFFIX", ""),
-    Edit("engine.runtime.query_proof_partition", "if self._is_internal_allowed:", "if False:"),
-    Edit("engine.runtime.query_proof_partition", "if witness is not None and", "if False and"),
+    Edit(
+        "engine.runtime.strong_read_probe_partition", "if self._is_internal_allowed:", "if False:"
+    ),
+    Edit(
+        "engine.runtime.strong_read_probe_partition", "if witness is not None and", "if False and"
+    ),
 )
 
 MUTATIONS = (*_CARRIED_RECORDS, *_FAILING_RECORDS, *_EVENT_TIME, _STRONG_READ)

@@ -5,12 +5,12 @@ from __future__ import annotations
 from simulation.workers.mutations.source import Edit, Mutation
 
 EPOCHS = "decisions.commit.state_machine"
-BRANCHES = "decisions.commit.branch_recovery"
-OWN_BRANCH = "decisions.commit.branch_state"
+BRANCHES = "decisions.commit.prepared_txn_recovery"
+OWN_BRANCH = "decisions.commit.sink_txn_state"
 DRIVER = "engine.commit.epoch_driver"
-JOBS = "engine.commit.transaction_jobs"
-TWO_PHASE = "engine.delivery.two_phase"
-RESOLUTION = "engine.delivery.branch_resolution"
+JOBS = "engine.commit.blocking_transaction_calls"
+TWO_PHASE = "engine.delivery.two_phase_commit"
+RESOLUTION = "engine.delivery.prepared_txn_resolution"
 
 _UNKNOWN = "    return ev.CommitOutcome.UNKNOWN\n"
 _OFFSETS = "[(p, at.offset, at.metadata) for p, at in effect.offsets.items()]"
@@ -47,7 +47,7 @@ _TRANSACTIONS = (
         "unstable-offsets",
         "A new owner starts at offsets that an open transaction is about to replace.",
         Edit(
-            "engine.commit.takeover",
+            "engine.commit.partition_takeover",
             "self._read_offsets(effect.partitions, OffsetReadConsistency.STABLE)",
             "self._read_offsets(effect.partitions, OffsetReadConsistency.LATEST)",
         ),
@@ -92,7 +92,7 @@ _TRANSACTIONS = (
     Mutation(
         "commit-with-records-in-flight",
         "A commit includes the offsets of records that are not finished.",
-        Edit("engine.execution.gate", "if cursor.in_progress:", "if False:"),
+        Edit("engine.execution.processing_gate", "if cursor.in_progress:", "if False:"),
         Edit(DRIVER, "any(cursor.in_progress for cursor in gate.cursors)", "False"),
     ),
     Mutation(
@@ -119,7 +119,7 @@ _TRANSACTIONS = (
         "aborted-attempt-writes",
         "A task of an aborted attempt has its effects in the next one.",
         Edit(
-            "engine.execution.effect_admission",
+            "engine.execution.side_effect_guard",
             "not (record.live and record.batch.attempt_id is gate.attempt_id)",
             "not record.live",
         ),
@@ -138,7 +138,7 @@ _TRANSACTIONS = (
             "            self.work.tasks.apply(sealed, self.inbox.machine.committed_offsets)\n"
             "        crash(CrashPoint.BEFORE_COMMIT)\n",
         ),
-        Edit("engine.commit.open_epoch", "self.tasks.apply(sealed, held)", "pass"),
+        Edit("engine.commit.open_epoch_effects", "self.tasks.apply(sealed, held)", "pass"),
         scenario="kill_at_each_step",
     ),
 )
@@ -173,7 +173,7 @@ _SINKS = (
         "claim-before-resolving",
         "A new owner claims its partitions without resolving prepared transactions.",
         Edit(
-            "decisions.commit.takeover",
+            "decisions.commit.partition_takeover",
             "    found = yield from resolve_previous_sink_txns(",
             "    return {}\n    found = yield from resolve_previous_sink_txns(",
         ),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from simulation.workers.mutations.source import Edit, Mutation
 
-BACKLOG = "operate.upgrade.backlog"
+BACKLOG = "operate.upgrade.cutover_blockers"
 
 MUTATIONS = (
     Mutation(
@@ -38,7 +38,7 @@ MUTATIONS = (
     Mutation(
         "copy-misses-tombstones",
         "A copy resumes although compaction has removed tombstones since its position.",
-        Edit("engine.tasks.upgrade_table_copies", "return is_old and ", "return False and "),
+        Edit("engine.tasks.upgrade_table_copier", "return is_old and ", "return False and "),
         scenario="rollback_after_tombstones_expired",
     ),
 )

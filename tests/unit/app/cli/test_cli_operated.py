@@ -8,11 +8,10 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from onceflow.cli import option_groups, printing
+from onceflow.cli import console_output, shared_options
+from onceflow.cli.console_output import format_utc_time, print_table
 from onceflow.cli.dlq import parse_dead_letter_id as read_letter
-from onceflow.cli.option_groups import parse_time_argument
-from onceflow.cli.printing import format_utc_time, print_table
-from onceflow.cli.record_output import (
+from onceflow.cli.record_formatting import (
     build_redrive_document,
     encode_bytes_for_json,
     format_json_value,
@@ -27,6 +26,7 @@ from onceflow.cli.reset import (
     parse_partition_offset,
     print_reset_plan,
 )
+from onceflow.cli.shared_options import parse_time_argument
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
@@ -41,7 +41,7 @@ from onceflow.operate.dlq.dead_letters import (
     RedriveReceipt,
 )
 from onceflow.operate.dlq.redrive import PlannedRedrive, RedriveStatus
-from onceflow.operate.progress import create_progress_reporter
+from onceflow.operate.progress_reporting import create_progress_reporter
 from onceflow.operate.reset.planning import (
     ChangelogInfo,
     CommittedOffsetChange,
@@ -62,7 +62,7 @@ from onceflow.operate.reset.planning import (
     ],
 )
 def test_times_are_accepted_in_several_formats(text, wanted_ms, monkeypatch):
-    monkeypatch.setattr(option_groups, "now_ms", lambda: 1_000_000)
+    monkeypatch.setattr(shared_options, "now_ms", lambda: 1_000_000)
     assert parse_time_argument(text) == wanted_ms
 
 
@@ -174,7 +174,7 @@ def test_many_dead_letters_are_grouped_by_kind(capsys):
 
 
 def test_a_narrow_terminal_cuts_off_nothing(capsys, monkeypatch):
-    monkeypatch.setattr(printing, "create_console", lambda: Console(width=80))
+    monkeypatch.setattr(console_output, "create_console", lambda: Console(width=80))
     rows = [
         {"topic": "shop-orders-by_customer-repartition", "lag": 7, "until": "2026-01-31T15:00:00Z"},
         {"topic": "orders", "lag": None, "until": "2026-01-31T15:00:00Z"},
@@ -259,7 +259,7 @@ def test_a_reset_is_printed_readably_and_its_json_is_complete(capsys):
 
 def test_progress_is_printed_only_for_long_reads(monkeypatch):
     clock, told = iter([0.0, 1.0, 2.5, 3.0]), []
-    monkeypatch.setattr("onceflow.operate.progress.time.monotonic", lambda: next(clock))
+    monkeypatch.setattr("onceflow.operate.progress_reporting.time.monotonic", lambda: next(clock))
     seen = create_progress_reporter("reading orders", told.append)
     for left in (30, 20, 10):
         seen(1_000, left)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import gc
 
-from onceflow.cli import meta_serve
-from onceflow.cli.meta_options import HTTP_OFF
+from onceflow.cli import coordinator_serve
+from onceflow.cli.coordinator_options import HTTP_OFF
 from onceflow.http.access_control import HttpSecurity
 from onceflow.limits import STARTING_OBJECTS_MAX
 
@@ -17,10 +17,10 @@ def test_a_node_lowers_the_gc_threshold_before_serving(monkeypatch):
         serving.close()
         found.append(gc.get_threshold()[0])
 
-    monkeypatch.setattr(meta_serve, "run_process", run)
+    monkeypatch.setattr(coordinator_serve, "run_process", run)
     gc.set_threshold(STARTING_OBJECTS_MAX)
     try:
-        meta_serve.run_node(None, HTTP_OFF, HttpSecurity(), None)
+        coordinator_serve.run_node(None, HTTP_OFF, HttpSecurity(), None)
     finally:
         gc.set_threshold(*before)
-    assert found == [meta_serve.NODE_GC_THRESHOLD]
+    assert found == [coordinator_serve.NODE_GC_THRESHOLD]

@@ -7,15 +7,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from onceflow.cli import txn_actions
-from onceflow.cli.txn_actions import ManualTxnResolution
+from onceflow.cli import sink_transaction_actions
+from onceflow.cli.sink_transaction_actions import ManualTxnResolution
 from onceflow.coordinator.messages import (
     Heuristic,
     TransactionsPage,
     TxnLogChangeResult,
     WorkersResponse,
 )
-from onceflow.decisions.commit.marker import CommitMarker
+from onceflow.decisions.commit.commit_marker import CommitMarker
 from onceflow.errors import OnceflowError
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
 from onceflow.operate.resolve_transaction import (
@@ -77,9 +77,9 @@ async def forced(monkeypatch, outcome):
         done.extend(sorted(evidence.prepared_in))
         return dict.fromkeys(done, "rolled_back")
 
-    monkeypatch.setattr(txn_actions, "CoordinatorClient", record_of)
+    monkeypatch.setattr(sink_transaction_actions, "CoordinatorClient", record_of)
     for each in (open_two_phase_sinks, gather_commit_evidence, resolve_prepared_transaction):
-        monkeypatch.setattr(txn_actions, each.__name__, each)
+        monkeypatch.setattr(sink_transaction_actions, each.__name__, each)
     resolving = ManualTxnResolution(BRANCH, TxnOutcomeVerdict.ABORT, True, "somebody")
     app = SimpleNamespace(conf=SimpleNamespace(id="shop"))
     try:

@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 
 from onceflow.columns.arrow_schema import schema_from_annotations
-from onceflow.columns.batch import RecordBatch
+from onceflow.columns.record_batch import RecordBatch
 from onceflow.errors import ColumnDecodeError, ConfigError, DeserializationError
 
 ORDER = schema_from_annotations({"id": int, "price": float, "note": str | None})

@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
-from onceflow.columns.aggregate import AggregateSpec, ColumnarWindowAggregator
-from onceflow.columns.aggregate_rows import decode_window_start_ms, encode_window_key_prefix
-from onceflow.columns.batch import RecordBatch
+from onceflow.columns.aggregate_row_codec import decode_window_start_ms, encode_window_key_prefix
+from onceflow.columns.record_batch import RecordBatch
+from onceflow.columns.windowed_aggregation import AggregateSpec, ColumnarWindowAggregator
 from onceflow.errors import (
     ColumnDecodeError,
     ConfigError,
@@ -338,8 +338,8 @@ def test_nothing_is_imported_after_an_aggregate_is_created():
     """
     program = """
 import sys
-from onceflow.columns.aggregate import AggregateSpec, ColumnarWindowAggregator
-from onceflow.columns.batch import RecordBatch
+from onceflow.columns.windowed_aggregation import AggregateSpec, ColumnarWindowAggregator
+from onceflow.columns.record_batch import RecordBatch
 fold = ColumnarWindowAggregator(AggregateSpec("sales", "k", "v", ("sum",), 10, 10, "ts"))
 before = set(sys.modules)
 values = [b'{"k":"a","v":1,"ts":0}'] * 1_000

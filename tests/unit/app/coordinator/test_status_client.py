@@ -11,15 +11,15 @@ from harness.consensus.single_node_coordinator import (
     build_client_options,
     coordinator_group,
 )
-from onceflow.coordinator.client import (
+from onceflow.coordinator.cluster_state_machine import ClusterStateMachine
+from onceflow.coordinator.commit_reporter import CoordinatorReporter, ReporterIdentity
+from onceflow.coordinator.connection_options import options_from_settings
+from onceflow.coordinator.messages import Begun, TxnLogCommand
+from onceflow.coordinator.transaction_log_client import (
     CoordinatorClient,
     build_in_doubt_row,
     fetch_coordinator_cluster_status,
 )
-from onceflow.coordinator.cluster_state_machine import ClusterStateMachine
-from onceflow.coordinator.connection_options import options_from_settings
-from onceflow.coordinator.messages import Begun, TxnLogCommand
-from onceflow.coordinator.reporter import CoordinatorReporter, ReporterIdentity
 from onceflow.ids import BranchId, Incarnation, Partition
 from onceflow.observe.metrics import WorkerMetrics
 from onceflow.settings import Settings

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from onceflow.decisions.commit.events import PartitionStartPosition
+from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
 from onceflow.decisions.error_policy import (
     AbortAndRetry,
     ApplyFailureActionNow,

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from onceflow.decisions.commit.marker import CommitMarker, MarkerWatermark, PartitionReleaseState
+from onceflow.decisions.commit.commit_marker import (
+    CommitMarker,
+    MarkerWatermark,
+    PartitionReleaseState,
+)
 from onceflow.decisions.query_routing import (
     PartitionAvailability,
     PartitionOwnershipStatus,

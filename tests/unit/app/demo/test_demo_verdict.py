@@ -12,18 +12,21 @@ import pytest
 from typer.testing import CliRunner
 
 from onceflow.cli import demo as command
-from onceflow.decisions.commit.marker import CommitMarker, CommittedOffset, PartitionReleaseState
+from onceflow.decisions.commit.commit_marker import (
+    CommitMarker,
+    CommittedOffset,
+    PartitionReleaseState,
+)
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress, Windows
 from onceflow.demo import fault_injection, input_producer
 from onceflow.demo import progress_display as demo_watch
-from onceflow.demo import run as demo_run
+from onceflow.demo import runner as demo_run
+from onceflow.demo.child_processes import DemoProcessExited, create_worker_process
 from onceflow.demo.expected_results import ExpectedResults
 from onceflow.demo.fault_injection import InjectedFault, inject_record_fault_into_agent
 from onceflow.demo.input_producer import FlightRow, PublishOptions
-from onceflow.demo.names import FLIGHTS, REPORTS, WINDOWS, list_partitions
 from onceflow.demo.progress_display import ProgressMonitor, WorkerKillRecord
-from onceflow.demo.run import DemoRunOptions, DemoRunResult, compute_flight_highlights
-from onceflow.demo.verify import (
+from onceflow.demo.result_verification import (
     VerificationResult,
     compare_reports,
     compare_table_entries,
@@ -32,7 +35,8 @@ from onceflow.demo.verify import (
     parse_delays,
     parse_window_key,
 )
-from onceflow.demo.workers import DemoProcessExited, create_worker_process
+from onceflow.demo.runner import DemoRunOptions, DemoRunResult, compute_flight_highlights
+from onceflow.demo.topic_and_table_names import FLIGHTS, REPORTS, WINDOWS, list_partitions
 from onceflow.engine.clients.upgrade_role import ShadowProducer, UpgradeState
 from onceflow.errors import DataAtRisk, Unreachable
 from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition

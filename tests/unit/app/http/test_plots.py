@@ -6,8 +6,8 @@ import re
 
 import pytest
 
+from onceflow.http.chart_layout import HEIGHT, WIDTH, layout_trend_plot
 from onceflow.http.status_page import format_rate
-from onceflow.http.svg_layout import HEIGHT, WIDTH, layout_trend_plot
 
 
 def test_a_plot_lies_within_its_box_with_now_at_the_right():

@@ -15,9 +15,9 @@ from harness.programs.certificates import CertificateAuthority
 from onceflow.decisions.query_routing import ReadConsistency
 from onceflow.errors import ConfigError, Unanswered
 from onceflow.http.access_control import HttpSecurity
+from onceflow.http.key_lookup_fast_path import FastLookupConnectionManager, LookupConnection
 from onceflow.http.query_api import InputPosition, QueryClient, StateQuery
-from onceflow.http.query_handoff import PendingQuery, WorkerQueryReceiver
-from onceflow.http.row_connection import FastLookupConnectionManager, LookupConnection
+from onceflow.http.query_thread_bridge import PendingQuery, WorkerQueryReceiver
 from onceflow.http.server import HttpAddress, HttpDataSources, HttpServer, ListenAddressOrigin
 from onceflow.observe.health import WorkerHealth
 from onceflow.observe.metrics import WorkerMetrics

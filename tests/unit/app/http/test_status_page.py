@@ -19,6 +19,7 @@ from harness.monitoring.page_documents import (
     topology,
     troubled_worker,
 )
+from onceflow.http.chart_layout import FlowDirection, layout_topology
 from onceflow.http.status_page import (
     TERM_DEFINITIONS,
     ProblemSeverity,
@@ -31,9 +32,8 @@ from onceflow.http.status_page import (
     format_unix_time,
     render_status_page,
 )
-from onceflow.http.svg_layout import FlowDirection, layout_topology
+from onceflow.observe.coordinator_monitoring import NodeIdentity, NodeMonitor
 from onceflow.observe.health import WorkerHealth
-from onceflow.observe.node_monitoring import NodeIdentity, NodeMonitor
 from onceflow.observe.status_snapshot import (
     ConsumerGroupRow,
     DiagramEdge,

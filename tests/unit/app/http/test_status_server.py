@@ -21,8 +21,8 @@ from onceflow.http import server as server_module
 from onceflow.http.access_control import HttpSecurity
 from onceflow.http.server import HttpAddress, HttpDataSources, HttpServer, ListenAddressOrigin
 from onceflow.limits import HTTP_CONNECTIONS_MAX, HTTP_LINE_BYTES_MAX
-from onceflow.observe.catalogue import DEAD_LETTERS
 from onceflow.observe.health import WorkerHealth
+from onceflow.observe.metric_definitions import DEAD_LETTERS
 from onceflow.observe.metrics import WorkerMetrics
 from onceflow.observe.status_snapshot import WorkerStatusTracker
 from onceflow.settings import HttpExposure

@@ -6,8 +6,8 @@ import concurrent.futures
 
 import pytest
 
-from onceflow.kafka import blocking_requests
-from onceflow.kafka.blocking_requests import SharedAdminClient
+from onceflow.kafka import blocking_admin_requests
+from onceflow.kafka.blocking_admin_requests import SharedAdminClient
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.errors import ConnectionMonitor
 
@@ -16,9 +16,9 @@ from onceflow.kafka.errors import ConnectionMonitor
 def ended(monkeypatch):
     """The clients that were ended, in order."""
     found = []
-    leave = blocking_requests.InterruptibleAdminClient.__exit__
+    leave = blocking_admin_requests.InterruptibleAdminClient.__exit__
     monkeypatch.setattr(
-        blocking_requests.InterruptibleAdminClient,
+        blocking_admin_requests.InterruptibleAdminClient,
         "__exit__",
         lambda self, *_: (found.append(self), leave(self, *_))[1],
     )

@@ -10,7 +10,7 @@ from confluent_kafka import KafkaError, Message
 from onceflow.errors import ConfigError, DataAtRisk, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka import changelog_reader
-from onceflow.kafka.blocking_requests import LogStartAndEndOffsets
+from onceflow.kafka.blocking_admin_requests import LogStartAndEndOffsets
 from onceflow.kafka.changelog_reader import ChangelogReader, ReaderPool, poll_until_end
 from onceflow.kafka.configuration import ClientConfig
 

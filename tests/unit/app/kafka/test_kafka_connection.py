@@ -8,7 +8,7 @@ import pytest
 from confluent_kafka import KafkaError as K
 
 from onceflow.errors import ConfigError, Unreachable
-from onceflow.kafka import blocking_requests
+from onceflow.kafka import blocking_admin_requests
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.errors import ConnectionMonitor
 from onceflow.observe.redaction import redact_text
@@ -94,7 +94,7 @@ class Clients(AbstractContextManager):
 @pytest.fixture
 def clients(monkeypatch):
     clients = Clients()
-    monkeypatch.setattr(blocking_requests, "create_admin_client", clients)
+    monkeypatch.setattr(blocking_admin_requests, "create_admin_client", clients)
     return clients
 
 

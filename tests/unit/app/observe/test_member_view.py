@@ -6,15 +6,9 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from harness.consensus.single_node_coordinator import HOST
-from onceflow.cli.meta_serve import collect_node_report
+from onceflow.cli.coordinator_serve import collect_node_report
 from onceflow.coordinator.cluster_state_machine import ClusterStateMachine
-from onceflow.observe.catalogue import (
-    MEMBER_APPEND_DURATION,
-    MEMBER_CATALOGUE,
-    MEMBER_NUMBERS,
-    NODE_METRIC_PREFIX,
-)
-from onceflow.observe.node_monitoring import (
+from onceflow.observe.coordinator_monitoring import (
     STALLED_S,
     NodeHealthReason,
     NodeIdentity,
@@ -22,6 +16,12 @@ from onceflow.observe.node_monitoring import (
     NodeRole,
     NodeStatusReport,
     WriteLatencyHistogram,
+)
+from onceflow.observe.metric_definitions import (
+    MEMBER_APPEND_DURATION,
+    MEMBER_CATALOGUE,
+    MEMBER_NUMBERS,
+    NODE_METRIC_PREFIX,
 )
 from onceflow_consensus.raft.state import Role
 from onceflow_consensus.server import ServerOptions, start_member

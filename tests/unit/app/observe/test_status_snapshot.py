@@ -14,8 +14,8 @@ from harness.monitoring.page_documents import (
     troubled_worker,
 )
 from onceflow.limits import PAGE_EPOCHS_KEPT, PAGE_ROWS_MAX, PAGE_TEXT_CHARS_MAX
+from onceflow.observe.coordinator_monitoring import LeaderChange, NodeStatusReport
 from onceflow.observe.health import WorkerHealth
-from onceflow.observe.node_monitoring import LeaderChange, NodeStatusReport
 from onceflow.observe.status_snapshot import (
     DOCUMENT_FORMAT,
     FinishedEpochSummary,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from onceflow.observe.catalogue import AUDIT_DIFFERENCES, AUDIT_TIMESTAMP
+from onceflow.observe.metric_definitions import AUDIT_DIFFERENCES, AUDIT_TIMESTAMP
 from onceflow.observe.textfile_exporter import write_textfile
 
 

@@ -8,8 +8,8 @@ import threading
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from onceflow.observe import catalogue
-from onceflow.observe.catalogue import CATALOGUE
+from onceflow.observe import metric_definitions
+from onceflow.observe.metric_definitions import CATALOGUE
 from onceflow.observe.metrics import WorkerMetrics
 
 
@@ -33,9 +33,9 @@ def samples(metrics: WorkerMetrics) -> dict[tuple[str, ...], float]:
 def test_an_update_adds_to_a_counter_sets_a_gauge_and_observes_in_a_histogram() -> None:
     metrics = WorkerMetrics()
     for value in (500, 20):
-        metrics.update(catalogue.RECORDS_CONSUMED, value, "flights", 3)
-        metrics.update(catalogue.OFFSET_LAG, value, "flights", 3)
-        metrics.update(catalogue.RECORD_LATENCY, value)
+        metrics.update(metric_definitions.RECORDS_CONSUMED, value, "flights", 3)
+        metrics.update(metric_definitions.OFFSET_LAG, value, "flights", 3)
+        metrics.update(metric_definitions.RECORD_LATENCY, value)
     seen = samples(metrics)
     assert seen["onceflow_records_consumed_total", "partition=3", "topic=flights"] == 520
     assert seen["onceflow_offset_lag", "partition=3", "topic=flights"] == 20
@@ -53,9 +53,9 @@ def test_each_metric_says_what_it_measures() -> None:
 def test_wrong_labels_are_an_error() -> None:
     metrics = WorkerMetrics()
     for spec, labels in (
-        (catalogue.DEAD_LETTERS, ()),
-        (catalogue.DEAD_LETTERS, ("flights", 3)),
-        (catalogue.STALL_SECONDS, ("flights",)),
+        (metric_definitions.DEAD_LETTERS, ()),
+        (metric_definitions.DEAD_LETTERS, ("flights", 3)),
+        (metric_definitions.STALL_SECONDS, ("flights",)),
     ):
         with pytest.raises(ValueError, match="label"):
             metrics.update(spec, 1, *labels)
@@ -73,9 +73,9 @@ def test_counters_labelled_by_an_enum_start_at_0() -> None:
 def test_the_lag_of_a_revoked_partition_is_removed_and_its_counters_stay() -> None:
     metrics = WorkerMetrics()
     for number in (0, 1):
-        metrics.update(catalogue.OFFSET_LAG, 40, "flights", number)
-        metrics.update(catalogue.TIME_LAG, 1.5, "flights", number)
-        metrics.update(catalogue.RECORDS_CONSUMED, 7, "flights", number)
+        metrics.update(metric_definitions.OFFSET_LAG, 40, "flights", number)
+        metrics.update(metric_definitions.TIME_LAG, 1.5, "flights", number)
+        metrics.update(metric_definitions.RECORDS_CONSUMED, 7, "flights", number)
     metrics.remove_gauges(topic="flights", partition=0)
     metrics.remove_gauges(topic="flights", partition=0)
     left = {key[0] for key in samples(metrics) if "partition=0" in key}
@@ -129,7 +129,7 @@ def test_series_beyond_the_limit_are_folded_into_other_and_counted(
     metrics = WorkerMetrics()
     monkeypatch.setattr("onceflow.observe.metrics.METRIC_SERIES_MAX", 2)
     for number in range(5):
-        metrics.update(catalogue.RECORDS_PRODUCED, 10, f"customer-{number}")
+        metrics.update(metric_definitions.RECORDS_PRODUCED, 10, f"customer-{number}")
     seen = samples(metrics)
     assert seen["onceflow_records_produced_total", "topic=customer-1"] == 10
     assert seen["onceflow_records_produced_total", "topic=other"] == 30
@@ -154,7 +154,7 @@ def test_scrapes_meanwhile_neither_lose_counts_nor_fail() -> None:
 
     def count() -> None:
         for number in range(2_000):
-            metrics.update(catalogue.RECORDS_CONSUMED, 1, "flights", number % 50)
+            metrics.update(metric_definitions.RECORDS_CONSUMED, 1, "flights", number % 50)
             metrics.record_epoch_end("committed", {"flush": 0.001}, 0.001)
             metrics.remove_gauges(topic="flights", partition=number % 50)
 

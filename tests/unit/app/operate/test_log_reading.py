@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from onceflow.ids import Partition
-from onceflow.kafka import command_writer
+from onceflow.kafka import cli_transaction_writer
 from onceflow.kafka.changelog_reader import drop_records_from_offset
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import LOG_IDLE_TIMEOUT_S
@@ -27,4 +27,4 @@ def test_runs_are_cut_at_the_end():
 
 def test_a_reader_waits_out_the_transaction_of_a_killed_command():
     """Brokers check for timed-out transactions every 10 s."""
-    assert LOG_IDLE_TIMEOUT_S * 1000 > command_writer._TIMEOUT_MS + 10_000
+    assert LOG_IDLE_TIMEOUT_S * 1000 > cli_transaction_writer._TIMEOUT_MS + 10_000

@@ -8,10 +8,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from onceflow.cli.console_output import print_json
 from onceflow.cli.lag import print_lag_report
-from onceflow.cli.printing import print_json
-from onceflow.decisions.commit.marker import CommitMarker, PartitionReleaseState
-from onceflow.decisions.commit.takeover import OffsetResetPolicy
+from onceflow.decisions.commit.commit_marker import CommitMarker, PartitionReleaseState
+from onceflow.decisions.commit.partition_takeover import OffsetResetPolicy
 from onceflow.errors import DataAtRisk, OnceflowError
 from onceflow.ids import CommitEpoch, Incarnation, Partition
 from onceflow.kafka.admin import ConsumerGroupInfo, GroupMember
@@ -31,7 +31,7 @@ from onceflow.operate.lag import (
     resolve_start_offset,
 )
 from onceflow.operate.reset.planning import RESET_GUARD
-from onceflow.operate.target import CommandTarget
+from onceflow.operate.target_app import CommandTarget
 
 IN_0 = Partition("in", 0)
 HELD = CommitMarker(Incarnation("w1"), CommitEpoch(7))

@@ -14,7 +14,7 @@ from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.status_collector import build_topology_diagram
 from onceflow.engine.runtime.topology_description import EdgeKind, TopicRole, describe_topology
 from onceflow.errors import ConfigError
-from onceflow.operate.target import (
+from onceflow.operate.target_app import (
     bootstrap_of,
     build_app_target,
     build_broker_target,

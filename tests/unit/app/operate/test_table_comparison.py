@@ -8,18 +8,22 @@ from decimal import Decimal
 import pytest
 
 from onceflow.decisions.event_time.timer_index import TimerOrSession, TimerOrSessionRow
-from onceflow.decisions.upgrade.manifest import StandbyTablePlan, TableDefinition, TableTreatment
+from onceflow.decisions.upgrade.table_manifest import (
+    StandbyTablePlan,
+    TableDefinition,
+    TableTreatment,
+)
 from onceflow.engine.serde.typed_json import encode_typed_value
 from onceflow.ids import Partition
 from onceflow.kafka.records import RecordRun
-from onceflow.operate.upgrade.comparison import (
+from onceflow.operate.upgrade.legacy_state_edits import AppDowntime, find_corrections_during
+from onceflow.operate.upgrade.table_comparison import (
     RebuiltTableComparator,
     is_user_timer_table,
     select_row_decoder,
 )
-from onceflow.operate.upgrade.unrecorded_corrections import AppDowntime, find_corrections_during
-from onceflow.state.keys import GRACE_KEY, to_changelog_key
-from onceflow.state.timer_rows import (
+from onceflow.state.key_encoding import GRACE_KEY, to_changelog_key
+from onceflow.state.timer_codec import (
     ROWS_FROM,
     pack_timer_or_session_row,
     session_page_key,

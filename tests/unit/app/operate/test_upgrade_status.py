@@ -7,14 +7,18 @@ import pytest
 import onceflow
 from onceflow.cli.upgrade import describe_unshared_topics
 from onceflow.cli.worker import BlueGreenWorkerOptions
-from onceflow.decisions.commit.marker import CommitMarker, OffsetBackupRecord, PartitionReleaseState
+from onceflow.decisions.commit.commit_marker import (
+    CommitMarker,
+    OffsetBackupRecord,
+    PartitionReleaseState,
+)
 from onceflow.decisions.upgrade.cutover import (
     UpgradeRole,
     UpgradeStage,
     WindowClosingProgress,
     Windows,
 )
-from onceflow.decisions.upgrade.manifest import (
+from onceflow.decisions.upgrade.table_manifest import (
     Manifest,
     StandbyPlan,
     StandbyTablePlan,
@@ -33,7 +37,8 @@ from onceflow.engine.clients.upgrade_role import (
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import Partition
 from onceflow.kafka.offsets import OffsetAndMetadata
-from onceflow.operate.upgrade.backlog import (
+from onceflow.operate.upgrade.cutover import CutoverDirection, is_cutover_needed
+from onceflow.operate.upgrade.cutover_blockers import (
     BacklogKind,
     BacklogRange,
     describe_backlog,
@@ -41,13 +46,12 @@ from onceflow.operate.upgrade.backlog import (
     describe_missing_workers,
     pair_input_offsets,
 )
-from onceflow.operate.upgrade.cutover import CutoverDirection, is_cutover_needed
 from onceflow.operate.upgrade.status import (
     check_no_blockers,
     compute_upgrade_progress,
     find_static_cutover_blockers,
 )
-from onceflow.operate.upgrade.versions import VersionSnapshot
+from onceflow.operate.upgrade.version_state_reader import VersionSnapshot
 
 OLD, NEW = (
     AppVersionInfo(),

@@ -8,8 +8,8 @@ import pytest
 from onceflow.environment import env
 from onceflow.errors import OutcomeUnknown
 from onceflow.kafka.admin import KafkaAdmin
+from onceflow.kafka.blocking_call_thread import BlockingCallThread
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.threads import BlockingCallThread
 from onceflow.simulation.simulation import Simulation
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from onceflow.sinks.mysql.rows import StatementColumns
+from onceflow.sinks.mysql.row_encoding import StatementColumns
 from onceflow.sinks.participant import EncodedRows
-from onceflow.sinks.rows import bisect_rejected_rows
+from onceflow.sinks.row_conversion import bisect_rejected_rows
 
 COUNT = 5_000
 

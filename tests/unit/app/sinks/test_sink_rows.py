@@ -10,7 +10,7 @@ import pytest
 
 from onceflow.errors import SerializationError
 from onceflow.sinks import Delete
-from onceflow.sinks.rows import extract_key_values, to_rows_or_deletions
+from onceflow.sinks.row_conversion import extract_key_values, to_rows_or_deletions
 
 
 class Pair(NamedTuple):

@@ -12,13 +12,13 @@ import pytest
 from harness.state.task_stores import BUDGET_BYTES, open_store
 from harness.waiting import until
 from onceflow.limits import STORE_OPEN_FILES_MAX, STORE_OPEN_FILES_MIN
-from onceflow.state import database
-from onceflow.state.database import StoreMemoryBudget
+from onceflow.state import rocksdb_database
 from onceflow.state.open_file_budget import (
     compute_open_files_per_store,
     min_open_file_limit,
     raise_open_file_limit,
 )
+from onceflow.state.rocksdb_database import StoreMemoryBudget
 from onceflow.state.task_store import TableChanges
 
 
@@ -46,8 +46,8 @@ def test_the_limit_is_raised_as_far_as_the_user_may():
 
 
 def test_a_store_with_many_table_files_keeps_them_open(tmp_path, monkeypatch):
-    monkeypatch.setattr(database, "_FILE_BYTES", 16 * 1024)
-    monkeypatch.setattr(database, "_MEMTABLE_BYTES", 64 * 1024)
+    monkeypatch.setattr(rocksdb_database, "_FILE_BYTES", 16 * 1024)
+    monkeypatch.setattr(rocksdb_database, "_MEMTABLE_BYTES", 64 * 1024)
     store = open_store(tmp_path / "0", budget=StoreMemoryBudget(BUDGET_BYTES, 500))
     keys = [os.urandom(16) for _ in range(20_000)]
     for number in range(20):

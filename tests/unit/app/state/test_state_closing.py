@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 
-from onceflow.state import database
-from onceflow.state.database import StoreMemoryBudget
+from onceflow.state import rocksdb_database
+from onceflow.state.rocksdb_database import StoreMemoryBudget
 from onceflow.state.task_store import StoreIdentity, TableChanges, TaskStore
 
 IDENTITY = StoreIdentity("app", "cluster", {"orders": "id-1", "sums": "id-2"})
@@ -35,7 +35,9 @@ def flushes(path):
 def test_closing_flushes_all_tables_at_once_before_rocksdict_does_so_one_by_one(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(database.limits, "STORE_CLOSE_S_MAX", 60.0)  # a disk may be slow here
+    monkeypatch.setattr(
+        rocksdb_database.limits, "STORE_CLOSE_S_MAX", 60.0
+    )  # a disk may be slow here
     path = tmp_path / "store"
     store = opened(path)
     changes = {

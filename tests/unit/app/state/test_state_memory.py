@@ -7,8 +7,8 @@ import pytest
 from harness.state.task_stores import BUDGET_BYTES, open_store
 from onceflow.errors import ConfigError
 from onceflow.limits import STORE_MEMORY_BYTES_MIN
-from onceflow.state import database
-from onceflow.state.database import StoreMemoryBudget
+from onceflow.state import rocksdb_database
+from onceflow.state.rocksdb_database import StoreMemoryBudget
 from onceflow.state.task_store import TableChanges
 
 
@@ -32,7 +32,7 @@ def test_stores_share_one_budget_and_give_their_memory_back(tmp_path):
 
 def test_memtables_stay_below_their_share(tmp_path, monkeypatch):
     monkeypatch.setattr(
-        database.limits, "STORE_STALL_S_MAX", 60.0
+        rocksdb_database.limits, "STORE_STALL_S_MAX", 60.0
     )  # a slow disk is waited for here
     budget = StoreMemoryBudget(STORE_MEMORY_BYTES_MIN)
     stores = [open_store(tmp_path / str(n), budget=budget) for n in range(3)]
@@ -69,7 +69,7 @@ def test_few_tables_are_merged_in_larger_steps(tmp_path, families, first_level_m
 
 
 def test_one_entry_in_each_of_many_stores_stays_within_the_memtable_budget(tmp_path, monkeypatch):
-    monkeypatch.setattr(database.limits, "STORE_STALL_S_MAX", 0.0)
+    monkeypatch.setattr(rocksdb_database.limits, "STORE_STALL_S_MAX", 0.0)
     budget = StoreMemoryBudget(STORE_MEMORY_BYTES_MIN, families=300)
     stores = [open_store(tmp_path / str(number), budget=budget) for number in range(100)]
     for store in stores:

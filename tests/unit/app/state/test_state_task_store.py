@@ -12,8 +12,8 @@ from harness.awaiting import until
 from harness.state.task_stores import BUDGET_BYTES, IDENTITY, TRUSTED_FOR_MS, open_store
 from onceflow.errors import ConfigError, InvariantViolation, StorageFailed, TaskCorrupted
 from onceflow.limits import STORE_CLOCK_SKEW_MS, STORE_FLUSH_MS
-from onceflow.state.database import StoreMemoryBudget
-from onceflow.state.directory import MARKER_NAME, StoreDirectory
+from onceflow.state.rocksdb_database import StoreMemoryBudget
+from onceflow.state.store_directory import MARKER_NAME, StoreDirectory
 from onceflow.state.task_store import RebuildCause, TableChanges
 
 

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from harness.waiting import until
-from onceflow.coordinator.client import CoordinatorClient
 from onceflow.coordinator.connection_options import DEFAULT_CLUSTER
 from onceflow.coordinator.messages import Aborted, TxnCategory, TxnLogChangeResult, TxnLogCommand
+from onceflow.coordinator.transaction_log_client import CoordinatorClient
 from onceflow.supervisor.embedded_coordinator import (
     ADDRESS_FILE,
     build_coordinator_app_args,

@@ -24,8 +24,8 @@ from onceflow_consensus.raft.node import RaftNode
 from onceflow_consensus.raft.options import RaftOptions, StorageMode
 from onceflow_consensus.raft.state import Role
 from onceflow_consensus.storage.durable_log import DurableLog, WriteRequest
-from onceflow_consensus.storage.records import LogBase
-from onceflow_consensus.testing.group import ScriptedCluster
+from onceflow_consensus.storage.record_format import LogBase
+from onceflow_consensus.testing.in_memory_cluster import ScriptedCluster
 from onceflow_consensus.testing.memory_disk import MemoryDisk, MemoryLog
 
 K = MessageKind

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from onceflow_consensus.errors import InvariantViolation
-from onceflow_consensus.raft.tracker import (
+from onceflow_consensus.raft.progress_tracker import (
     FollowerProgress,
     FollowerReplicationMode,
     InflightAppends,

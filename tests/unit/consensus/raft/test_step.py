@@ -7,9 +7,11 @@ import pytest
 from onceflow_consensus.errors import InvalidOptions, InvariantViolation, MessageRefused
 from onceflow_consensus.raft import follower
 from onceflow_consensus.raft.confchange import create_configuration
+from onceflow_consensus.raft.message_dispatch import HANDLERS
 from onceflow_consensus.raft.messages import Entry, HardState, Message, MessageKind, RaftSnapshot
 from onceflow_consensus.raft.node import RaftNode
 from onceflow_consensus.raft.options import RaftOptions, ReadMode, StorageMode
+from onceflow_consensus.raft.progress_tracker import FollowerReplicationMode
 from onceflow_consensus.raft.ready import PeerSendResult
 from onceflow_consensus.raft.state import (
     TRANSITIONS,
@@ -18,8 +20,6 @@ from onceflow_consensus.raft.state import (
     next_role,
     render_mermaid_state_diagram,
 )
-from onceflow_consensus.raft.step import HANDLERS
-from onceflow_consensus.raft.tracker import FollowerReplicationMode
 from onceflow_consensus.testing.memory_disk import MemoryLog
 
 K = MessageKind

@@ -20,7 +20,7 @@ from onceflow_consensus.raft.log import StableLog
 from onceflow_consensus.raft.messages import Entry, EntryKind, HardState, RaftSnapshot
 from onceflow_consensus.storage.disk import OsDisk
 from onceflow_consensus.storage.durable_log import DurableLog, WriteRequest
-from onceflow_consensus.storage.records import (
+from onceflow_consensus.storage.record_format import (
     CleanCloseRecord,
     CorruptDataError,
     LogBase,

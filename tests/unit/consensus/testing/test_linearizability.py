@@ -18,15 +18,15 @@ from hypothesis import strategies as st
 
 from harness.sampling import examples
 from onceflow_consensus.testing import linearizability
-from onceflow_consensus.testing.history import (
+from onceflow_consensus.testing.linearizability import (
+    find_linearizability_violation,
+    report_linearizability,
+)
+from onceflow_consensus.testing.operation_history import (
     OperationKind,
     OperationOutcome,
     UncheckableHistoryError,
     parse_history,
-)
-from onceflow_consensus.testing.linearizability import (
-    find_linearizability_violation,
-    report_linearizability,
 )
 
 TYPES = {"+": "invoke", "=": "ok", "!": "fail", "?": "info"}

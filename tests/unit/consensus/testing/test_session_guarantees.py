@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from harness.sampling import examples
 from onceflow_consensus.testing.convergence import find_diverging_reads, find_reads_after_last_write
-from onceflow_consensus.testing.history import (
+from onceflow_consensus.testing.operation_history import (
     OperationKind,
     OperationOutcome,
     UncheckableHistoryError,

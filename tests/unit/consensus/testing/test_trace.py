@@ -27,23 +27,23 @@ from onceflow_consensus.raft.messages import (
 )
 from onceflow_consensus.raft.options import RaftOptions, StorageMode
 from onceflow_consensus.replica import Engine
-from onceflow_consensus.testing import casefile, group, interaction
+from onceflow_consensus.testing import datadriven_cases, in_memory_cluster, interaction
 from onceflow_consensus.testing.confchange import parse_membership_changes
 from onceflow_consensus.testing.memory_disk import MemoryLog
 from onceflow_consensus.testing.simulator.__main__ import main as simulate
+from onceflow_consensus.testing.simulator.fault_plan import generate_plan
 from onceflow_consensus.testing.simulator.known_bugs import KNOWN_BUGS
-from onceflow_consensus.testing.simulator.mutations import apply_mutation
-from onceflow_consensus.testing.simulator.plan import generate_plan
+from onceflow_consensus.testing.simulator.mutation_testing import apply_mutation
 from onceflow_consensus.testing.simulator.runner import run_plan
 from onceflow_consensus.testing.trace_judge import check_trace, main
-from onceflow_consensus.testing.trace_lines import (
+from onceflow_consensus.testing.trace_parser import (
     ImpossibleTraceError,
     TraceFormatError,
     parse_trace,
 )
-from onceflow_consensus.tracing.factory import TraceFile, start_traced_replica
-from onceflow_consensus.tracing.lines import MORE_TAG, PAXOS_TAG, TAG, TraceWriter
 from onceflow_consensus.tracing.raft import TracedRaftNode
+from onceflow_consensus.tracing.trace_line_builder import MORE_TAG, PAXOS_TAG, TAG, TraceWriter
+from onceflow_consensus.tracing.traced_replica_factory import TraceFile, start_traced_replica
 
 CASES = Path(__file__).parents[3] / "scenarios/etcd_raft/interaction"
 OWN_CASES = Path(__file__).parents[1] / "interaction_cases"
@@ -72,7 +72,7 @@ def traced(monkeypatch):
         trace = TraceWriter(lines.append, lambda: float(len(lines)))
         return TracedRaftNode(options, stable, trace, applied_index=applied_index)
 
-    monkeypatch.setattr(group, "RaftNode", start)
+    monkeypatch.setattr(in_memory_cluster, "RaftNode", start)
     return lines
 
 
@@ -85,7 +85,7 @@ def judged(lines):
 )
 def test_the_trace_of_a_case_is_accepted_and_tracing_changes_nothing(path, traced):
     text = path.read_text(encoding="utf-8")
-    assert casefile.run_case_directives(interaction.KIND, text) == []
+    assert datadriven_cases.run_case_directives(interaction.KIND, text) == []
     # A snapshot that the directive makes by hand was posted by nobody.
     if "send-snapshot" not in text:
         judged(traced)
@@ -96,7 +96,7 @@ class RandomGroup:
 
     def __init__(self, seed, storage=StorageMode.READY):
         self.rng = random.Random(seed)
-        self.group = group.ScriptedCluster()
+        self.group = in_memory_cluster.ScriptedCluster()
         self.group.transcript.is_quiet = True
         voters = frozenset({1, 2, 3})
         for peer_id in (1, 2, 3, 4):
@@ -132,7 +132,7 @@ class RandomGroup:
         elif choice < 0.6:
             self.change = self.rng.choice(["l4", "v4", "r4 l3", "v3 v4"])
             text = f"propose-conf-change\n{self.change}\n----\nok\n"
-            changes = parse_membership_changes(casefile.parse_directives(text)[0])
+            changes = parse_membership_changes(datadriven_cases.parse_directives(text)[0])
             member.node.propose_conf_change(ConfChange(changes))
         else:
             member.node.propose(b"x", b"y")
@@ -157,7 +157,7 @@ class RandomGroup:
         ]
         log = member.log
         log.initial_state = lambda: (log.hard_state, newest.configuration)
-        member.node = group.RaftNode(member.options, log, applied_index=newest.index)
+        member.node = in_memory_cluster.RaftNode(member.options, log, applied_index=newest.index)
 
 
 @pytest.mark.parametrize("storage", StorageMode)
@@ -176,7 +176,7 @@ def test_lines_have_the_names_and_fields_of_etcd(traced):
         CASES / "confchange_v2_add_double_auto.txt",
         OWN_CASES / "forget_leader_and_transfer.txt",
     ):
-        casefile.run_case_directives(interaction.KIND, path.read_text(encoding="utf-8"))
+        datadriven_cases.run_case_directives(interaction.KIND, path.read_text(encoding="utf-8"))
     seen = set()
     for line in map(json.loads, traced):
         event = line["event"]
@@ -203,7 +203,7 @@ def test_lines_have_the_names_and_fields_of_etcd(traced):
 
 def test_a_rejected_message_is_traced_only_if_its_term_was_adopted(traced):
     log = MemoryLog(RaftSnapshot(1, 1, create_configuration(frozenset({1, 2}))))
-    node = group.RaftNode(RaftOptions(1), log, applied_index=1)
+    node = in_memory_cluster.RaftNode(RaftOptions(1), log, applied_index=1)
     with pytest.raises(MessageRefused):
         node.step(Message(MessageKind.APP_RESP, 1, 7, 1))
     with pytest.raises(MessageRefused):
@@ -266,7 +266,7 @@ def test_any_falsified_value_of_a_line_is_reported(seed, traced):
 def elected(traced, *names):
     """The lines of a group of three that elected 1 and committed, and where events stand."""
     story = "add-nodes 3 voters=(1,2,3) index=2\n----\n\ncampaign 1\n----\n\nstabilize\n----\n"
-    casefile.run_case_directives(interaction.KIND, story)
+    datadriven_cases.run_case_directives(interaction.KIND, story)
     events = [json.loads(line)["event"] for line in traced]
     return [
         next(

@@ -5,9 +5,13 @@ from __future__ import annotations
 import pytest
 
 from harness.driver.procedures import ProcedureStepper
-from onceflow.decisions.commit import branch_recovery as bs
-from onceflow.decisions.commit import takeover as td
-from onceflow.decisions.commit.marker import CommitMarker, CommittedOffset, PartitionReleaseState
+from onceflow.decisions.commit import partition_takeover as td
+from onceflow.decisions.commit import prepared_txn_recovery as bs
+from onceflow.decisions.commit.commit_marker import (
+    CommitMarker,
+    CommittedOffset,
+    PartitionReleaseState,
+)
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Offset, Partition
 from onceflow.limits import PARTICIPANT_RETRY_S
 

@@ -7,8 +7,12 @@ from typing import get_args
 import pytest
 
 from harness.driver.procedures import ProcedureStepper
-from onceflow.decisions.commit import branch_recovery as bs
-from onceflow.decisions.commit.marker import CommitMarker, CommittedOffset, PartitionReleaseState
+from onceflow.decisions.commit import prepared_txn_recovery as bs
+from onceflow.decisions.commit.commit_marker import (
+    CommitMarker,
+    CommittedOffset,
+    PartitionReleaseState,
+)
 from onceflow.errors import InvariantViolation
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Offset, Partition
 

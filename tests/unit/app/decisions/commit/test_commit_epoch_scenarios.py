@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from onceflow.decisions.commit import effects as fx
-from onceflow.decisions.commit import events as ev
-from onceflow.decisions.commit.epoch_states import EpochState
-from onceflow.decisions.commit.marker import (
+from onceflow.decisions.commit import state_machine_effects as fx
+from onceflow.decisions.commit import state_machine_events as ev
+from onceflow.decisions.commit.commit_marker import (
     CommitMarker,
     CommittedOffset,
     MarkerWatermark,
@@ -15,6 +14,7 @@ from onceflow.decisions.commit.marker import (
     PartitionReleaseState,
     parse_marker,
 )
+from onceflow.decisions.commit.epoch_states import EpochState
 from onceflow.decisions.commit.offset_tracking import (
     OwnedPartitionPosition,
     PendingTransaction,
@@ -26,7 +26,7 @@ from onceflow.decisions.commit.offset_tracking import (
     determine_commit_outcome,
     mark_positions_released,
 )
-from onceflow.decisions.commit.pending_requests import (
+from onceflow.decisions.commit.pending_rebalance_and_stop import (
     CleanHandoverPossibility,
     PendingAssignmentChanges,
 )

@@ -7,11 +7,11 @@ from typing import get_args
 
 import pytest
 
-from onceflow.decisions.commit import effects as fx
-from onceflow.decisions.commit import events as ev
-from onceflow.decisions.commit.branch_state import SinkTxnPhase
+from onceflow.decisions.commit import state_machine_effects as fx
+from onceflow.decisions.commit import state_machine_events as ev
+from onceflow.decisions.commit.commit_marker import CommitMarker, CommittedOffset
 from onceflow.decisions.commit.epoch_states import IGNORED, EpochState
-from onceflow.decisions.commit.marker import CommitMarker, CommittedOffset
+from onceflow.decisions.commit.sink_txn_state import SinkTxnPhase
 from onceflow.decisions.commit.state_machine import CommitStateMachine
 from onceflow.errors import InvariantViolation
 from onceflow.ids import AttemptId, CommitEpoch, Incarnation, Offset, Partition

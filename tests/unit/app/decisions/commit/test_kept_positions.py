@@ -6,8 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from onceflow.decisions.commit.events import PartitionStartPosition, RecordsDrained
-from onceflow.decisions.commit.marker import (
+from onceflow.decisions.commit.commit_marker import (
     CommitMarker,
     CommittedOffset,
     OffsetBackupRecord,
@@ -24,6 +23,7 @@ from onceflow.decisions.commit.offset_tracking import (
     build_first_commit_positions,
     mark_positions_released,
 )
+from onceflow.decisions.commit.state_machine_events import PartitionStartPosition, RecordsDrained
 from onceflow.errors import InvariantViolation
 from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition
 

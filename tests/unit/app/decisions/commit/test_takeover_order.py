@@ -3,15 +3,15 @@ from __future__ import annotations
 import pytest
 
 from harness.driver.procedures import ProcedureStepper
-from onceflow.decisions.commit import branch_recovery as bs
-from onceflow.decisions.commit import takeover as td
-from onceflow.decisions.commit.events import PartitionStartPosition
-from onceflow.decisions.commit.marker import (
+from onceflow.decisions.commit import partition_takeover as td
+from onceflow.decisions.commit import prepared_txn_recovery as bs
+from onceflow.decisions.commit.commit_marker import (
     CommitMarker,
     CommittedOffset,
     MarkerWatermark,
     PartitionReleaseState,
 )
+from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
 from onceflow.errors import InvariantViolation
 from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition
 from onceflow.limits import PENDING_RETRY_S

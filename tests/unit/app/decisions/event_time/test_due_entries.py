@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from onceflow.decisions.event_time.firing_order import (
+from onceflow.decisions.event_time.timer_firing_order import (
     DueWindowOrTimerQueue,
     FiringOrderKey,
     FiringQueue,

@@ -8,13 +8,13 @@ import pytest
 from msgspec.structs import replace
 
 import onceflow
-from onceflow.decisions.upgrade.manifest import Manifest, TableTreatment
 from onceflow.decisions.upgrade.standby_planning import (
     StandbyDataflow,
     UpgradeVersionPair,
     find_invalidated_tables,
     plan_standby,
 )
+from onceflow.decisions.upgrade.table_manifest import Manifest, TableTreatment
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.upgrade_manifest import (
     build_dataflow_processors,

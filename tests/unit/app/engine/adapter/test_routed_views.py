@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from harness.driver.table_driver import TableDriver, make_app
-from onceflow.engine.adapter.router import KeyOwnerUnknown
+from onceflow.engine.adapter.view_router import KeyOwnerUnknown
 from onceflow.ids import Partition
 
 

@@ -11,7 +11,7 @@ import pytest
 import onceflow
 from harness.driver.rebalancing import RebalanceDriver
 from harness.driver.table_driver import make_app
-from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.engine.adapter import worker as worker_module
 from onceflow.engine.adapter.worker import Worker
 from onceflow.engine.runtime.runtime import get_runtime

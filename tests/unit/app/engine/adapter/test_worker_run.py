@@ -10,7 +10,7 @@ import faust
 import pytest
 
 import onceflow
-from onceflow.decisions.event_time.bounded_run import WorkerExitCondition
+from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
 from onceflow.engine.adapter.worker import PrintLogger, import_app, run
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from onceflow.decisions.commit.marker import OffsetBackupRecord, restore_offsets_from_backup
-from onceflow.decisions.topic_identity import RecordedTopicIdentity
+from onceflow.decisions.commit.commit_marker import OffsetBackupRecord, restore_offsets_from_backup
+from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
 from onceflow.engine.clients.offset_backup import (
     QueryRoutingDirectory,
     WorkerEndpoint,

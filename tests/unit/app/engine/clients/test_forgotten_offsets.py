@@ -16,7 +16,7 @@ import onceflow
 from harness.commands.in_memory import reset
 from harness.sinks.sqlite_participant import SqliteParticipant
 from onceflow.engine.clients import offset_backup
-from onceflow.engine.delivery import branch_resolution
+from onceflow.engine.delivery import prepared_txn_resolution
 from onceflow.ids import Partition
 from onceflow.operate.reset.planning import ResetRequest, ResetStartPosition, TableResetMode
 from onceflow.sinks import SQLite
@@ -31,7 +31,7 @@ POSITIONS = "shop-onceflow-positions"
 @pytest.fixture(autouse=True)
 def _nobody_to_fence(monkeypatch):
     """Who was killed has no producer in the log in memory."""
-    monkeypatch.setattr(branch_resolution, "fence_transactional_id", lambda *_: None)
+    monkeypatch.setattr(prepared_txn_resolution, "fence_transactional_id", lambda *_: None)
 
 
 class World:

@@ -7,7 +7,7 @@ from dataclasses import replace
 import orjson
 import pytest
 
-from onceflow.decisions.rescale import (
+from onceflow.decisions.rescale_plan import (
     PartitionCopyProgress,
     RescaledTopic,
     RescaleStage,

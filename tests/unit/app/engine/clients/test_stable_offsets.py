@@ -7,7 +7,7 @@ import time
 import pytest
 
 import onceflow
-from onceflow.decisions.commit.marker import CommitMarker
+from onceflow.decisions.commit.commit_marker import CommitMarker
 from onceflow.engine.clients.kafka_clients import read_offsets_by_owner
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import CommitEpoch, Incarnation, Partition

@@ -16,10 +16,10 @@ from faust.web.exceptions import WebError
 import onceflow
 from harness.awaiting import until
 from harness.driver.table_driver import SOURCE, make_app
-from onceflow.decisions.commit import effects as fx
-from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit import state_machine_effects as fx
+from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.error_policy import FailureAction
-from onceflow.engine.adapter.router import KeyOwnerUnknown
+from onceflow.engine.adapter.view_router import KeyOwnerUnknown
 from onceflow.engine.output import sender as sender_module
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.stores.task import Task
@@ -28,7 +28,7 @@ from onceflow.ids import Partition, TaskId
 from onceflow.kafka.errors import ProducerFull
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import STORE_MEMORY_BYTES_MIN
-from onceflow.state.database import StoreMemoryBudget
+from onceflow.state.rocksdb_database import StoreMemoryBudget
 from onceflow.testing import TopologyDriver
 
 P0, P1 = Partition(SOURCE, 0), Partition(SOURCE, 1)

@@ -9,17 +9,17 @@ from types import SimpleNamespace
 import pytest
 
 from harness.driver.table_driver import TableDriver, make_app
-from onceflow.decisions.commit import effects as fx
-from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit import state_machine_effects as fx
+from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.commit.epoch_states import EpochState
 from onceflow.decisions.commit.state_machine import CommitStateMachine
 from onceflow.decisions.error_policy import FailureOptions, FailurePolicy
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.stores.epoch_seal import PartitionRowChanges, produce_epoch_changelogs
+from onceflow.engine.stores.changelog_flush import PartitionRowChanges, produce_epoch_changelogs
 from onceflow.errors import OutsideRecord, TransactionAborted
 from onceflow.ids import Incarnation, Offset, Partition
 from onceflow.kafka.errors import ProducerFull
-from onceflow.kafka.membership import PartitionAssignment
+from onceflow.kafka.group_membership import PartitionAssignment
 
 P0, P1 = Partition("in", 0), Partition("in", 1)
 

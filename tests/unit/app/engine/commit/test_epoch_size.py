@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from harness.driver.table_driver import SOURCE, TableDriver, make_app
-from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import Partition
 from onceflow.kafka.records import RecordRun

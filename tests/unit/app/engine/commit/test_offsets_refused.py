@@ -8,7 +8,7 @@ import threading
 import pytest
 
 import onceflow
-from onceflow.engine.commit import transaction_jobs
+from onceflow.engine.commit import blocking_transaction_calls
 from onceflow.errors import TransactionAborted
 from onceflow.kafka.producer import TxnEndOutcome, TxnEndResult
 from onceflow.testing import TopologyDriver
@@ -97,7 +97,7 @@ async def test_a_call_that_never_returns_is_abandoned_and_commits_nothing_later(
 
     async with TopologyDriver(app, tmp_path) as driver:
         # The claims of the start are answered, however long that takes.
-        monkeypatch.setattr(transaction_jobs, "SEND_OFFSETS_S_MAX", 0.5)
+        monkeypatch.setattr(blocking_transaction_calls, "SEND_OFFSETS_S_MAX", 0.5)
         monkeypatch.setattr(MemoryTransactionalProducer, "send_offsets", block_once)
         await driver.feed_many("words", [("k", "a")])
         await driver.settle()

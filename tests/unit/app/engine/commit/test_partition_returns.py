@@ -7,11 +7,11 @@ import threading
 
 from harness.awaiting import until
 from harness.sinks.small_apps import feed, new_app
-from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.commit.epoch_states import EpochState
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import Partition
-from onceflow.kafka.membership import PartitionAssignment
+from onceflow.kafka.group_membership import PartitionAssignment
 from onceflow.kafka.producer import TxnEndOutcome, TxnEndResult
 from onceflow.testing import TopologyDriver
 from onceflow.testing.memory_clients import MemoryTransactionalProducer

@@ -8,7 +8,7 @@ import threading
 from harness.awaiting import until
 from harness.sinks.small_apps import copy_into, new_app
 from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows
-from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.commit.epoch_states import EpochState
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ParticipantUnavailable

@@ -13,7 +13,7 @@ import pytest
 
 import onceflow
 from onceflow.engine.delivery import outbox_applier, outbox_sinks
-from onceflow.engine.delivery.participants import collect_sinks
+from onceflow.engine.delivery.two_phase_participants import collect_sinks
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError, DataAtRisk, ParticipantUnavailable, RowsRefused
 from onceflow.sinks import SQLite, sql_outbox

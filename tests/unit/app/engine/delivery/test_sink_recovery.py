@@ -14,7 +14,6 @@ from harness.consensus.single_node_coordinator import (
     coordinator_group,
 )
 from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
-from onceflow.coordinator.client import CoordinatorClient
 from onceflow.coordinator.messages import (
     Begun,
     Leased,
@@ -23,16 +22,17 @@ from onceflow.coordinator.messages import (
     TxnLogChangeResult,
     TxnLogCommand,
 )
-from onceflow.decisions.commit import branch_recovery as bs
-from onceflow.decisions.commit import takeover as td
-from onceflow.decisions.commit.effects import BeginPartitionTakeover
-from onceflow.decisions.commit.marker import CommitMarker, PartitionReleaseState
-from onceflow.engine.delivery import branch_resolution
-from onceflow.engine.delivery.branch_resolution import (
+from onceflow.coordinator.transaction_log_client import CoordinatorClient
+from onceflow.decisions.commit import partition_takeover as td
+from onceflow.decisions.commit import prepared_txn_recovery as bs
+from onceflow.decisions.commit.commit_marker import CommitMarker, PartitionReleaseState
+from onceflow.decisions.commit.state_machine_effects import BeginPartitionTakeover
+from onceflow.engine.delivery import prepared_txn_resolution
+from onceflow.engine.delivery.prepared_txn_resolution import (
     close_abandoned_transactions,
     resolve_orphaned_sink_txns,
 )
-from onceflow.engine.delivery.participants import TwoPhaseSinkSet
+from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkSet
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import OnceflowError, ParticipantUnavailable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
@@ -57,7 +57,7 @@ def fenced(monkeypatch):
     """Transactional ids that were fenced; there is no broker here."""
     ids = []
     monkeypatch.setattr(
-        branch_resolution,
+        prepared_txn_resolution,
         "fence_transactional_id",
         lambda _config, name, _timeout_s: ids.append(name),
     )
@@ -71,7 +71,7 @@ def _without_background_cleanup(monkeypatch):
     async def close_nothing(_resolver):
         return frozenset()
 
-    monkeypatch.setattr(branch_resolution, "close_abandoned_transactions", close_nothing)
+    monkeypatch.setattr(prepared_txn_resolution, "close_abandoned_transactions", close_nothing)
 
 
 @pytest.fixture(autouse=True)
@@ -228,9 +228,9 @@ async def test_logged_transactions_stay_open_while_their_owner_may_be_alive(tmp_
 async def test_a_starting_worker_closes_abandoned_entries_before_its_first_scan(
     tmp_path, path, monkeypatch
 ):
-    monkeypatch.setattr(branch_resolution, "SCAN_INTERVAL_S", 1e6)
+    monkeypatch.setattr(prepared_txn_resolution, "SCAN_INTERVAL_S", 1e6)
     monkeypatch.setattr(
-        branch_resolution, "close_abandoned_transactions", close_abandoned_transactions
+        prepared_txn_resolution, "close_abandoned_transactions", close_abandoned_transactions
     )
     app, _ = new_app(path)
     driver = await worker(app, tmp_path)

@@ -6,8 +6,8 @@ import pytest
 
 from harness.sinks.small_apps import copy_into, new_app
 from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
-from onceflow.decisions.commit.marker import PartitionReleaseState, parse_marker
-from onceflow.engine.delivery import branch_resolution
+from onceflow.decisions.commit.commit_marker import PartitionReleaseState, parse_marker
+from onceflow.engine.delivery import prepared_txn_resolution
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ParticipantUnavailable
 from onceflow.ids import Partition
@@ -27,7 +27,7 @@ class CannotCommit(SqliteParticipant):
 @pytest.fixture(autouse=True)
 def _unfenced(monkeypatch):
     """There is no broker here."""
-    monkeypatch.setattr(branch_resolution, "fence_transactional_id", lambda *_: None)
+    monkeypatch.setattr(prepared_txn_resolution, "fence_transactional_id", lambda *_: None)
 
 
 async def run(tmp_path, log, sinks, word=None, stop_s=600.0):

@@ -15,16 +15,16 @@ from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows, 
 from onceflow.decisions import error_policy
 from onceflow.decisions.commit.epoch_states import EpochState
 from onceflow.engine.clients.upgrade_role import UpgradeState
-from onceflow.engine.delivery import branch_resolution
-from onceflow.engine.delivery.participants import EpochRowBuffer
-from onceflow.engine.delivery.two_phase import SinkPausedPartitions
-from onceflow.engine.execution.engine_loop import WorkerEventLoop
+from onceflow.engine.delivery import prepared_txn_resolution
+from onceflow.engine.delivery.two_phase_commit import SinkPausedPartitions
+from onceflow.engine.delivery.two_phase_participants import EpochRowBuffer
 from onceflow.engine.execution.input_partition import InputPartitions
 from onceflow.engine.execution.stream_reader import (
     DeliveredRecords,
     FailureOffsetRange,
     StreamReader,
 )
+from onceflow.engine.execution.worker_event_loop import WorkerEventLoop
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import (
     ConfigError,
@@ -649,7 +649,7 @@ async def test_a_late_failure_of_an_aborted_epoch_pauses_no_partition(tmp_path, 
 
 
 async def test_a_superseded_worker_continues_as_a_new_incarnation(tmp_path, path, monkeypatch):
-    monkeypatch.setattr(branch_resolution, "fence_transactional_id", lambda *_: None)
+    monkeypatch.setattr(prepared_txn_resolution, "fence_transactional_id", lambda *_: None)
     app, words = new_app()
     sink = SqliteParticipant(path)
 

@@ -11,8 +11,8 @@ import pytest
 
 import onceflow
 from harness.driver.rebalancing import RebalanceDriver
-from onceflow.decisions.commit.marker import parse_marker
-from onceflow.engine.runtime import bounded_run
+from onceflow.decisions.commit.commit_marker import parse_marker
+from onceflow.engine.runtime import stop_at_end_of_input
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver
 
@@ -21,18 +21,20 @@ NOON = 1_766_232_000
 
 @pytest.fixture(autouse=True)
 def no_waits(monkeypatch):
-    monkeypatch.setattr(bounded_run, "POLL_S", 0.001)
-    monkeypatch.setattr(bounded_run, "_WATERMARK_WAIT_S", 0.0)
+    monkeypatch.setattr(stop_at_end_of_input, "POLL_S", 0.001)
+    monkeypatch.setattr(stop_at_end_of_input, "_WATERMARK_WAIT_S", 0.0)
 
 
 @pytest.fixture
 def one_callback_per_epoch(monkeypatch):
-    monkeypatch.setattr("onceflow.engine.event_time.callbacks.CLOSING_S_MAX", -1.0)
+    monkeypatch.setattr("onceflow.engine.event_time.window_and_timer_callbacks.CLOSING_S_MAX", -1.0)
 
 
 @pytest.fixture(params=[3600.0, -1.0], ids=["all callbacks in one epoch", "one callback per epoch"])
 def any_pace(request, monkeypatch):
-    monkeypatch.setattr("onceflow.engine.event_time.callbacks.CLOSING_S_MAX", request.param)
+    monkeypatch.setattr(
+        "onceflow.engine.event_time.window_and_timer_callbacks.CLOSING_S_MAX", request.param
+    )
 
 
 def topic(app, name):

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import pytest
 
 import onceflow
-from onceflow.engine.delivery import branch_resolution
-from onceflow.engine.stores.epoch_seal import PartitionRowChanges
-from onceflow.engine.stores.expiry import WindowCloseTimeStore
+from onceflow.engine.delivery import prepared_txn_resolution
+from onceflow.engine.stores.changelog_flush import PartitionRowChanges
+from onceflow.engine.stores.window_expiry import WindowCloseTimeStore
 from onceflow.kafka.producer import TxnEndOutcome, TxnEndResult
 from onceflow.testing import TopologyDriver, WorkerFailed
 from onceflow.testing.memory_clients import MemoryTransactionalProducer
@@ -19,7 +19,7 @@ KEYS = "abcde"
 
 async def test_windows_are_closed_after_an_abort_although_no_record_comes(tmp_path, monkeypatch):
     # One window an epoch.
-    monkeypatch.setattr("onceflow.engine.event_time.callbacks.CLOSING_S_MAX", -1.0)
+    monkeypatch.setattr("onceflow.engine.event_time.window_and_timer_callbacks.CLOSING_S_MAX", -1.0)
     app = onceflow.App("again", topic_partitions=1)
     clicks = app.topic("clicks", key_type=str, value_type=str)
     closed = app.topic("closed", value_type=str)
@@ -83,9 +83,9 @@ async def test_windows_left_by_an_interrupted_closing_are_counted_after_a_restar
     tmp_path, monkeypatch
 ):
     """They are counted in windows of another table, whose earlier windows were already emitted."""
-    monkeypatch.setattr("onceflow.engine.event_time.callbacks.CLOSING_S_MAX", -1.0)
+    monkeypatch.setattr("onceflow.engine.event_time.window_and_timer_callbacks.CLOSING_S_MAX", -1.0)
     monkeypatch.setattr(
-        branch_resolution, "fence_transactional_id", lambda *_: None
+        prepared_txn_resolution, "fence_transactional_id", lambda *_: None
     )  # the dead send nothing
     first = TopologyDriver(totalling(refused=1020.0), tmp_path)
     async with first:

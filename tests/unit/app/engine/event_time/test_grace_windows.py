@@ -13,8 +13,8 @@ import faust
 import pytest
 
 import onceflow
-from onceflow.decisions.commit.marker import parse_marker
-from onceflow.engine.clients.context import wall_ms
+from onceflow.decisions.commit.commit_marker import parse_marker
+from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
@@ -500,7 +500,7 @@ async def test_a_lagging_partition_makes_nothing_late_after_a_restart(tmp_path):
 
 
 async def test_all_partitions_share_one_time_budget_for_slow_callbacks(tmp_path, monkeypatch):
-    monkeypatch.setattr("onceflow.engine.event_time.callbacks.CLOSING_S_MAX", 0)
+    monkeypatch.setattr("onceflow.engine.event_time.window_and_timer_callbacks.CLOSING_S_MAX", 0)
     app = onceflow.App("slow", topic_partitions=3)
     epochs = []
 

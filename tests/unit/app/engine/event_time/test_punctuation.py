@@ -10,12 +10,12 @@ import pytest
 
 import onceflow
 from harness.awaiting import until
-from onceflow.decisions.commit import events as ev
-from onceflow.decisions.commit.pacing import CommitPacer
+from onceflow.decisions.commit import state_machine_events as ev
+from onceflow.decisions.commit.commit_scheduling import CommitPacer
 from onceflow.engine.commit import epoch_driver
-from onceflow.engine.event_time import due_queues, window_closing
+from onceflow.engine.event_time import timer_queues, window_closing
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.stores import expiry
+from onceflow.engine.stores import window_expiry
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 START_S, ORDERS = 1_700_000_000, 50
@@ -119,7 +119,7 @@ async def test_another_agent_of_the_topic_does_not_keep_timers_from_firing(tmp_p
 async def test_stored_timers_fire_between_records_however_many_scans_they_take(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(due_queues, "_SCAN_KEYS", 3)
+    monkeypatch.setattr(timer_queues, "_SCAN_KEYS", 3)
     async with TopologyDriver(reminder_app(), tmp_path) as driver:
         for order in ALL:
             await driver.feed("orders", False, key=order, timestamp=START_S)
@@ -324,7 +324,7 @@ async def test_a_slow_agent_does_not_limit_another_to_one_timer_per_call(
 
 
 async def test_windows_that_are_due_close_without_waiting_for_an_interval(tmp_path, monkeypatch):
-    for module in (window_closing, expiry):
+    for module in (window_closing, window_expiry):
         monkeypatch.setattr(module, "EXPIRED_ROWS_PER_EPOCH", 2)
     monkeypatch.setattr(epoch_driver, "_IDLE_S", 3600)
     pace = CommitPacer(interval_s=3600, interval_s_max=3600, early_s=0.005)

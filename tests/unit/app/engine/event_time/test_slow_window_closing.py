@@ -10,7 +10,7 @@ import pytest
 
 import onceflow
 from harness.driver.table_driver import TableDriver, make_app
-from onceflow.engine.event_time.timer_partition import TimerOrSessionPartition
+from onceflow.engine.event_time.timer_table_partition import TimerOrSessionPartition
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import Partition
 from onceflow.limits import CLOSING_S_MAX
@@ -21,7 +21,7 @@ from onceflow.testing import TopologyDriver
 def no_time(monkeypatch):
     """Each epoch tells one window, the least that it tells."""
     assert CLOSING_S_MAX > 0
-    monkeypatch.setattr("onceflow.engine.event_time.callbacks.CLOSING_S_MAX", -1.0)
+    monkeypatch.setattr("onceflow.engine.event_time.window_and_timer_callbacks.CLOSING_S_MAX", -1.0)
 
 
 def open_windows(tmp_path, **options):
@@ -70,7 +70,9 @@ async def test_an_epoch_closes_more_windows_if_it_created_as_many_or_no_record_w
     changed, waiting, closed, monkeypatch, tmp_path
 ):
     now_s = [100.0]
-    monkeypatch.setattr("onceflow.engine.event_time.callbacks.env.monotonic", lambda: now_s[0])
+    monkeypatch.setattr(
+        "onceflow.engine.event_time.window_and_timer_callbacks.env.monotonic", lambda: now_s[0]
+    )
     app = make_app()
 
     def close(*window):

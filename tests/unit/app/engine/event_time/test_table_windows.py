@@ -130,7 +130,7 @@ async def test_a_late_record_reopens_its_window_until_the_end_of_the_epoch(app, 
 
 
 async def test_expiry_continues_after_a_restart_without_new_records(app, tmp_path, monkeypatch):
-    monkeypatch.setattr("onceflow.engine.stores.expiry.EXPIRED_ROWS_PER_EPOCH", 30)
+    monkeypatch.setattr("onceflow.engine.stores.window_expiry.EXPIRED_ROWS_PER_EPOCH", 30)
     told = []
     counts = app.Table("counts", default=int, on_window_close=lambda k, v: told.append(k[0]))
     counts = counts.tumbling(10, expires=10)

@@ -13,7 +13,7 @@ import pytest
 import onceflow
 from harness.awaiting import until
 from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
-from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.commit.epoch_states import EpochState
 from onceflow.engine.commit import epoch_driver
 from onceflow.engine.output import sender

@@ -29,8 +29,8 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 
 import onceflow
 from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
-from onceflow.engine.runtime.query_lookup import look_up_key
 from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.runtime.table_lookup import look_up_key
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.observe.log_events import LogEvent

@@ -9,11 +9,11 @@ import pytest
 
 import onceflow
 from harness.awaiting import until
-from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import StaleAttempt
 from onceflow.ids import Partition
-from onceflow.kafka.membership import PartitionAssignment
+from onceflow.kafka.group_membership import PartitionAssignment
 from onceflow.testing import TopologyDriver
 from onceflow.testing.driver import WorkerFailed
 

@@ -12,7 +12,7 @@ import orjson
 import pytest
 
 import onceflow
-from onceflow.engine.clients.context import wall_ms
+from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.execution.timestamp_propagation import (
     EVENT_TIME,
     EventTimeHeader,

@@ -11,7 +11,7 @@ import pytest
 import onceflow
 from harness.awaiting import until
 from harness.driver.stream_world import PARTITION, StreamWorld
-from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.testing import TopologyDriver
 
 

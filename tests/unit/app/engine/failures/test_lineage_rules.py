@@ -7,7 +7,12 @@ import pytest
 
 import onceflow
 from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
-from onceflow.engine.clients.upgrade_lineage import (
+from onceflow.engine.clients.upgrade_role import (
+    AppVersionInfo,
+    UpgradeState,
+    build_version_info_record,
+)
+from onceflow.engine.clients.upgrade_version_history import (
     DeadLetterLocation,
     ObsoleteDeadLetters,
     VersionLineage,
@@ -17,11 +22,6 @@ from onceflow.engine.clients.upgrade_lineage import (
     get_shadow_replay_id,
     iter_retired_dead_letters,
 )
-from onceflow.engine.clients.upgrade_role import (
-    AppVersionInfo,
-    UpgradeState,
-    build_version_info_record,
-)
 from onceflow.engine.failures.dead_letters import (
     NOBODY,
     READERS,
@@ -29,7 +29,7 @@ from onceflow.engine.failures.dead_letters import (
     resolve_recipients,
 )
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.runtime.upgrade_dead_letters import read_version_history
+from onceflow.engine.runtime.upgrade_dead_letter_reader import read_version_history
 from onceflow.ids import Partition
 from onceflow.kafka.records import RecordRun
 from onceflow.testing import TopologyDriver

@@ -8,7 +8,7 @@ import pytest
 
 import onceflow
 from harness.driver.gapped_log import add_offset_gaps
-from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.error_policy import (
     FailureKind,
     FailureOptions,

@@ -7,8 +7,8 @@ import json
 import pytest
 
 import onceflow
-from onceflow.engine.commit.open_epoch import OpenEpoch
-from onceflow.engine.delivery import branch_resolution
+from onceflow.engine.commit.open_epoch_effects import OpenEpoch
+from onceflow.engine.delivery import prepared_txn_resolution
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 
@@ -41,7 +41,7 @@ async def test_a_restored_join_emits_the_changes_that_it_missed(
     tmp_path, monkeypatch, by, rows_max
 ):
     monkeypatch.setattr(
-        branch_resolution, "fence_transactional_id", lambda *_: None
+        prepared_txn_resolution, "fence_transactional_id", lambda *_: None
     )  # the dead send nothing
     monkeypatch.setattr("onceflow.engine.joins.table_join.BACKFILL_ROWS_MAX", rows_max)
     driver = TopologyDriver(make_app(by, is_joined=True), tmp_path)

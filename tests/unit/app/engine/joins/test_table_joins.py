@@ -9,7 +9,7 @@ import faust
 import pytest
 
 import onceflow
-from onceflow.engine.delivery import branch_resolution
+from onceflow.engine.delivery import prepared_txn_resolution
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
 from onceflow.kafka.partitioner import partition_for
@@ -111,7 +111,7 @@ async def test_a_change_to_a_referenced_entry_updates_all_its_matches_across_a_k
 ):
     monkeypatch.setattr("onceflow.engine.joins.foreign_key_join.RESPONSE_BYTES_MAX", 1_000)
     monkeypatch.setattr(
-        branch_resolution, "fence_transactional_id", lambda *_: None
+        prepared_txn_resolution, "fence_transactional_id", lambda *_: None
     )  # the dead send nothing
     names = [str(number) for number in range(100)]
     driver = TopologyDriver(make_app(partitions=1), tmp_path)
@@ -193,7 +193,7 @@ async def test_results_have_the_time_of_records_after_a_group_by(tmp_path):
 
 
 async def test_results_keep_their_event_time_after_a_restart(tmp_path, monkeypatch):
-    monkeypatch.setattr(branch_resolution, "fence_transactional_id", lambda *_: None)
+    monkeypatch.setattr(prepared_txn_resolution, "fence_transactional_id", lambda *_: None)
     order, customer = (  # in different partitions
         next(key for key in "abcdef" if partition_for(key.encode(), 2) == number)
         for number in (0, 1)
@@ -365,7 +365,7 @@ async def test_a_failed_write_changes_no_match(tmp_path):
 
 
 async def test_a_join_with_a_changed_definition_needs_another_name(tmp_path, monkeypatch):
-    monkeypatch.setattr(branch_resolution, "fence_transactional_id", lambda *_: None)
+    monkeypatch.setattr(prepared_txn_resolution, "fence_transactional_id", lambda *_: None)
     driver = TopologyDriver(make_app(how="inner"), tmp_path)
     async with driver:
         await driver.feed("orders", Order("a", 1), key="1")
@@ -430,7 +430,7 @@ async def test_windows_after_a_join_miss_nothing_and_close(tmp_path):
 async def test_a_new_join_starts_with_the_existing_entries(tmp_path, monkeypatch, by):
     monkeypatch.setattr("onceflow.engine.joins.table_join.BACKFILL_ROWS_MAX", 7)
     monkeypatch.setattr(
-        branch_resolution, "fence_transactional_id", lambda *_: None
+        prepared_txn_resolution, "fence_transactional_id", lambda *_: None
     )  # the dead send nothing
     former = onceflow.App("shop", topic_partitions=2)
     for name, model in (("orders", Order), ("customers", Customer)):
@@ -466,7 +466,7 @@ async def test_a_new_join_starts_with_the_existing_entries(tmp_path, monkeypatch
 
 
 async def test_a_stored_entry_on_which_the_by_function_fails_is_reported(tmp_path, monkeypatch):
-    monkeypatch.setattr(branch_resolution, "fence_transactional_id", lambda *_: None)
+    monkeypatch.setattr(prepared_txn_resolution, "fence_transactional_id", lambda *_: None)
     driver = TopologyDriver(make_app(partitions=1, by=None, retries_max=0), tmp_path)
     async with driver:
         await driver.feed("orders", Order("", 1), key="1")

@@ -8,8 +8,12 @@ import types
 
 import pytest
 
-from onceflow.engine.execution.event import CurrentRecordWeakRef, RecordEvent, current_event_ref
-from onceflow.engine.execution.gate import RecordDeliveryGate, SubscriptionCursor
+from onceflow.engine.execution.processing_gate import RecordDeliveryGate, SubscriptionCursor
+from onceflow.engine.execution.record_event import (
+    CurrentRecordWeakRef,
+    RecordEvent,
+    current_event_ref,
+)
 from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.engine.output.pending_sends import AcceptedSendResult
 from onceflow.engine.output.sender import OutputRecordSender

@@ -10,7 +10,7 @@ import onceflow
 from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.http.status_page import render_status_page
-from onceflow.observe.catalogue import UPGRADE_ROLE
+from onceflow.observe.metric_definitions import UPGRADE_ROLE
 from onceflow.testing import TopologyDriver
 
 

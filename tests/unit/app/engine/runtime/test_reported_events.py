@@ -11,14 +11,14 @@ from prometheus_client.parser import text_string_to_metric_families
 import onceflow
 from harness.awaiting import until
 from harness.driver.table_driver import make_app
-from onceflow.decisions.commit import effects as fx
-from onceflow.decisions.commit import events as ev
-from onceflow.engine.commit import unassigned_sends
-from onceflow.engine.commit.transaction_jobs import KafkaCommitCallState
+from onceflow.decisions.commit import state_machine_effects as fx
+from onceflow.decisions.commit import state_machine_events as ev
+from onceflow.engine.commit import sends_without_assignment
+from onceflow.engine.commit.blocking_transaction_calls import KafkaCommitCallState
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import Fenced, InvariantViolation, OutcomeUnknown
 from onceflow.ids import CommitEpoch
-from onceflow.kafka.membership import PartitionAssignment
+from onceflow.kafka.group_membership import PartitionAssignment
 from onceflow.kafka.producer import TxnEndOutcome, TxnEndResult
 from onceflow.observe.health import TaskState, WorkerState
 from onceflow.observe.log_events import LogEvent
@@ -248,7 +248,7 @@ async def test_an_aborted_attempt_is_counted_once():
 async def test_sends_without_partitions_back_off_after_a_failure_and_then_succeed(
     caplog, monkeypatch
 ):
-    monkeypatch.setattr(unassigned_sends, "REFUSED_BACKOFF_S", 3_600.0)
+    monkeypatch.setattr(sends_without_assignment, "REFUSED_BACKOFF_S", 3_600.0)
     endings = [OutcomeUnknown("no answer"), None]
     produced = []
 

@@ -15,7 +15,7 @@ from harness.driver.gapped_log import add_offset_gaps
 from harness.driver.rebalancing import RebalanceDriver
 from harness.sinks.small_apps import copy_into, new_app
 from harness.sinks.sqlite_participant import SqliteParticipant
-from onceflow.decisions.commit import events as ev
+from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.stall_detection import CHECK_GAP_S_MAX, EXIT_FACTOR, compute_stall_timeout_s
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ParticipantUnavailable, StandsStill, TransactionAborted, Unreachable

@@ -12,8 +12,8 @@ from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.status_collector import build_topology_diagram
 from onceflow.http.status_page import render_status_page
 from onceflow.ids import Partition
+from onceflow.kafka.librdkafka_statistics import PartitionLagStats
 from onceflow.kafka.records import RecordRun
-from onceflow.kafka.statistics import PartitionLagStats
 from onceflow.observe.status_snapshot import PartitionState
 from onceflow.testing import TopologyDriver
 

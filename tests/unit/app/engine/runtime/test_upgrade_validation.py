@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 import onceflow
-from onceflow.decisions.rescale import RescaledTopic, RescaleStage, RescaleState
+from onceflow.decisions.rescale_plan import RescaledTopic, RescaleStage, RescaleState
 from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.runtime import upgrade_validation
 from onceflow.engine.runtime.runtime import get_runtime

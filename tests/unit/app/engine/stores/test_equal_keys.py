@@ -14,7 +14,7 @@ import pydantic
 import pytest
 
 import onceflow
-from onceflow.engine.serde.key_identity import (
+from onceflow.engine.serde.key_equality import (
     check_key_lossless,
     encode_canonical_key,
     encode_key_json,

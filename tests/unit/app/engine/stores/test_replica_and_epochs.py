@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from harness.state.task_stores import BUDGET_BYTES, TRUSTED_FOR_MS
-from onceflow.engine.stores.global_replica import GlobalTableReplica, ReplicaSpec
+from onceflow.engine.stores.global_table_replica import GlobalTableReplica, ReplicaSpec
 from onceflow.ids import Partition
 from onceflow.kafka.records import RecordRun
-from onceflow.state.database import StoreMemoryBudget
 from onceflow.state.restore import StoreKeyLayout
+from onceflow.state.rocksdb_database import StoreMemoryBudget
 from onceflow.state.task_store import StoreIdentity, TableChanges, TaskStore
 
 

@@ -169,7 +169,7 @@ async def test_a_table_whose_changelog_was_deleted_is_rebuilt(tmp_path):
 async def test_a_new_table_that_misses_too_many_records_logs_a_warning(
     tmp_path, caplog, monkeypatch
 ):
-    monkeypatch.setattr("onceflow.engine.commit.takeover.BACKFILL_RECORDS_MAX", 5)
+    monkeypatch.setattr("onceflow.engine.commit.partition_takeover.BACKFILL_RECORDS_MAX", 5)
     log = await read_before(tmp_path)
     driver = TopologyDriver(watching("prices"), tmp_path)
     driver._log = log

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
-from onceflow.engine.stores import expiry as by_clock
-from onceflow.engine.stores.expiry import ExpiryScanner
+from onceflow.engine.stores import window_expiry as by_clock
+from onceflow.engine.stores.window_expiry import ExpiryScanner
 
 
 def test_expiry_does_not_skip_rows_that_were_not_read_yet(monkeypatch):

@@ -239,7 +239,7 @@ async def test_a_table_whose_kind_changed_before_the_check_existed_keeps_working
     log, *_ = await live(tmp_path, None, first, 10, 1000.0)
     with monkeypatch.context() as unchecked:
         unchecked.setattr(
-            "onceflow.engine.stores.stored_table.is_written_by_other_table_kind", lambda *_: False
+            "onceflow.engine.stores.table_base.is_written_by_other_table_kind", lambda *_: False
         )
         unchecked.setattr(
             onceflow.WindowedAggregate, "_check_stored_state_is_compatible", lambda *_, **_kw: None

@@ -7,10 +7,10 @@ import pytest
 from harness.driver.table_driver import TableDriver, make_app
 from harness.state.task_stores import BUDGET_BYTES, TRUSTED_FOR_MS
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.stores.global_replica import GlobalTableReplica
+from onceflow.engine.stores.global_table_replica import GlobalTableReplica
 from onceflow.ids import Partition
 from onceflow.kafka.records import RecordRun
-from onceflow.state.database import StoreMemoryBudget
+from onceflow.state.rocksdb_database import StoreMemoryBudget
 from onceflow.state.task_store import StoreIdentity, TableChanges, TaskStore
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from harness.driver.table_driver import TableDriver, make_app
 from onceflow.errors import ConfigError, DeserializationError, OutsideRecord
-from onceflow.state.set_rows import build_set_key_prefix, set_operations_to_rows
+from onceflow.state.set_table_codec import build_set_key_prefix, set_operations_to_rows
 from onceflow.state.task_store import TableChanges
 
 

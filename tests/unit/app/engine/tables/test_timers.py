@@ -9,12 +9,12 @@ from types import SimpleNamespace
 import pytest
 
 import onceflow
-from onceflow.engine.clients.context import wall_ms
-from onceflow.engine.event_time import callbacks
+from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.event_time import window_and_timer_callbacks
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.timers import Timer
 from onceflow.errors import ConfigError
-from onceflow.state.timer_rows import due_timers_end_key
+from onceflow.state.timer_codec import due_timers_end_key
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 
@@ -323,7 +323,9 @@ async def test_callbacks_that_fail_slowly_do_not_keep_each_other_from_being_skip
     them.
     """
     now_s, commits = [0], []
-    monkeypatch.setattr(callbacks, "env", SimpleNamespace(monotonic=lambda: now_s[0]))
+    monkeypatch.setattr(
+        window_and_timer_callbacks, "env", SimpleNamespace(monotonic=lambda: now_s[0])
+    )
     app = onceflow.App("shop", topic_partitions=1, on_error="skip")
 
     async def call(_):

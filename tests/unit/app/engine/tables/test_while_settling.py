@@ -7,7 +7,7 @@ import json
 import pytest
 
 import onceflow
-from onceflow.decisions.rescale import RescaleStage, RescaleState
+from onceflow.decisions.rescale_plan import RescaleStage, RescaleState
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
 

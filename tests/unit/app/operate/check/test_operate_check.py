@@ -12,13 +12,13 @@ import pytest
 
 from harness.commands.in_memory import CommandAdmin, RestartableApp
 from harness.commands.in_memory import topic as memory_topic
-from onceflow.cli.check import print_check_report
-from onceflow.engine.clients.context import wall_ms
+from onceflow.cli.preflight_check import print_check_report
 from onceflow.engine.clients.topic_creation import (
     DEAD_LETTER_PLAN,
     OUTBOX_CONFIG,
     REPARTITION_CONFIG,
 )
+from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.runtime.topology_description import (
     AgentNode,
     EdgeKind,
@@ -33,6 +33,7 @@ from onceflow.engine.runtime.topology_description import (
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.kafka import changelog_reader as changelog
 from onceflow.kafka.admin import ConsumerGroupInfo, GroupMember
+from onceflow.kafka.broker_features import BrokerFeature
 from onceflow.kafka.broker_probe import (
     BrokerAddress,
     ClusterInspectionResult,
@@ -40,19 +41,9 @@ from onceflow.kafka.broker_probe import (
     TransactionProbeResult,
     TransactionProbeStep,
 )
-from onceflow.kafka.features import BrokerFeature
 from onceflow.localkafka.cluster_config import is_port_free
-from onceflow.operate.check import collect
+from onceflow.operate.check import runner
 from onceflow.operate.check.broker_features import check_optional_broker_features
-from onceflow.operate.check.collect import (
-    check_data_directory_disk,
-    check_http_port,
-    check_open_file_limit,
-    check_recent_dead_letters,
-    find_existing_ancestor,
-    merge_duplicate_findings,
-    report_skipped_sinks,
-)
 from onceflow.operate.check.rules import (
     AppKafkaState,
     CheckFindingFactory,
@@ -71,6 +62,15 @@ from onceflow.operate.check.rules import (
     report_kafka_unreachable,
     report_reachable_brokers,
     report_test_transaction,
+)
+from onceflow.operate.check.runner import (
+    check_data_directory_disk,
+    check_http_port,
+    check_open_file_limit,
+    check_recent_dead_letters,
+    find_existing_ancestor,
+    merge_duplicate_findings,
+    report_skipped_sinks,
 )
 from onceflow.operate.topology import list_required_resources
 from onceflow.settings import Settings
@@ -669,7 +669,7 @@ async def test_agents_that_recently_dead_lettered_records_are_listed(tmp_path, m
         r"2 records dead-lettered since .* UTC; last error: ValueError: 2", found.message
     )
     assert found.action.endswith("onceflow dlq replay MODULE:APP --agent shop.ship")
-    monkeypatch.setattr(collect, "wall_ms", lambda: wall_ms() + 3_600_001)
+    monkeypatch.setattr(runner, "wall_ms", lambda: wall_ms() + 3_600_001)
     assert [each.level for each in await findings()] == [FindingLevel.OK]
 
 

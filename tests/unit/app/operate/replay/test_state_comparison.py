@@ -15,8 +15,8 @@ from onceflow.engine.tables.row_layouts import create_row_decoder
 from onceflow.ids import Partition
 from onceflow.operate.replay import state_comparison
 from onceflow.operate.replay.state_comparison import _is_same_value
-from onceflow.state.keys import build_window_store_key
-from onceflow.state.timer_rows import ROWS_FROM, pack_timer_or_session_row
+from onceflow.state.key_encoding import build_window_store_key
+from onceflow.state.timer_codec import ROWS_FROM, pack_timer_or_session_row
 from onceflow.testing import TopologyDriver
 
 PLAIN = b'{"cents":5}'

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from onceflow.decisions.commit.marker import CommitMarker, PartitionReleaseState
-from onceflow.decisions.rescale import (
+from onceflow.decisions.commit.commit_marker import CommitMarker, PartitionReleaseState
+from onceflow.decisions.rescale_plan import (
     KeyPartitioningChecker,
     PartitionCopyProgress,
     RescaledTopic,

@@ -6,7 +6,7 @@ import pytest
 
 from harness.commands.in_memory import RestartableApp, feed, topic
 from onceflow.decisions.replay_checkpoints import decode_checkpoint
-from onceflow.engine.delivery import branch_resolution
+from onceflow.engine.delivery import prepared_txn_resolution
 from onceflow.errors import DataAtRisk
 from onceflow.operate.reset.planning import ResetRequest, ResetStartPosition, TableResetMode
 
@@ -20,7 +20,7 @@ GOING_ON = ResetRequest(ResetStartPosition.TIME, 2_000_000, tables=TableResetMod
 @pytest.fixture(autouse=True)
 def _nobody_to_fence(monkeypatch):
     """Who was killed has no producer in the log in memory."""
-    monkeypatch.setattr(branch_resolution, "fence_transactional_id", lambda *_: None)
+    monkeypatch.setattr(prepared_txn_resolution, "fence_transactional_id", lambda *_: None)
 
 
 def tell_all(app, pairs):

@@ -7,7 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from onceflow.decisions.commit.marker import CommitMarker, OffsetBackupRecord, PartitionReleaseState
+from onceflow.decisions.commit.commit_marker import (
+    CommitMarker,
+    OffsetBackupRecord,
+    PartitionReleaseState,
+)
 from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import CommitEpoch, Incarnation, Partition
@@ -26,7 +30,7 @@ from onceflow.operate.reset.planning import (
     check_reset_allowed,
     plan_reset,
 )
-from onceflow.state.directory import MARKER_NAME, StoreDirectory
+from onceflow.state.store_directory import MARKER_NAME, StoreDirectory
 
 ORDERS = Partition("orders", 0)
 MORE = Partition("orders", 1)
@@ -176,7 +180,7 @@ def test_a_guard_is_an_unfinished_reset_and_foreign_metadata_is_replaced():
 
 
 def test_the_reset_guard_is_not_a_valid_marker_so_workers_stop_at_it():
-    from onceflow.decisions.commit.marker import parse_marker  # noqa: PLC0415
+    from onceflow.decisions.commit.commit_marker import parse_marker  # noqa: PLC0415
 
     with pytest.raises(DataAtRisk, match="unfinished onceflow reset"):
         parse_marker(RESET_GUARD)

@@ -5,8 +5,12 @@ from __future__ import annotations
 import orjson
 import pytest
 
-from onceflow.cli.printing import format_utc_time
-from onceflow.columns.aggregate_rows import NumberKind, WindowRowCodec, encode_window_key_prefix
+from onceflow.cli.console_output import format_utc_time
+from onceflow.columns.aggregate_row_codec import (
+    NumberKind,
+    WindowRowCodec,
+    encode_window_key_prefix,
+)
 from onceflow.columns.aggregate_spec import AggregateSpec
 from onceflow.decisions.event_time.timer_index import TimerOrSession, TimerOrSessionRow
 from onceflow.decisions.event_time.versioned_values import (
@@ -30,9 +34,9 @@ from onceflow.engine.tables.row_layouts import (
 )
 from onceflow.errors import DeserializationError
 from onceflow.operate.state.table_reader import fold_changelog_to_rows
-from onceflow.state import versioned_rows
+from onceflow.state import versioned_table_codec
 from onceflow.state.restore import StoreKeyLayout
-from onceflow.state.timer_rows import ROWS_FROM, pack_timer_or_session_row
+from onceflow.state.timer_codec import ROWS_FROM, pack_timer_or_session_row
 
 WINDOWED = b'["a",[10.0,19.9]]'
 
@@ -85,16 +89,21 @@ def test_versions_have_a_window_each():
     leaf = VersionNode(
         [20, 30, 40], [ValueVersion(10, b"1"), ValueVersion(20, None), ValueVersion(30, b"2")]
     )
-    key = shape.split_key(versioned_rows.build_version_node_key(VersionNodeAddress(50, 0), b'"a"'))
+    key = shape.split_key(
+        versioned_table_codec.build_version_node_key(VersionNodeAddress(50, 0), b'"a"')
+    )
     assert RowFilter(timestamp_ms=1).matches_key(key)
-    packed = versioned_rows.pack_version_row(leaf)
+    packed = versioned_table_codec.pack_version_row(leaf)
     assert shape.decode_values(key, packed) == [
         (WindowBounds(10, 20), 1),
         (WindowBounds(30, 40), 2),
     ]
-    assert shape.decode_values(key, versioned_rows.pack_version_row(VersionNode([50, 60]))) == []
+    assert (
+        shape.decode_values(key, versioned_table_codec.pack_version_row(VersionNode([50, 60])))
+        == []
+    )
     [(window, value)] = shape.decode_values(
-        key, versioned_rows.pack_version_row(VersionTreeHead(ValueVersion(40, b"3")))
+        key, versioned_table_codec.pack_version_row(VersionTreeHead(ValueVersion(40, b"3")))
     )
     assert (format_utc_time(window.end_ms)[:10], value) == ("9999-12-31", 3)
 

@@ -13,9 +13,9 @@ from harness.sinks.files_sink import branch, visible_files
 from onceflow.ids import Incarnation
 from onceflow.limits import FILES_ADOPT_S
 from onceflow.sinks.files import formats, rolling
-from onceflow.sinks.files.branches import PreparedTransactionFiles
 from onceflow.sinks.files.formats import SerializedDirectoryRows, encode_buffer_file
 from onceflow.sinks.files.rolling import FileRoller, FileRolloverLimits
+from onceflow.sinks.files.transaction_files import PreparedTransactionFiles
 
 W, V = Incarnation("w1"), Incarnation("v2")
 

@@ -25,9 +25,8 @@ from onceflow.errors import (
     Superseded,
 )
 from onceflow.ids import Incarnation
-from onceflow.sinks.files import branches
 from onceflow.sinks.files import sink as files
-from onceflow.sinks.files.branches import DirectoryVisibility, SinkDirectoryInfo
+from onceflow.sinks.files import transaction_files
 from onceflow.sinks.files.formats import (
     SerializedDirectoryRows,
     encode_buffer_file,
@@ -36,8 +35,9 @@ from onceflow.sinks.files.formats import (
     read_section,
 )
 from onceflow.sinks.files.sink import Files
+from onceflow.sinks.files.transaction_files import DirectoryVisibility, SinkDirectoryInfo
 from onceflow.sinks.participant import FinishOutcome, MarkerRow, Standing
-from onceflow.sinks.rows import Delete
+from onceflow.sinks.row_conversion import Delete
 
 W, V = Incarnation("w1"), Incarnation("v2")
 
@@ -117,7 +117,7 @@ def test_a_process_that_commits_late_does_not_set_the_marker_row_back(
     late, heir = opened(roll_interval_s=0), opened(roll_interval_s=0)
     for commit_epoch in (5, 6):
         put(late, commit_epoch, {"n": commit_epoch})
-    marker = branches.PreparedTransactionFiles._read_marker_epoch
+    marker = transaction_files.PreparedTransactionFiles._read_marker_epoch
 
     def overtaken(store, incarnation):
         seen = marker(store, incarnation)
@@ -126,7 +126,7 @@ def test_a_process_that_commits_late_does_not_set_the_marker_row_back(
                 assert heir.commit(branch(W, commit_epoch)) is FinishOutcome.DONE
         return seen
 
-    monkeypatch.setattr(branches.PreparedTransactionFiles, "_read_marker_epoch", overtaken)
+    monkeypatch.setattr(transaction_files.PreparedTransactionFiles, "_read_marker_epoch", overtaken)
     late.commit(branch(W, 5))
     for sink in (late, heir):
         assert sink.marker_row(W) == MarkerRow(6, Standing.ACTIVE)
@@ -197,14 +197,14 @@ def test_a_branch_stays_findable_while_fencing_moves_it(opened, monkeypatch, tmp
 def test_a_listing_finds_a_branch_that_fencing_moves_concurrently(opened, monkeypatch):
     ours, taker = opened(), opened()
     put(ours, 1, {"n": 1})
-    entries = branches._list_entries
+    entries = transaction_files._list_entries
 
     def raised_meanwhile(directory):
         if directory.name == W:
             taker.raise_marker(W)
         return entries(directory)
 
-    monkeypatch.setattr(branches, "_list_entries", raised_meanwhile)
+    monkeypatch.setattr(transaction_files, "_list_entries", raised_meanwhile)
     assert ours.branches() == [branch(W, 1)]
 
 
@@ -405,20 +405,22 @@ def test_each_name_is_synced_after_its_contents_before_a_prepare_returns(opened,
 
 
 def test_a_local_directory_is_bound_to_its_host(tmp_path, monkeypatch):
-    ours = branches.verify_sink_directory(tmp_path, DirectoryVisibility.LOCAL, "here")
+    ours = transaction_files.verify_sink_directory(tmp_path, DirectoryVisibility.LOCAL, "here")
     assert ours == SinkDirectoryInfo(ours.identity, DirectoryVisibility.LOCAL, "here")
-    assert branches.verify_sink_directory(tmp_path, DirectoryVisibility.LOCAL, "here") == ours
+    assert (
+        transaction_files.verify_sink_directory(tmp_path, DirectoryVisibility.LOCAL, "here") == ours
+    )
     with pytest.raises(
         ConfigError, match="belongs to the host here, but this worker runs on there"
     ):
-        branches.verify_sink_directory(tmp_path, DirectoryVisibility.LOCAL, "there")
-    shared = branches.verify_sink_directory(tmp_path, DirectoryVisibility.SHARED, "there")
+        transaction_files.verify_sink_directory(tmp_path, DirectoryVisibility.LOCAL, "there")
+    shared = transaction_files.verify_sink_directory(tmp_path, DirectoryVisibility.SHARED, "there")
     assert shared.identity == ours.identity
     with pytest.raises(ConfigError, match='previously used with location="shared"'):
-        branches.verify_sink_directory(tmp_path, DirectoryVisibility.LOCAL, "here")
-    assert branches.read_host_identity()
-    monkeypatch.setattr(branches, "_MACHINE_ID", tmp_path / "absent")
-    assert branches.read_host_identity()
+        transaction_files.verify_sink_directory(tmp_path, DirectoryVisibility.LOCAL, "here")
+    assert transaction_files.read_host_identity()
+    monkeypatch.setattr(transaction_files, "_MACHINE_ID", tmp_path / "absent")
+    assert transaction_files.read_host_identity()
 
 
 def test_two_workers_know_that_they_see_the_same_directory(opened, tmp_path):

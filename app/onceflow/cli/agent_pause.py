@@ -1,0 +1,61 @@
+"""``onceflow agent``: pauses and resumes one agent while the workers keep running."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from onceflow.cli.console_output import print_message
+from onceflow.cli.shared_options import ByOption
+from onceflow.cli.target_app_options import AppPath, BrokerOption, load_connected_app
+from onceflow.limits import TOPICS_CHECK_INTERVAL_S
+
+app = typer.Typer(
+    help="Pause or resume one agent while the workers keep running. Running workers apply the "
+    "change within seconds, and starting workers immediately.",
+    no_args_is_help=True,
+    epilog="Exit codes: 0 ok, 1 failure, 2 usage or configuration error, 3 Kafka is not reachable.",
+)
+
+AgentArgument = Annotated[
+    str, typer.Argument(metavar="AGENT", help="The agent's name, as shown by 'onceflow topology'.")
+]
+
+
+@app.command()
+def pause(
+    app_path: AppPath, agent: AgentArgument, broker: BrokerOption = None, by: ByOption = ""
+) -> None:
+    """Stop delivering records to an agent until it is resumed.
+
+    Other agents that read the same topics wait too, as do the windows that
+    these topics feed. The records stay in Kafka until retention deletes them.
+
+    Example: onceflow agent pause shop:app add
+    """
+    from onceflow.operate.agent_pause import PauseAction, pause_or_resume_agent
+
+    name = pause_or_resume_agent(load_connected_app(app_path, broker), agent, PauseAction.PAUSE, by)
+    print_message(
+        f"{name} is paused; running workers apply the change within {TOPICS_CHECK_INTERVAL_S:.0f} s"
+    )
+
+
+@app.command()
+def resume(
+    app_path: AppPath, agent: AgentArgument, broker: BrokerOption = None, by: ByOption = ""
+) -> None:
+    """Resume a paused agent from where it stopped.
+
+    Example: onceflow agent resume shop:app add
+    """
+    from onceflow.operate.agent_pause import PauseAction, pause_or_resume_agent
+
+    name = pause_or_resume_agent(
+        load_connected_app(app_path, broker), agent, PauseAction.RESUME, by
+    )
+    print_message(
+        f"{name} is resumed; running workers apply the change within {TOPICS_CHECK_INTERVAL_S:.0f} "
+        "s"
+    )

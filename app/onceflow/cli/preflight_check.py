@@ -1,0 +1,102 @@
+"""``onceflow check``: checks everything that a worker depends on."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from onceflow.cli.console_output import create_console, print_result
+from onceflow.cli.shared_options import OutputOption, with_dataclass_options
+from onceflow.cli.target_app_options import (
+    KafkaConnectionOptions,
+    MaybeAppPath,
+    adopt_existing_topic_names,
+)
+from onceflow.text_sanitizing import format_one_line
+
+if TYPE_CHECKING:
+    from onceflow.operate.check.rules import CheckReport
+
+app = typer.Typer()
+
+_STYLES = {"ok": "green", "skipped": "dim", "warning": "yellow", "failure": "bold red"}
+"""The Rich style for each severity level."""
+
+_INDENT = 9
+
+
+@app.command(
+    epilog="Exit codes: 0 no check failed (warnings are allowed), 1 a check failed, 2 usage or "
+    "configuration error, 3 Kafka is not reachable."
+)
+@with_dataclass_options(KafkaConnectionOptions)
+def check(
+    options: KafkaConnectionOptions,
+    app_path: MaybeAppPath = None,
+    *,
+    probe: Annotated[
+        bool,
+        typer.Option(
+            help="Commit a test transaction to a temporary topic, onceflow-check-..., which is "
+            "deleted afterwards. With --no-probe, the command creates nothing in Kafka."
+        ),
+    ] = True,
+    sinks: Annotated[
+        bool,
+        typer.Option(
+            "--sinks",
+            help="Also open the sinks, as a worker does when it starts. This creates their tables "
+            "if they are missing.",
+        ),
+    ] = False,
+    output: OutputOption = "table",
+) -> None:
+    """Run preflight checks of the cluster and this machine, and suggest fixes.
+
+    The command checks the brokers, transactions, clock skew, topics, ACLs,
+    retention, disk space, the open-file limit, the HTTP port, the coordinator
+    and, with --sinks, the sinks. Without an application, it runs only the
+    checks that do not need one. See app/docs/commands.md.
+
+    Example: onceflow check shop:app
+
+    Example: onceflow check --broker localhost:9092 -o json
+    """
+    from onceflow.operate.check.runner import OptionalPreflightCheck, run_preflight_checks
+
+    wanted = {OptionalPreflightCheck.TRANSACTION: probe, OptionalPreflightCheck.SINKS: sinks}
+    probes = frozenset(each for each, is_wanted in wanted.items() if is_wanted)
+    target = options.resolve_app_and_cluster(app_path)
+    if target.runtime is not None:
+        adopt_existing_topic_names(target.runtime)
+    report = asyncio.run(run_preflight_checks(target, probes, options.timeout_s))
+    print_result(report, output, print_check_report)
+    raise typer.Exit(report.exit_code)
+
+
+def print_check_report(report: CheckReport) -> None:
+    """Print one line per finding, followed by the suggested fix."""
+    from rich.padding import Padding
+    from rich.text import Text
+
+    console = create_console()
+    for each in report.findings:
+        heading = f"{each.check} ({each.subject})" if each.subject else each.check
+        line = Text.assemble(
+            (f"{each.level.value:<{_INDENT}}", _STYLES[each.level]),
+            (format_one_line(heading), "bold"),
+            ": ",
+            format_one_line(each.message),
+        )
+        console.print(line, soft_wrap=True)
+        if each.action:
+            advice = Text(f"-> {format_one_line(each.action)}")
+            console.print(Padding(advice, (0, 0, 0, _INDENT), expand=False))
+    for trace in report.traces:
+        console.print(Text(f"probe: {format_one_line(trace)}", style="dim"))
+    counts = Counter(str(each.level) for each in report.findings)
+    summary = ", ".join(f"{counts[level]} {level}" for level in _STYLES)
+    console.print(Text(f"{report.outcome.value}: {summary}"))

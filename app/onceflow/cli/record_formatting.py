@@ -1,0 +1,319 @@
+"""Formats table entries, dead letters and records for ``state``, ``dlq``, ``topic`` and ``try``.
+
+The bytes of dead letters are output as ``text``, or as ``base64`` if they are not UTF-8. Each
+form has its own JSON field, so that a program need not guess.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from textwrap import indent
+from typing import Any
+
+from onceflow.cli.console_output import (
+    create_console,
+    format_utc_time,
+    print_lossless_json,
+    print_message,
+    print_table,
+    print_text,
+)
+from onceflow.cli.shared_options import OutputOption
+from onceflow.columns.json_parsing import encode_plain_json
+from onceflow.engine.tables.row_layouts import decode_for_display
+from onceflow.kafka.records import RecordRun
+from onceflow.operate.dlq.dead_letters import (
+    DeadLetter,
+    DeadLetterQueue,
+    LateRecordOutcome,
+    LateRedriveReport,
+    RedriveReceipt,
+)
+from onceflow.operate.dlq.redrive import PlannedRedrive, RedriveStatus
+from onceflow.operate.progress_reporting import pluralize
+from onceflow.operate.records.json_records import build_record_document, encode_bytes_for_json
+from onceflow.operate.records.trial_run import (
+    DecodedDeadLetter,
+    DecodedOutputRecord,
+    InMemoryAppRun,
+)
+from onceflow.operate.replay.runner import ReplayedInputRecord
+from onceflow.operate.replay.state_comparison import ChangedEntry
+from onceflow.operate.schema_decoding import decode_with_schema
+from onceflow.operate.state.table_reader import StateQueryResult
+from onceflow.schemas.schema_cache import SchemaCache
+from onceflow.text_sanitizing import format_one_line
+
+
+def build_state_document(result: StateQueryResult) -> dict[str, Any]:
+    """Return the JSON document for the result of a state query.
+
+    The fields are a public interface. The field ``as_of`` lists how far each changelog partition
+    was read.
+    """
+    return {
+        "table": result.source.table,
+        "changelog": result.source.topic,
+        "rows": [
+            row._asdict() | {"window": None if row.window is None else row.window._asdict()}
+            for row in result.rows
+        ],
+        "is_cut": result.is_cut,
+        "as_of": [
+            {"partition": number, "offset": end} for number, end in sorted(result.ends.items())
+        ],
+    }
+
+
+def print_state_entries(result: StateQueryResult) -> None:
+    """Print state entries as a table, including the window bounds of windowed entries."""
+    print_table(
+        {
+            "partition": row.partition,
+            "key": format_json_value(row.key),
+            "window start": row.window and format_utc_time(row.window.start_ms),
+            "window end": row.window and format_utc_time(row.window.end_ms),
+            "value": format_json_value(row.value),
+        }
+        for row in result.rows
+    )
+
+
+def format_json_value(value: object) -> str:
+    """Format a value as one line: strings as they are, everything else as JSON."""
+    if isinstance(value, str):
+        return format_one_line(value)
+    return encode_plain_json(value).decode()
+
+
+def summarize_dead_letter(
+    dead_letter: DeadLetter, receipt: RedriveReceipt | None
+) -> dict[str, Any]:
+    """Return the JSON summary of a dead letter, as used in lists."""
+    return {
+        "id": str(dead_letter.place),
+        "partition": dead_letter.place.number,
+        "offset": dead_letter.place.offset,
+        "timestamp_ms": dead_letter.timestamp_ms,
+        "source": None if dead_letter.origin is None else dead_letter.origin._asdict(),
+        "agent": dead_letter.agent or None,
+        "sink": dead_letter.sink or None,
+        "error": dead_letter.error,
+        "size_bytes": dead_letter.size_bytes,
+        "is_whole": dead_letter.is_whole,
+        "replayed": None if receipt is None else {"unix_ms": receipt.unix_ms, "by": receipt.by},
+    }
+
+
+def describe_dead_letter(
+    dead_letter: DeadLetter, receipt: RedriveReceipt | None, topic: str
+) -> dict[str, Any]:
+    """Return the JSON document of ``dlq show``, with the full contents of the dead letter."""
+    return {
+        "topic": topic,
+        **summarize_dead_letter(dead_letter, receipt),
+        "key": encode_bytes_for_json(dead_letter.key),
+        "value": encode_bytes_for_json(dead_letter.value),
+        "headers": [
+            {"name": name, "value": encode_bytes_for_json(value)}
+            for name, value in dead_letter.headers
+        ],
+        "stack": dead_letter.stack,
+    }
+
+
+def build_redrive_document(
+    dlq: DeadLetterQueue,
+    plan: Sequence[PlannedRedrive],
+    late: LateRedriveReport,
+    is_executed: object,
+    sent: int,
+    is_truncated: object,
+) -> dict[str, Any]:
+    """Return the JSON document of ``dlq replay``, for a dry run or a real one."""
+    counts = Counter(each.standing for each in plan)
+    ready, replayed = counts[RedriveStatus.READY], counts[RedriveStatus.REPLAYED]
+    return {
+        "topic": dlq.topic,
+        "is_executed": bool(is_executed),
+        "is_cut": bool(is_truncated),
+        "ready": ready,
+        "sent": sent,
+        "already_replayed": replayed,
+        "refused": len(plan) - ready - replayed,
+        "letters": [
+            summarize_dead_letter(each.letter, None)
+            | {
+                "standing": each.standing.value,
+                "late_for": list(late.letters.get(each.letter.place, ())),
+            }
+            for each in plan
+        ],
+        "late": [each._asdict() for each in late.tables],
+    }
+
+
+def format_late_record_warnings(late: LateRedriveReport) -> Iterator[str]:
+    """Yield warnings and advice about dead letters that would be late when replayed."""
+    for table, count, outcome, late_topic in late.tables:
+        records = "1 record is" if count == 1 else f"{count:,} records are"
+        if outcome is LateRecordOutcome.FIRES_AT_ONCE:
+            yield (
+                f"{records} older than the watermark of the timers {table}: a timer that is set "
+                "for an earlier time fires immediately"
+            )
+            continue
+        goes = (
+            f"go to {late_topic}" if late_topic else "are only counted as late, and change nothing"
+        )
+        yield (
+            f"{records} late for closed windows of {table}: for those windows, late records {goes}"
+        )
+    if late.tables:
+        yield (
+            "with --time now, the records get the current time and count in the windows that are "
+            "open"
+        )
+
+
+def print_dead_letters(document: Mapping[str, Any]) -> None:
+    """Print each dead letter on one line, or on two in a terminal, without truncation."""
+    if document.get("total"):
+        print_text(f"{pluralize(document['total'], 'dead-letter record')}, oldest first")
+    before_error = "\n    " if create_console().is_terminal else "  "
+    for entry in document["letters"]:
+        receipt, source = entry["replayed"], entry["source"]
+        parts = (
+            f"{entry['id']:8}",
+            format_utc_time(entry["timestamp_ms"]),
+            source and f"{source['topic']}[{source['partition']}] {source['offset']}",
+            entry["agent"] or entry["sink"] or "?",
+            None if entry["is_whole"] else "too large",
+            entry.get("standing"),
+            receipt and f"replayed {format_utc_time(receipt['unix_ms'])} by {receipt['by']}",
+        )
+        heading = "  ".join(format_one_line(part) for part in parts if part)
+        print_text(heading + before_error + format_one_line(entry["error"]))
+    if not document["letters"]:
+        print_text("none")
+
+
+def print_redrive_result(document: Mapping[str, Any], *, is_each: bool = False) -> None:
+    """Print the result of ``dlq replay``: every dead letter, or counts by error type."""
+    if document["is_executed"]:
+        print_text(f"{pluralize(document['sent'], 'dead-letter record')} replayed")
+    else:
+        print_text(f"{pluralize(document['ready'], 'dead-letter record')} would be replayed")
+    if is_each:
+        print_dead_letters(document)
+    else:
+        _print_error_counts(document["letters"])
+
+
+def _print_error_counts(dead_letters: Iterable[Mapping[str, Any]]) -> None:
+    """Print the number of dead letters per agent, topic, status and error type."""
+    kinds: dict[tuple[str, ...], list[str]] = {}
+    for each in dead_letters:
+        source, owner = each["source"], each["agent"] or each["sink"] or "?"
+        topic = source["topic"] if source else "?"
+        kind = owner, topic, each["standing"], each["error"].partition(":")[0]
+        kinds.setdefault(kind, []).append(each["error"])
+    for (owner, topic, status, _), errors in kinds.items():
+        location = f"{format_one_line(owner)}, from {format_one_line(topic)}"
+        print_text(f"{len(errors):>7,}  {status}: {location}")
+        more = " and others" if len({*errors}) > 1 else ""
+        print_text(f"         {format_one_line(errors[0])}{more}")
+
+
+def print_polled_records(
+    run: RecordRun, indices: Iterable[int], output: OutputOption, schemas: SchemaCache | None
+) -> None:
+    """Print the records of ``run`` at ``indices``, as text columns or as JSON."""
+    for index in indices:
+        if output == "json":
+            print_lossless_json(build_record_document(run, index, schemas))
+            continue
+        key, value = (
+            _decode_for_display(run.keys[index], schemas),
+            _decode_for_display(run.values[index], schemas),
+        )
+        location = f"{run.number}:{run.offsets[index]}"
+        timestamp, key_text = (
+            format_utc_time(run.kafka_timestamps[index]),
+            "" if key is None else format_json_value(key),
+        )
+        print_text(f"{location:8} {timestamp}  {key_text}  {format_json_value(value)}")
+
+
+def _decode_for_display(raw: bytes | None, schemas: SchemaCache | None) -> Any:
+    decoded = None if schemas is None else decode_with_schema(schemas, raw)
+    return decode_for_display(raw, is_json=True) if decoded is None else decoded
+
+
+_COLUMN_WIDTH_MAX = 24
+"""Maximum width of a column, so that one long key does not widen all later lines."""
+
+
+class LocalRunPrinter:
+    """Prints the output records, failures and table entries of a locally run application."""
+
+    def __init__(self, output: OutputOption) -> None:
+        self.has_failures = False
+        self._is_json = output == "json"
+        self._widths = [0, 0]
+
+    def print_results(
+        self, results: Iterable[DecodedOutputRecord | DecodedDeadLetter | ReplayedInputRecord]
+    ) -> None:
+        """Print sent, failed and processed records. Failures go to standard error."""
+        for each in results:
+            if isinstance(each, DecodedDeadLetter):
+                self.has_failures = True
+                print_message(
+                    f"{each.topic}: {format_json_value(each.value)} "
+                    f"failed:\n{indent(each.error, '  ')}"
+                )
+            elif self._is_json:
+                print_lossless_json(each._asdict())
+            elif isinstance(each, ReplayedInputRecord):
+                location = f"{each.topic}[{each.partition}] {each.offset}"
+                timestamp, key = format_utc_time(each.timestamp_ms), format_json_value(each.key)
+                print_text(f"{location}  {timestamp}  {key}  {format_json_value(each.value)}")
+            else:
+                self._print_columns(
+                    each.topic, "" if each.key is None else format_json_value(each.key), each.value
+                )
+
+    def _print_columns(self, topic: str, key: str, value: object) -> None:
+        wide = [
+            max(width, min(_COLUMN_WIDTH_MAX, len(text)))
+            for width, text in zip(self._widths, (topic, key), strict=True)
+        ]
+        self._widths = wide
+        print_text(f"{topic:{wide[0]}}  {key:{wide[1]}}  {format_json_value(value)}")
+
+    def print_changed_entry(self, row: ChangedEntry) -> None:
+        """Print a table entry that a replay has changed."""
+        if self._is_json:
+            print_lossless_json(row._asdict())
+        else:
+            since = f" from {format_utc_time(row.window.start_ms)}" if row.window else ""
+            self._print_columns(f"table {row.table}", format_json_value(row.key) + since, row.value)
+
+    def print_tables(self, trial: InMemoryAppRun, limit: int) -> None:
+        """Print up to ``limit`` entries of each non-empty table."""
+        for name, found in trial.read_tables(limit + 1):
+            rows = sorted(found, key=lambda row: (format_json_value(row.key), row.window or ()))
+            for row in rows[:limit]:
+                if self._is_json:
+                    window = None if row.window is None else row.window._asdict()
+                    document = {"table": name, "key": row.key, "window": window, "value": row.value}
+                    print_lossless_json(document)
+                else:
+                    since = row.window and f" from {format_utc_time(row.window.start_ms)}"
+                    self._print_columns(
+                        f"table {name}", format_json_value(row.key) + (since or ""), row.value
+                    )
+            if len(rows) > limit:
+                print_message(f"table {name} has more entries; only {limit} are shown")

@@ -1,0 +1,141 @@
+"""Options that several commands share, and parsers for their values.
+
+``@with_dataclass_options(Group)`` adds the fields of a dataclass to the options of a command. The
+command receives them as one object, its first argument.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable
+from dataclasses import MISSING, fields
+from inspect import Parameter, Signature, signature
+from typing import Annotated, Any, Final, Literal, TypeVar, get_type_hints
+
+import typer
+
+from onceflow import text_sanitizing
+from onceflow.errors import ConfigError
+
+Group = TypeVar("Group")
+Result = TypeVar("Result")
+
+
+def with_dataclass_options(
+    group: type[Group],
+) -> Callable[[Callable[..., Result]], Callable[..., Result]]:
+    """Return a decorator that adds the fields of the dataclass ``group`` to a command's options."""
+    hints = get_type_hints(group, include_extras=True)
+    options = {
+        each.name: Parameter(
+            each.name,
+            Parameter.KEYWORD_ONLY,
+            default=Parameter.empty if each.default is MISSING else each.default,
+            annotation=hints[each.name],
+        )
+        for each in fields(group)  # pyright: ignore[reportArgumentType] - a dataclass, see above
+    }
+
+    def decorate(
+        function: Callable[..., Result],
+    ) -> Callable[..., Result]:
+        own = list(signature(function, eval_str=True).parameters.values())[1:]
+
+        def invoke_command(**values: Any) -> Result:
+            chosen = group(**{name: values.pop(name) for name in options})
+            return function(chosen, **values)
+
+        described: Any = invoke_command
+        described.__doc__ = function.__doc__
+        described.__name__ = function.__name__
+        described.__signature__ = Signature(
+            [*(each.replace(kind=Parameter.KEYWORD_ONLY) for each in own), *options.values()]
+        )
+        described.__annotations__ = {
+            each.name: each.annotation for each in (*own, *options.values())
+        }
+        return invoke_command
+
+    return decorate
+
+
+AllPartitionsOption = Annotated[
+    bool, typer.Option("--all", help="Show every partition, even if there are many.")
+]
+
+LISTED_PARTITIONS_MAX: Final = 20
+"""The most partitions that a command lists. With more, it shows one row per topic."""
+
+OutputOption = Annotated[
+    Literal["table", "json"], typer.Option("--output", "-o", help="Output format.")
+]
+PartitionOption = Annotated[
+    int | None, typer.Option("--partition", min=0, help="Read only this partition.")
+]
+ExecuteOption = Annotated[
+    bool,
+    typer.Option(
+        "--execute", help="Apply the changes. Without this option, the command is a dry run."
+    ),
+]
+ByOption = Annotated[
+    str,
+    typer.Option(
+        "--by", envvar=["USER", "LOGNAME"], help="Your name, which is recorded with the change."
+    ),
+]
+
+
+def parse_argument_with_regex(text: str, pattern: str, description: str) -> tuple[str, ...]:
+    """Match an argument against a regular expression; return its groups or raise `ConfigError`."""
+    match = re.fullmatch(pattern, text)
+    if match is None:
+        raise ConfigError(f"{text!r} is not a valid {description}. Nothing was changed.")
+    return match.groups()
+
+
+def now_ms() -> int:
+    """Return the current wall-clock time in milliseconds since 1970."""
+    return int(time.time() * 1000)
+
+
+TIMESTAMP_FORMATS = "now, 2026-01-31T15:00:00Z, milliseconds since 1970, or an age (15m, 2h, 3d)"
+"""The formats that `parse_time_argument` accepts, for help texts."""
+
+
+def parse_time_argument(text: str) -> int:
+    """Parse a time into milliseconds since 1970. See `TIMESTAMP_FORMATS` for the formats."""
+    ago_ms = text_sanitizing.read_span_ms("0s" if text == "now" else text)
+    if ago_ms is not None:
+        return max(0, now_ms() - ago_ms)
+    try:
+        return text_sanitizing.parse_timestamp_ms(text)
+    except ValueError:
+        raise ConfigError(
+            f"{text!r} is not a valid time. Nothing was changed. Use 'now', ISO 8601 with a time "
+            "zone (2026-01-31T15:00:00Z), milliseconds since 1970, or an age (15m, 2h, 3d)."
+        ) from None
+
+
+def parse_duration_argument(text: str) -> int:
+    """Parse a positive duration such as ``5m`` into milliseconds."""
+    span_ms = text_sanitizing.read_span_ms(text)
+    if not span_ms:
+        raise ConfigError(
+            f"{text!r} is not a valid duration. Nothing was changed. Use a positive duration such "
+            "as 30s, 5m or 2h."
+        )
+    return span_ms
+
+
+def duration_option(name: str, description: str) -> Any:
+    """Return a Typer option that parses a duration into milliseconds."""
+    help_text = f"{description}: a duration such as 30s, 5m, 2h or 1d."
+    return typer.Option(name, parser=parse_duration_argument, metavar="SPAN", help=help_text)
+
+
+def timestamp_option(name: str, description: str) -> Any:
+    """Return a Typer option that parses a time into milliseconds since 1970."""
+    help_text = f"{description}: {TIMESTAMP_FORMATS}."
+    return typer.Option(name, parser=parse_time_argument, metavar="TIME", help=help_text)

@@ -1,0 +1,106 @@
+"""Resolves the application, Kafka cluster and settings that a command operates on."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+if TYPE_CHECKING:
+    from onceflow.engine.runtime.runtime import EngineRuntime
+    from onceflow.operate.target_app import CommandTarget
+    from onceflow.settings import Settings
+
+
+def load_effective_settings(**arguments: object) -> Settings:
+    """Load the settings of this process, ignoring arguments that are None."""
+    from onceflow.settings import Settings, settings_file
+
+    overrides = {name: value for name, value in arguments.items() if value is not None}
+    return Settings.load(overrides, os.environ, settings_file(os.environ, Path.cwd()))
+
+
+_APP_PATH_ARGUMENT = typer.Argument(
+    metavar="MODULE:APP", help="The application, for example shop:app.", show_default=False
+)
+AppPath = Annotated[str, _APP_PATH_ARGUMENT]
+MaybeAppPath = Annotated[str | None, _APP_PATH_ARGUMENT]
+BrokerOption = Annotated[
+    str | None,
+    typer.Option(
+        "--broker",
+        "-b",
+        help="Kafka bootstrap servers: host:port,host:port. Default: the application's broker, or "
+        "ONCEFLOW_BROKER if no MODULE:APP is given.",
+    ),
+]
+
+
+@dataclass(frozen=True, slots=True)
+class KafkaConnectionOptions:
+    """Options for the Kafka bootstrap servers and the request timeout."""
+
+    broker: BrokerOption = None
+    timeout_s: Annotated[
+        float,
+        typer.Option(
+            "--timeout", min=0.5, max=600, help="Seconds to wait for each response from Kafka."
+        ),
+    ] = 10.0
+
+    def resolve_app_and_cluster(self, app_path: str | None) -> CommandTarget:
+        """Return the application, if any, and the Kafka cluster that the options select."""
+        from onceflow.engine.adapter.worker import import_app
+        from onceflow.operate.target_app import build_app_target, build_broker_target
+
+        if app_path is not None:
+            return build_app_target(import_app(app_path), self.broker)
+        broker = self.broker or os.environ.get("ONCEFLOW_BROKER")
+        return build_broker_target(broker, load_effective_settings())
+
+    def connect_to_app_and_cluster(self, app_path: str | None) -> CommandTarget:
+        """Return the selected application and Kafka cluster, and check that Kafka is up.
+
+        If the application's repartition topics already exist in Kafka, the application is
+        configured to use their existing names.
+        """
+        from onceflow.engine.runtime.repartition_topic_names import adopt_repartition_names
+        from onceflow.kafka.errors import check_local_broker_listens
+
+        target = self.resolve_app_and_cluster(app_path)
+        check_local_broker_listens(target.config.bootstrap_servers)
+        if target.runtime is not None:
+            adopt_repartition_names(target.runtime)
+        return target
+
+
+def load_connected_app(app_path: str, broker: str | None) -> Any:
+    """Import an application, including its agents and tables, and configure its Kafka clients."""
+    return KafkaConnectionOptions(broker).connect_to_app_and_cluster(app_path).app
+
+
+def adopt_existing_topic_names(runtime: EngineRuntime) -> EngineRuntime:
+    """Make ``runtime`` use the existing names of its repartition topics, and return it.
+
+    Kafka is queried only if the existing names may differ from the configured names. Commands that
+    also work without Kafka can therefore call this function.
+    """
+    from onceflow.engine.runtime.repartition_topic_names import (
+        adopt_repartition_names,
+        may_need_other_repartition_names,
+    )
+
+    if may_need_other_repartition_names(runtime.context):
+        adopt_repartition_names(runtime)
+    return runtime
+
+
+def load_runtime(app_path: str) -> EngineRuntime:
+    """Import an application, including its agents and tables, and return its runtime."""
+    from onceflow.engine.adapter.worker import import_app
+    from onceflow.operate.target_app import prepare_runtime
+
+    return prepare_runtime(import_app(app_path))

@@ -1,0 +1,190 @@
+"""``onceflow topic``: reads records from a topic, and sends records to it."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from dataclasses import dataclass
+from itertools import islice
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from onceflow.cli.console_output import print_message
+from onceflow.cli.shared_options import (
+    TIMESTAMP_FORMATS,
+    OutputOption,
+    PartitionOption,
+    parse_time_argument,
+    with_dataclass_options,
+)
+from onceflow.cli.target_app_options import KafkaConnectionOptions
+from onceflow.cli.trial_run import (
+    HasHeaders,
+    KeyField,
+    KeySeparator,
+    NullText,
+    TimeField,
+    build_line_format,
+    open_input_lines,
+)
+from onceflow.errors import ConfigError
+
+if TYPE_CHECKING:
+    from onceflow.operate.records.input_line_encoder import LineFormat
+    from onceflow.operate.target_app import CommandTarget
+
+app = typer.Typer(
+    help="Read committed records from a topic, or send records to it.",
+    no_args_is_help=True,
+    epilog="Exit codes: 0 ok, 1 failure, 2 usage or configuration error, 3 Kafka is not reachable.",
+)
+
+DEFAULT_RECORD_LIMIT = 100
+"""Number of records that ``topic read`` shows without ``--limit`` or ``--follow``."""
+
+AppAndTopicArgument = Annotated[
+    list[str],
+    typer.Argument(
+        metavar="[MODULE:APP] TOPIC",
+        help="The topic name, optionally preceded by the application whose cluster to use. Without "
+        "an application, --broker or ONCEFLOW_BROKER specifies the cluster.",
+        show_default=False,
+    ),
+]
+
+
+@dataclass(frozen=True, slots=True)
+class TopicReadOptions(KafkaConnectionOptions):
+    """Options that select the records to read."""
+
+    start: Annotated[
+        str | None,
+        typer.Option(
+            "--from",
+            help=f"Where to start: earliest, latest or a time: {TIMESTAMP_FORMATS}. Default: "
+            "earliest, or latest with --follow.",
+        ),
+    ] = None
+    offset: Annotated[int | None, typer.Option("--offset", min=0, help="Start at this offset.")] = (
+        None
+    )
+    partition: PartitionOption = None
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Keep printing new records until Ctrl-C.")
+    ] = False
+    limit: Annotated[
+        int | None,
+        typer.Option(
+            "--limit",
+            min=1,
+            help=f"Stop after this many records. Default: {DEFAULT_RECORD_LIMIT}, or no limit with "
+            "--follow.",
+        ),
+    ] = None
+
+    def resolve_start(self) -> tuple[int, int | None]:
+        """Return the start offset, and the start time in ms if ``--from`` specifies one."""
+        from onceflow.kafka.changelog_reader import LOG_END, LOG_START
+
+        if self.offset is not None:
+            if self.start is not None:
+                raise ConfigError("--from cannot be combined with --offset. Use one of them.")
+            return self.offset, None
+        start = self.start or ("latest" if self.follow else "earliest")
+        known = {"earliest": LOG_START, "latest": LOG_END}
+        return (known[start], None) if start in known else (LOG_START, parse_time_argument(start))
+
+
+@app.command()
+@with_dataclass_options(TopicReadOptions)
+def read(
+    part: TopicReadOptions, names: AppAndTopicArgument, output: OutputOption = "table"
+) -> None:
+    """Print the committed records of a topic: partition:offset, timestamp, key and value.
+
+    Example: onceflow topic read shop:app totals
+
+    Example: onceflow topic read totals --broker localhost:9092 --follow -o json
+    """
+    from onceflow.cli.record_formatting import print_polled_records
+    from onceflow.operate.records import topic_io
+    from onceflow.operate.schema_decoding import open_topic_schemas
+
+    target, name = _resolve_cluster_and_topic(part, names)
+    start = asyncio.run(
+        topic_io.resolve_start_offsets(target, name, part.partition, *part.resolve_start())
+    )
+    limit = part.limit if part.limit or part.follow else DEFAULT_RECORD_LIMIT
+    left = sys.maxsize if limit is None else limit
+    with open_topic_schemas(target, name) as schemas:
+        for runs in topic_io.read_committed_topic_records(target, start, is_followed=part.follow):
+            for run in runs:
+                indices = list(islice(range(len(run)), left))
+                print_polled_records(run, indices, output, schemas)
+                left -= len(indices)
+                if len(indices) < len(run) and part.limit is None:
+                    print_message(f"there are more records; use --limit to show more than {limit}")
+            if not left:
+                break
+
+
+@app.command()
+@with_dataclass_options(KafkaConnectionOptions)
+def send(
+    options: KafkaConnectionOptions,
+    names: AppAndTopicArgument,
+    *,
+    file: Annotated[
+        str | None,
+        typer.Option(
+            "--file", "-f", help="The file to read the records from. Default: standard input."
+        ),
+    ] = None,
+    key: KeyField = None,
+    time: TimeField = None,
+    key_separator: KeySeparator = None,
+    null: NullText = None,
+    has_headers: HasHeaders = None,
+) -> None:
+    """Send records to a topic, one per line. Each line is a value, for example a JSON object.
+
+    If you specify an application, the command creates the topic if the
+    application declares it and it is missing. It also uses the application's
+    serializers for keys, and for values that have a schema. A line printed by
+    'topic read -o json' or 'kcat -J' is sent as a whole record, with its key,
+    timestamp and headers.
+
+    Example: onceflow topic send shop:app orders --key customer --file orders.jsonl
+    """
+    target, name = _resolve_cluster_and_topic(options, names)
+    line_format = build_line_format(key, time, key_separator)._replace(
+        null=null, has_headers=has_headers
+    )
+    asyncio.run(_send_input_lines(target, name, file, line_format))
+
+
+async def _send_input_lines(
+    target: CommandTarget, name: str, file: str | None, line_format: LineFormat
+) -> None:
+    from onceflow.operate.records import topic_io
+
+    counts = [0]
+    try:
+        async with open_input_lines(file, name) as line_batches:
+            await topic_io.send_lines_as_records(
+                target, name, line_batches, line_format, counts.append, print_message
+            )
+    finally:
+        print_message(f"records sent to {name}: {counts[-1]}")
+
+
+def _resolve_cluster_and_topic(
+    options: KafkaConnectionOptions, names: list[str]
+) -> tuple[CommandTarget, str]:
+    *apps, name = names
+    if len(apps) > 1 or ":" in name:
+        raise ConfigError(
+            f"Expected [MODULE:APP] TOPIC, such as shop:app orders; got {' '.join(names)}."
+        )
+    return options.connect_to_app_and_cluster(apps[0] if apps else None), name

@@ -1,0 +1,120 @@
+"""Connects ``onceflow txn`` to the coordinator cluster, which stores the transaction log.
+
+The cluster is specified by ``--endpoints``, the settings or the application. Otherwise the
+coordinator that is embedded in the application's workers is used. The engine and the consensus
+modules are imported inside functions, so that ``--help`` is fast.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Generator
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+
+import typer
+
+from onceflow.cli.coordinator_options import TlsFolder, TokenFile
+from onceflow.cli.target_app_options import load_effective_settings
+from onceflow.coordinator.connection_options import options_from_settings
+from onceflow.errors import ConfigError, Unreachable
+
+if TYPE_CHECKING:
+    from onceflow.settings import Settings
+    from onceflow_consensus.client import ClientOptions
+
+Result = TypeVar("Result")
+
+_CLEANUP_MARGIN_S = 5.0
+"""Extra time on top of the command's timeout, for closing threads and connections."""
+
+Endpoints = Annotated[
+    str | None,
+    typer.Option(
+        "--endpoints",
+        help="Client addresses of the coordinator cluster, as host:port,host:port. Default: the "
+        "setting coordinator, or else the coordinator that runs next to the application's workers.",
+    ),
+]
+TimeoutOption = Annotated[
+    float,
+    typer.Option(
+        "--timeout", min=0.1, help="Seconds to wait for Kafka, the sinks and the coordinator."
+    ),
+]
+
+
+@dataclass(frozen=True, slots=True)
+class CoordinatorCliOptions:
+    """Command-line options for connecting to the coordinator that stores the transaction log."""
+
+    endpoints: Endpoints = None
+    cluster: Annotated[
+        str | None, typer.Option("--cluster", help="Name of the coordinator cluster.")
+    ] = None
+    tls: TlsFolder = None
+    token_file: TokenFile = None
+    timeout_s: TimeoutOption = 30.0
+
+    def run_request(
+        self, app: Any, request: Callable[[ClientOptions], Coroutine[None, None, Result]]
+    ) -> Result:
+        """Run ``request`` with the coordinator's client options, in a new event loop.
+
+        If the application uses an embedded coordinator that is not running, this process hosts it
+        for the duration of the request.
+        """
+        settings = load_effective_settings(
+            coordinator=self.endpoints,
+            coordinator_cluster=self.cluster,
+            coordinator_tls=self.tls and str(self.tls),
+            coordinator_token_file=self.token_file and str(self.token_file),
+        )
+        is_named = settings.coordinator is not None or app is None
+        with nullcontext(settings) if is_named else _use_app_coordinator(app) as effective_settings:
+            options = options_from_settings(effective_settings, self.timeout_s)
+            if options is None:
+                raise ConfigError(
+                    "No coordinator is configured. Nothing was done. Pass --endpoints, set "
+                    "coordinator (ONCEFLOW_COORDINATOR), or specify the application with --app."
+                )
+            try:
+                return asyncio.run(
+                    asyncio.wait_for(request(options), self.timeout_s + _CLEANUP_MARGIN_S)
+                )
+            except TimeoutError:
+                raise Unreachable(
+                    f"Kafka, a sink or the coordinator did not respond within {self.timeout_s:g} "
+                    "s. The command may have been applied in part; it is safe to run it again. "
+                    "Check that they are available, or increase --timeout."
+                ) from None
+
+
+@contextmanager
+def _use_app_coordinator(app: Any) -> Generator[Settings]:
+    """Yield the settings for connecting to an application's coordinator.
+
+    If the application has no coordinator configured, its embedded coordinator is used.
+    """
+    from onceflow.engine.adapter.worker import find_coordinator_directory, use_hosted_coordinator
+    from onceflow.engine.runtime.runtime import get_runtime
+    from onceflow.supervisor.embedded_coordinator import (
+        build_coordinator_directory_args,
+        find_running_coordinator,
+        run_embedded_coordinator,
+    )
+
+    runtime = get_runtime(app)
+    if runtime.context.settings.coordinator is not None:
+        yield runtime.context.settings
+        return
+    directory = find_coordinator_directory(app)
+    running = find_running_coordinator(directory)
+    with (
+        run_embedded_coordinator(build_coordinator_directory_args(directory))
+        if running is None
+        else nullcontext(running) as at
+    ):
+        use_hosted_coordinator(app, at)
+        yield runtime.context.settings

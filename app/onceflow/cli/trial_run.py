@@ -1,0 +1,201 @@
+"""``onceflow try``: runs a program on records from files or the keyboard, without Kafka."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import tempfile
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, aclosing
+from io import FileIO
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from onceflow.cli.console_output import print_message
+from onceflow.cli.shared_options import OutputOption
+from onceflow.cli.target_app_options import AppPath, load_runtime
+from onceflow.errors import ConfigError
+
+if TYPE_CHECKING:
+    from onceflow.cli.record_formatting import LocalRunPrinter
+    from onceflow.operate.records.input_line_encoder import LineFormat
+    from onceflow.operate.records.line_parser import InputLine
+    from onceflow.operate.records.trial_run import InMemoryAppRun
+
+app = typer.Typer()
+
+PRINTED_ENTRIES_MAX = 20
+"""Maximum number of entries per table that are printed at the end."""
+
+LINES_MAX = 1_000_000
+"""Maximum number of input lines, because all records and their results stay in memory."""
+
+_STDIN = "-"
+
+KeyField = Annotated[
+    str | None,
+    typer.Option(
+        "--key",
+        "-k",
+        metavar="FIELD",
+        help="The JSON field that contains the record's key, or a dotted path such as customer.id. "
+        "A number is used as it is written in the line. If the field is missing or null, the "
+        "record has no key.",
+    ),
+]
+KeySeparator = Annotated[
+    str | None,
+    typer.Option(
+        "--key-separator",
+        metavar="TEXT",
+        help="Read each line as KEY, this separator, and VALUE, the format of kcat -K and Kafka's "
+        "console tools. '\\t' is a tab.",
+    ),
+]
+NullText = Annotated[
+    str | None,
+    typer.Option(
+        "--null",
+        metavar="TEXT",
+        help="The only text that stands for a missing key or a tombstone. Default, with "
+        "--key-separator: null, NULL, an empty key, and an empty value if values are JSON.",
+    ),
+]
+HasHeaders = Annotated[
+    bool | None,
+    typer.Option(
+        "--headers/--no-headers",
+        help="Whether a column of headers precedes the key, as kafka-console-consumer prints it "
+        "with print.headers=true. Required only if the lines are ambiguous.",
+        show_default=False,
+    ),
+]
+TimeField = Annotated[
+    str | None,
+    typer.Option(
+        "--time",
+        "-t",
+        metavar="FIELD",
+        help="The JSON field, or dotted path, that contains the record's timestamp: ISO 8601 (UTC "
+        "if it has no time zone), or seconds, milliseconds, microseconds or nanoseconds since "
+        "1970. Default: the current time.",
+    ),
+]
+
+
+@app.command(name="try")
+def try_out(
+    app_path: AppPath,
+    inputs: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[TOPIC=]FILE",
+            help="Input files with one record value per line. Default: standard input, which '-' "
+            "also selects. TOPIC= is required if the application reads several topics.",
+            show_default=False,
+        ),
+    ] = None,
+    *,
+    key: KeyField = None,
+    time: TimeField = None,
+    key_separator: KeySeparator = None,
+    null: NullText = None,
+    has_headers: HasHeaders = None,
+    output: OutputOption = "table",
+) -> None:
+    """Run an application on files or standard input, without Kafka, and show its output and state.
+
+    The command writes nothing to Kafka or to sinks; it prints the rows for
+    sinks instead. At the end of the input, windows close and timers fire.
+    The exit code is 1 if any record failed. See app/docs/testing.md.
+
+    Example: onceflow try shop:app orders.jsonl --key customer
+
+    Example: onceflow try shop:app orders=orders.jsonl payments=payments.jsonl
+    """
+    from onceflow.cli.record_formatting import LocalRunPrinter
+    from onceflow.observe.logs import configure_logging
+    from onceflow.operate.records.trial_run import InMemoryAppRun
+
+    application = load_runtime(app_path).app
+    configure_logging(level="CRITICAL", stream=sys.stderr)
+    printer = LocalRunPrinter(output)
+    with tempfile.TemporaryDirectory(prefix="onceflow-try-") as directory:
+        line_format = build_line_format(key, time, key_separator)._replace(
+            null=null, has_headers=has_headers
+        )
+        trial = InMemoryAppRun(application, Path(directory), line_format)
+        topic_files = [parse_topic_file_argument(each, trial.inputs) for each in inputs or [_STDIN]]
+        asyncio.run(_run_app_on_input_files(trial, topic_files, printer))
+    raise typer.Exit(int(printer.has_failures))
+
+
+def build_line_format(key: str | None, time: str | None, separator: str | None) -> LineFormat:
+    """Return the format of input lines that the command-line options describe."""
+    from onceflow.operate.records.input_line_encoder import LineFormat
+    from onceflow.operate.records.line_parser import KeyTimeExtractor
+
+    if separator is not None and (key is not None or time is not None):
+        raise ConfigError(
+            "--key-separator cannot be combined with --key or --time. No records were processed. "
+            "Use --key-separator if the key precedes the value, or --key and --time to read "
+            "fields of the value."
+        )
+    return LineFormat(KeyTimeExtractor(key, time), separator and separator.replace("\\t", "\t"))
+
+
+def parse_topic_file_argument(text: str, topics: list[str]) -> tuple[str, str]:
+    """Parse ``[TOPIC=]FILE`` into a topic and a file."""
+    topic, equals, file = text.partition("=")
+    if not equals or (topic not in topics and Path(text).exists()):
+        if len(topics) != 1:
+            raise ConfigError(
+                f"{text} does not specify a topic, and the application reads "
+                f"{', '.join(topics) or 'no topic'}. No records were processed. Use TOPIC=FILE, "
+                f"such as {(topics or ['TOPIC'])[0]}={text}."
+            )
+        topic, file = topics[0], text
+    if file != _STDIN and not Path(file).is_file():
+        raise ConfigError(f"There is no file {file}. No records were processed.")
+    return topic, file
+
+
+async def _run_app_on_input_files(
+    trial: InMemoryAppRun, inputs: list[tuple[str, str]], printer: LocalRunPrinter
+) -> None:
+    async with trial:
+        for topic, file in inputs:
+            await _process_input_file(trial, topic, file, printer)
+        await trial.finish()
+        printer.print_results(trial.take_new_results())
+        printer.print_tables(trial, PRINTED_ENTRIES_MAX)
+
+
+async def _process_input_file(
+    trial: InMemoryAppRun, topic: str, file: str, printer: LocalRunPrinter
+) -> None:
+    async with open_input_lines(None if file == _STDIN else file, topic) as line_batches:
+        async for lines in line_batches:
+            if lines[-1].number > LINES_MAX:
+                raise ConfigError(
+                    f"{file} has more than {LINES_MAX:,} lines, the limit of 'onceflow try'. Run "
+                    "the application against Kafka instead; 'onceflow dev' starts a local broker."
+                )
+            try:
+                await trial.process_lines(topic, lines)
+            finally:
+                printer.print_results(trial.take_new_results())
+
+
+def open_input_lines(
+    file: str | None, topic: str
+) -> AbstractAsyncContextManager[AsyncIterator[list[InputLine]]]:
+    """Open a file or standard input as batches of lines. On a terminal, print a prompt first."""
+    from onceflow.operate.records.line_parser import stream_line_batches
+
+    if file is None and sys.stdin.isatty():
+        print_message(f"Type records for {topic}, one per line. Press Ctrl-D to finish.")
+    return aclosing(stream_line_batches(lambda: FileIO(file or os.dup(0)), file or "the input"))

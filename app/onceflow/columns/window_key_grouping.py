@@ -1,0 +1,232 @@
+"""Groups records by window and key: with Arrow for large epochs, in Python for small ones.
+
+A *pane* is an interval of event time whose records are in the same windows; tumbling windows are
+panes, and a hopping window is a whole number of them. Records are grouped by pane first, then the
+few groups are spread over the windows that contain their pane.
+
+Groups are an Arrow table: ``start`` (int64, ms), ``key`` (binary), ``count`` (int64), and ``sum``,
+``min``, ``max`` if they are needed. The Arrow path does not loop over records in Python.
+
+A call into Arrow costs about 5 us whatever its size, and a fold makes a hundred of them. An epoch
+of 20 ms has about fifty records of a partition, which `group_without_arrow` folds in a fifth of the
+time. Its results are identical to Arrow's: floats are summed in record order, and in pane order for
+hopping windows. Only the order of the keys within a window differs.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from functools import reduce
+from itertools import compress
+from math import gcd
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from onceflow.columns.aggregate_row_codec import NumberKind
+from onceflow.columns.lazy_pyarrow import ArrowArray, ArrowTable, ArrowType, pa, pc
+from onceflow.columns.window_merge import Windows, build_store_keys, find_window_slices
+from onceflow.limits import EVENT_TIME_MS_MAX
+
+if TYPE_CHECKING:
+    from onceflow.columns.column_extraction import AggregateInputColumns
+
+
+def overflow_safe_sum_type() -> ArrowType:
+    """Return the Arrow type for integer sums that could overflow int64."""
+    return pa.decimal128(38, 0)
+
+
+@dataclass(frozen=True, slots=True)
+class WindowTimeSlicer:
+    """Divides event time into panes, and maps the panes to windows.
+
+    A pane is a time slice that no window boundary cuts. For example, windows of 10 minutes that
+    start every 5 minutes have panes of 5 minutes.
+
+    Attributes:
+        size_ms: the length of a window. It is at least ``step_ms``.
+        step_ms: the time between the ends of consecutive windows. Windows end at multiples of this
+            step since 1970.
+    """
+
+    size_ms: int
+    step_ms: int
+
+    @property
+    def length_ms(self) -> int:
+        """The length of a pane: the longest time slice that no window boundary cuts.
+
+        All windows begin and end at multiples of this length.
+        """
+        return gcd(self.size_ms, self.step_ms)
+
+    def compute_pane_starts(self, timestamps_ms: ArrowArray) -> ArrowArray:
+        """Return the start of the pane that contains each timestamp, even before 1970."""
+        # Arrow divides towards zero, but pane starts are rounded down, so time is shifted by a
+        # whole number of panes to where all of it is positive.
+        length_ms = self.length_ms
+        shift_ms = -(-EVENT_TIME_MS_MAX // length_ms) * length_ms
+        panes = pc.divide(pc.add(timestamps_ms, shift_ms), length_ms)
+        return pc.subtract(pc.multiply(panes, length_ms), shift_ms)
+
+    def combine_panes_into_windows(
+        self, groups: ArrowTable, numbers: tuple[str, ...]
+    ) -> ArrowTable:
+        if self.size_ms == self.step_ms:
+            return groups
+        starts = groups["start"]
+        length_ms = self.length_ms
+        copies = [
+            groups.set_column(0, "start", pc.subtract(starts, back_ms))
+            for back_ms in range(0, self.size_ms, length_ms)
+        ]
+        if length_ms != self.step_ms:
+            copies = [copy.filter(self._is_window_start(copy["start"])) for copy in copies]
+        return merge_groups(copies, numbers)
+
+    def _is_window_start(self, starts: ArrowArray) -> ArrowArray:
+        ends = pc.add(starts, self.size_ms)
+        steps = pc.divide(ends, self.step_ms)
+        return pc.equal(pc.multiply(steps, self.step_ms), ends)
+
+
+def find_records_before(timestamps_ms: list[int], before_ms: int) -> list[int]:
+    """Return the indexes of the records before a timestamp."""
+    if min(timestamps_ms) >= before_ms:
+        return []
+    column = pa.array(timestamps_ms, pa.int64())
+    return pc.indices_nonzero(pc.less(column, before_ms)).to_pylist()
+
+
+def group_records(
+    starts: ArrowArray, keys: ArrowArray, values: ArrowArray | None, numbers: tuple[str, ...]
+) -> ArrowTable:
+    """Group records by pane and key.
+
+    Args:
+        starts: pane of each record.
+        keys: key of each record, binary.
+        values: int64, float64 or ``overflow_safe_sum_type()``; None if nothing but the count is
+            wanted.
+        numbers: which of ``sum``, ``min``, ``max`` are wanted.
+    """
+    columns = {"start": starts, "key": keys}
+    if values is not None:
+        columns["value"] = values
+    return _aggregate_groups(
+        pa.table(columns), [("start", "count"), *(("value", name) for name in numbers)], numbers
+    )
+
+
+def merge_groups(parts: Sequence[ArrowTable], numbers: tuple[str, ...]) -> ArrowTable:
+    """Merge tables of groups, combining the groups with the same start and key."""
+    return _aggregate_groups(
+        pa.concat_tables(parts).combine_chunks(),
+        [("count", "sum"), *((name, name) for name in numbers)],
+        numbers,
+    )
+
+
+def _aggregate_groups(
+    table: ArrowTable, aggregations: list[tuple[str, str]], numbers: tuple[str, ...]
+) -> ArrowTable:
+    """Group a table by its ``start`` and ``key`` columns, and aggregate each group.
+
+    The result has a ``count`` column, and one column for each name in ``numbers``.
+    """
+    results = table.group_by(["start", "key"], use_threads=False).aggregate(aggregations)
+    named = {
+        "start": results["start"],
+        "key": results["key"],
+        "count": results[f"{aggregations[0][0]}_{aggregations[0][1]}"],
+    }
+    for name, (column, function) in zip(numbers, aggregations[1:], strict=True):
+        named[name] = results[f"{column}_{function}"]
+    return pa.table(named)
+
+
+_GroupKey: TypeAlias = tuple[int, bytes]
+"""Identifies a group: (start of its pane or window, grouping key)."""
+
+
+def _sum_in_order(numbers: Sequence[Any]) -> Any:
+    """Add numbers from left to right.
+
+    The built-in ``sum`` is not used, because it rounds floats differently since Python 3.12.
+    """
+    return reduce(operator.add, numbers, 0)
+
+
+_REDUCE: dict[str, Callable[[Sequence[Any]], Any]] = {"sum": _sum_in_order, "min": min, "max": max}
+
+
+def group_without_arrow(
+    kind: NumberKind,
+    chunks: Sequence[AggregateInputColumns],
+    panes: WindowTimeSlicer,
+    numbers: tuple[str, ...],
+) -> Windows[list[Any]]:
+    length_ms = panes.length_ms
+    group_keys = [
+        (at_ms - at_ms % length_ms, key)
+        for chunk in chunks
+        for at_ms, key in zip(chunk.timestamps_ms, chunk.keys, strict=True)
+    ]
+    values = [value for chunk in chunks if chunk.values is not None for value in chunk.values]
+    # If only the count is needed, any list of the right length will do.
+    groups = _group_entries(group_keys, values or group_keys)
+    members = list(groups.values())
+    columns = {
+        "count": list(map(len, members)),
+        **{name: list(map(_REDUCE[name], members)) for name in numbers},
+    }
+    windows = list(groups)
+    if panes.size_ms != length_ms:
+        windows, columns = _combine_panes_into_windows(windows, columns, panes)
+    if any(start_ms != windows[0][0] for start_ms, _ in windows):
+        order = sorted(range(len(windows)), key=lambda index: windows[index][0])
+        windows = [windows[index] for index in order]
+        columns = {name: [column[index] for index in order] for name, column in columns.items()}
+    runs = find_window_slices(start_ms for start_ms, _ in windows)
+    keys = [key for _, key in windows]
+    return Windows(
+        kind, runs, keys, build_store_keys(runs, keys), columns.pop("count"), numbers=columns
+    )
+
+
+def _combine_panes_into_windows(
+    groups: list[_GroupKey], columns: dict[str, list[Any]], panes: WindowTimeSlicer
+) -> tuple[list[_GroupKey], dict[str, list[Any]]]:
+    """Combine the aggregates of time slices (panes) into aggregates of windows.
+
+    Each pane is added to every window that contains it.
+    """
+    backs_ms = range(0, panes.size_ms, panes.length_ms)
+    group_keys = [(start_ms - back_ms, key) for back_ms in backs_ms for start_ms, key in groups]
+    entries = {name: column * len(backs_ms) for name, column in columns.items()}
+    if panes.length_ms != panes.step_ms:
+        are_windows = [(at_ms + panes.size_ms) % panes.step_ms == 0 for at_ms, _ in group_keys]
+        group_keys = list(compress(group_keys, are_windows))
+        entries = {name: list(compress(column, are_windows)) for name, column in entries.items()}
+    spread = {
+        name: list(
+            map(
+                _sum_in_order if name == "count" else _REDUCE[name],
+                _group_entries(group_keys, column).values(),
+            )
+        )
+        for name, column in entries.items()
+    }
+    return list(dict.fromkeys(group_keys)), spread
+
+
+def _group_entries(
+    group_keys: Iterable[_GroupKey], entries: Iterable[Any]
+) -> dict[_GroupKey, list[Any]]:
+    """Group entries by key, preserving the order of both keys and entries."""
+    gathered: defaultdict[_GroupKey, list[Any]] = defaultdict(list)
+    for group_key, entry in zip(group_keys, entries, strict=True):
+        gathered[group_key].append(entry)
+    return gathered

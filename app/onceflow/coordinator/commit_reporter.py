@@ -1,0 +1,395 @@
+"""Reports a worker's epochs to the coordinator without ever blocking on it.
+
+Every report method appends to a bounded backlog and returns. A background task sends the backlog in
+batches, retries each until the cluster responds, and reconnects after a failure. Offsets and the
+worker's lease are reported periodically. Nothing here raises into an epoch: failures are counted
+and logged. When the backlog is full, the least important changes are dropped.
+
+No decision needs the transaction log, so none waits for it; only ``flush`` waits, with a timeout,
+before a process exits.
+
+Rules of this file: all methods are called on one event loop. Must never import the engine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from onceflow import limits
+from onceflow.coordinator.app_transaction_log import TxnStep
+from onceflow.coordinator.limits import COORDINATOR_TEXT_BYTES_MAX
+from onceflow.coordinator.messages import (
+    EVERY_EPOCH,
+    Aborted,
+    Begun,
+    Committed,
+    Ended,
+    Finding,
+    Heuristic,
+    Leased,
+    Left,
+    NamedBranch,
+    Prepared,
+    TopicPartitions,
+    TxnCategory,
+    TxnLogChange,
+    TxnLogChangeResult,
+    TxnLogCommand,
+)
+from onceflow.coordinator.pending_report_queue import ReportBacklog
+from onceflow.coordinator.transaction_log_client import CoordinatorClient, CoordinatorRejected
+from onceflow.decisions.commit.commit_marker import NO_COMMIT_EPOCH
+from onceflow.errors import OnceflowError
+from onceflow.ids import BranchId, CommitEpoch, Incarnation, Offset, Partition
+from onceflow.observe import metric_definitions
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
+from onceflow.observe.metrics import WorkerMetrics
+from onceflow.text_sanitizing import encode_utf8
+from onceflow_consensus.client import ClientOptions
+
+log = EventLogger(__name__)
+
+_RECORDED = frozenset(
+    {TxnLogChangeResult.APPLIED, TxnLogChangeResult.ALREADY, TxnLogChangeResult.FORGOTTEN}
+)
+"""The coordinator's results that count as a successful report.
+
+FORGOTTEN means that the transaction ended earlier. This result is no error, because a fenced worker
+or its successor cannot know whether the transaction has ended.
+"""
+
+_LOGGED_CHARS_MAX = 300
+"""The maximum length of a change in a log line."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReporterIdentity:
+    """Identifies the application and the worker process that send reports."""
+
+    scope: str
+    app: str
+    incarnation: Incarnation
+    worker: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class OrphanedTransactions:
+    """A summary of one incarnation's open transactions in the transaction log.
+
+    Fields:
+        commit_epoch: the highest epoch of these transactions.
+        participants: all participants of these transactions.
+    """
+
+    commit_epoch: CommitEpoch
+    participants: frozenset[str]
+
+
+class CoordinatorReporter:
+    """Sends one worker's reports to the coordinator in the background.
+
+    Attributes:
+        is_connected: whether the cluster responded to the last report.
+        rejected: the number of changes that the cluster rejected, because a limit was reached or
+            the opposite decision is recorded.
+    """
+
+    def __init__(
+        self,
+        options: ClientOptions,
+        identity: ReporterIdentity,
+        *,
+        metrics: WorkerMetrics,
+        clock_ms: Callable[[], int],
+    ) -> None:
+        """Create the reporter. Reports are only queued until ``start`` is called.
+
+        ``options.timeout_s`` limits each attempt. ``clock_ms`` returns Unix time, for display.
+        """
+        self.is_connected = False
+        self.rejected = 0
+        self._options = options
+        self._identity = identity
+        self._metrics = metrics
+        self._clock_ms = clock_ms
+        self._backlog = ReportBacklog()
+        self._wake = asyncio.Event()
+        self._batch_sent = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+        self._is_leaving = False
+        self._was_failing = False
+        self._offsets_due_s = 0.0
+        self._lease_due_s = 0.0
+        self._replaced: Incarnation | None = None
+
+    @property
+    def waiting(self) -> int:
+        """The number of changes that have not been reported yet."""
+        return len(self._backlog)
+
+    @property
+    def dropped(self) -> int:
+        """The number of changes that were dropped because the backlog was full."""
+        return self._backlog.dropped
+
+    def start(self) -> None:
+        """Start the background task that sends the reports."""
+        self._task = asyncio.create_task(
+            self._send_reports_with_reconnect(), name="coordinator-records"
+        )
+
+    def switch_incarnation(self, incarnation: Incarnation) -> None:
+        """Send further reports under a new worker instance id (incarnation).
+
+        The lease of the old id is released, and a lease for the new id is taken.
+        """
+        self._replaced = self._identity.incarnation
+        self._identity = replace(self._identity, incarnation=incarnation)
+        self._wake.set()
+
+    async def stop(self, timeout_s: float) -> None:
+        """Send the remaining reports and release the lease, waiting at most ``timeout_s``."""
+        self._is_leaving = True
+        self._wake.set()
+        task, self._task = self._task, None
+        if task is None:
+            return
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await asyncio.shield(task)
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+
+    async def flush(self, timeout_s: float) -> None:
+        """Wait until all changes are reported, or until the timeout expires.
+
+        Call it for changes that are added just before the process exits.
+        """
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while self._backlog:
+                    self._batch_sent.clear()
+                    await self._batch_sent.wait()
+
+    def report_begun(
+        self, branch: BranchId, partitions: Iterable[Partition], participants: Iterable[str]
+    ) -> None:
+        """Report that an epoch is about to be prepared."""
+        self._enqueue(Begun(*branch, _group_by_topic(partitions), [*participants]))
+
+    def report_prepared(
+        self,
+        branch: BranchId,
+        partitions: Iterable[Partition],
+        branches: Iterable[NamedBranch],
+        marker: str,
+    ) -> None:
+        """Report that every participant has prepared."""
+        self._enqueue(Prepared(*branch, _group_by_topic(partitions), [*branches], marker))
+
+    def committed(self, branch: BranchId, marker: str = "") -> None:
+        """Report that Kafka committed an epoch. The epoch may belong to a failed worker that this
+        worker has recovered.
+        """
+        self._enqueue(Committed(*branch, marker, self._identity.incarnation))
+
+    def report_aborted(self, branch: BranchId) -> None:
+        """Report that an epoch was not committed and never can be."""
+        self._enqueue(Aborted(*branch, self._identity.incarnation))
+
+    def report_ended(self, branch: BranchId) -> None:
+        """Report that the prepared sink transactions of this epoch are finished. This includes the
+        incarnation's earlier epochs.
+        """
+        self._enqueue(Ended(*branch))
+
+    def report_incarnation_resolved(self, last: BranchId) -> None:
+        """Report that a fenced worker instance has no prepared sink transactions left.
+
+        ``last`` names the instance, and its last committed epoch that wrote to a two-phase-commit
+        sink. The epoch number is 0 if the instance never committed such an epoch.
+        """
+        if last.commit_epoch:
+            self.committed(last)
+        self._enqueue(Ended(last.incarnation, EVERY_EPOCH))
+
+    def report_heuristic(
+        self, branch: BranchId, participant: str, finding: Finding, detail: str
+    ) -> None:
+        """Report a heuristic outcome, which is recorded permanently."""
+        text = encode_utf8(detail, slice(COORDINATOR_TEXT_BYTES_MAX // 2)).decode()
+        by = self._identity.incarnation
+        self._enqueue(Heuristic(*branch, participant, finding, text, by))
+
+    def report_offsets(
+        self, commit_epoch: CommitEpoch, marker: str, offsets: Mapping[Partition, Offset]
+    ) -> None:
+        """Queue an epoch's committed offsets; they are sent about once a second, for display."""
+        self._backlog.add_offsets(self._identity.incarnation, commit_epoch, marker, offsets)
+
+    async def find_orphaned_txns(self) -> dict[Incarnation, OrphanedTransactions]:
+        """Return the open transactions of other workers whose leases have expired.
+
+        Such a transaction may be finished already: the worker that took over may have died before
+        it could report that. An expired lease does not prove that a worker is dead. The worker may
+        only be unable to reach the coordinator.
+        """
+        async with CoordinatorClient(self._options) as client:
+            rows = await client.transactions(self._identity.scope, TxnCategory.OPEN)
+            living = await client.workers(self._identity.scope)
+        holders = {row.lease.incarnation for row in living.rows} | {self._identity.incarnation}
+        left: dict[Incarnation, OrphanedTransactions] = {}
+        for each in (row.transaction for row in rows):
+            if each.incarnation not in holders:
+                owner = Incarnation(each.incarnation)
+                before = left.get(owner, OrphanedTransactions(NO_COMMIT_EPOCH, frozenset()))
+                left[owner] = OrphanedTransactions(
+                    max(before.commit_epoch, CommitEpoch(each.commit_epoch)),
+                    before.participants.union(each.participants),
+                )
+        return left
+
+    def _enqueue(self, change: TxnStep | Heuristic) -> None:
+        _, dropped = self._backlog.add(change)
+        if dropped is not None:
+            self._metrics.update(metric_definitions.COORDINATOR_LOST, 1)
+        self._wake.set()
+
+    async def _send_reports_with_reconnect(self) -> None:
+        """Send reports, reconnecting on errors, until the worker stops and the backlog is empty."""
+        pause_s = limits.COORDINATOR_PAUSE_S
+        while True:
+            try:
+                async with CoordinatorClient(self._options) as client:
+                    await self._send_reports_until_stopped(client)
+            except OnceflowError as error:
+                pause_s = limits.COORDINATOR_PAUSE_S if self.is_connected else 2 * pause_s
+                self._on_connection_error(error)
+                await asyncio.sleep(min(pause_s, limits.COORDINATOR_PAUSE_S_MAX))
+            else:
+                return
+
+    async def _send_reports_until_stopped(self, client: CoordinatorClient) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            self._wake.clear()
+            now_s = loop.time()
+            if now_s >= self._lease_due_s or self._replaced is not None:
+                await self._renew_lease(client)
+                self._lease_due_s = now_s + limits.COORDINATOR_LEASE_MS / 3000
+            while changes := self._backlog.peek_batch():
+                await self._send_changes(client, changes)
+            if self._backlog.has_offsets and (now_s >= self._offsets_due_s or self._is_leaving):
+                self._offsets_due_s = now_s + limits.COORDINATOR_OFFSETS_S
+                await self._send_offsets(client)
+            if self._is_leaving and not self._backlog:
+                await self._submit_change_batch(client, [Left(self._identity.incarnation)])
+                return
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._seconds_until_next_report(loop.time())):
+                    await self._wake.wait()
+
+    def _seconds_until_next_report(self, now_s: float) -> float:
+        """Return the time until the lease or the offsets must next be reported."""
+        due_s = self._lease_due_s
+        if self._backlog.has_offsets:
+            due_s = min(due_s, self._offsets_due_s)
+        return max(0.0, due_s - now_s)
+
+    async def _submit_change_batch(
+        self, client: CoordinatorClient, changes: list[TxnLogChange]
+    ) -> list[TxnLogChangeResult]:
+        identity = self._identity
+        batch = TxnLogCommand(identity.scope, identity.app, self._clock_ms(), changes)
+        outcomes = await client.submit_changes(batch)
+        if not self.is_connected:
+            self.is_connected = True
+            log.info(LogEvent.COORDINATOR_CONNECTED, waiting=self.waiting, dropped=self.dropped)
+        self._update_metrics()
+        return outcomes
+
+    async def _renew_lease(self, client: CoordinatorClient) -> None:
+        identity = self._identity
+        lease = Leased(
+            identity.incarnation,
+            identity.worker,
+            socket.gethostname(),
+            os.getpid(),
+            limits.COORDINATOR_LEASE_MS,
+        )
+        replaced, self._replaced = self._replaced, None  # If this fails, its lease expires.
+        await self._submit_change_batch(
+            client, [lease] if replaced is None else [Left(replaced), lease]
+        )
+
+    async def _send_offsets(self, client: CoordinatorClient) -> None:
+        for change in self._backlog.take_offsets():
+            try:
+                await self._submit_change_batch(client, [change])
+            except CoordinatorRejected as error:
+                self._on_change_rejected(change, str(error))
+        self._backlog.acknowledge_offsets()
+
+    async def _send_changes(
+        self, client: CoordinatorClient, changes: dict[int, TxnStep | Heuristic]
+    ) -> None:
+        """Send a batch of changes; if it is rejected, retry each change separately."""
+        try:
+            outcomes = await self._submit_change_batch(client, [*changes.values()])
+        except CoordinatorRejected as error:
+            if len(changes) > 1:
+                for number, change in changes.items():
+                    await self._send_changes(client, {number: change})
+                return
+            for number, change in changes.items():
+                self._on_change_rejected(change, str(error))
+                self._backlog.acknowledge(number)
+            self._batch_sent.set()
+            return
+        for (number, change), outcome in zip(changes.items(), outcomes, strict=True):
+            if outcome not in _RECORDED:
+                self._on_change_rejected(change, outcome.name.lower())
+            self._backlog.acknowledge(number)
+        self._batch_sent.set()
+        self._update_metrics()
+
+    def _on_change_rejected(self, change: TxnLogChange, reason: str) -> None:
+        self.rejected += 1
+        self._metrics.update(metric_definitions.COORDINATOR_LOST, 1)
+        log.error(
+            LogEvent.COORDINATOR_REFUSED,
+            change=repr(change)[:_LOGGED_CHARS_MAX],
+            reason=reason,
+            meaning="the coordinator's transaction log is missing this change, or holds the "
+            "opposite decision, which needs manual investigation; the outcome in Kafka is "
+            "authoritative. See app/docs/in-doubt.md.",
+        )
+
+    def _on_connection_error(self, error: OnceflowError) -> None:
+        if self.is_connected or not self._was_failing:
+            log.warning(
+                LogEvent.COORDINATOR_UNREACHABLE,
+                error=str(error),
+                waiting=self.waiting,
+                meaning="processing and commits continue without the coordinator; updates for its "
+                "transaction log are buffered, up to a limit, and sent when it is available again",
+            )
+        self.is_connected, self._was_failing = False, True
+        self._update_metrics()
+
+    def _update_metrics(self) -> None:
+        self._metrics.update(metric_definitions.COORDINATOR_CONNECTED, self.is_connected)
+        self._metrics.update(metric_definitions.COORDINATOR_WAITING, self.waiting)
+
+
+def _group_by_topic(partitions: Iterable[Partition]) -> list[TopicPartitions]:
+    topics: dict[str, list[int]] = {}
+    for topic, number in sorted(partitions):
+        topics.setdefault(topic, []).append(number)
+    return [*topics.items()]

@@ -1,0 +1,65 @@
+"""Detects topics that were recreated or repartitioned since the application last ran.
+
+Data directories record the same facts (`engine.stores.topic_id_check`). This check uses metadata
+records in Kafka, so it also protects a worker with a new directory. It does not replace the
+directory check: it cannot detect a different cluster, and some applications may not be allowed to
+write the records.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+from onceflow.decisions.rescale_plan import RescaledTopic
+from onceflow.errors import DataAtRisk
+from onceflow.ids import is_same_topic
+
+
+class RecordedTopicIdentity(NamedTuple):
+    """The recorded id and partition count of a topic."""
+
+    topic_id: str
+    partition_count: int
+
+
+def find_unsafe_topic_change(
+    app_id: str,
+    known: Mapping[str, RecordedTopicIdentity],
+    present: Mapping[str, RecordedTopicIdentity],
+    changelogs: Collection[str],
+    rescaled: Mapping[str, RescaledTopic],
+) -> DataAtRisk | None:
+    """Return an error if a topic changed in an unsafe way since the last run, or None.
+
+    Args:
+        app_id: the application id.
+        known: the topics when a worker last claimed partitions.
+        present: the current topics.
+        changelogs: the changelogs with entries, which are partitioned by key. Other topics may gain
+            partitions, because they hold no state.
+        rescaled: the topics that gained partitions in a rescale, which also moved the state.
+    """
+    for name, now in sorted(present.items()):
+        before = known.get(name, now)
+        if not is_same_topic(before.topic_id, now.topic_id):
+            return DataAtRisk(
+                f"The topic {name} was deleted and recreated since {app_id} last ran. The "
+                "committed offsets and state refer to the old topic, so records would be lost or "
+                "counted incorrectly. No records were processed. Reset the application with "
+                "'onceflow reset MODULE:APP --execute'. To keep the tables and resume at the "
+                "previous offsets in all other topics, use 'onceflow reset MODULE:APP "
+                "--keep-tables --to kept --execute'. See app/docs/troubleshooting.md."
+            )
+        at = rescaled.get(name)
+        is_rescaled = at is not None and at.matches_topic(*now)
+        if name in changelogs and before.partition_count != now.partition_count and not is_rescaled:
+            wanted = -(-now.partition_count // before.partition_count) * before.partition_count
+            return DataAtRisk(
+                f"The changelog {name} had {before.partition_count} partitions when {app_id} last "
+                f"ran, and has {now.partition_count} now, so keys no longer map to the partitions "
+                "that hold their state. No records were processed. Redistribute the state with "
+                f"'onceflow rescale MODULE:APP {name}={wanted} --execute', which also works after "
+                "partitions were added. See app/docs/rescaling.md."
+            )
+    return None

@@ -1,0 +1,295 @@
+"""Starts the demo's processes as a user would, and kills them to simulate crashes.
+
+Workers run ``onceflow worker --processes``, and coordinator nodes run ``onceflow meta serve``. Each
+command runs under a guard process, so that it exits with the demo even if the demo is killed.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+import orjson
+
+from onceflow.demo.fault_injection import FAULT_VARIABLE, InjectedFault
+from onceflow.demo.topic_and_table_names import FLIGHTS, VERSION_VARIABLE
+from onceflow.errors import OnceflowError
+from onceflow.localkafka.cluster_config import find_free_ports
+from onceflow.localkafka.process_guard import ProcessLifetime, build_guard_command
+
+STOP_S = 40.0
+"""The graceful shutdown timeout: a worker's transaction timeout plus a margin."""
+
+_START_S = 30.0
+"""How long to wait for a wrapper process to start its child, normally 0.1 s."""
+
+_KILL_S = 10.0
+"""The timeout for a killed process to exit."""
+
+WORKERS = "workers"
+"""Name of the data directory of the supervised workers."""
+
+COORDINATOR_NODES = 3
+"""The size of the coordinator cluster, which tolerates the loss of one node."""
+
+_POLL_INTERVAL_S = 0.05
+_TAIL_LINES = 30
+
+
+class DemoProcessExited(OnceflowError):  # noqa: N818 - as all of our errors
+    """A process exited without being killed, so results are incomplete. See its log."""
+
+
+class DemoProcess:
+    """A process of the demo, which can be restarted."""
+
+    def __init__(
+        self,
+        name: str,
+        number: int,
+        command: list[str],
+        directory: Path,
+        environ: Mapping[str, str],
+    ) -> None:
+        self.kind = name
+        self.name = f"{name} {number}"
+        self.number = number
+        self.log_path = directory / f"{name}-{number}.log"
+        self._pid_file = directory / f"{name}-{number}.pid"
+        self._environ = {**os.environ, **environ}
+        self._command = command
+        self._guard: subprocess.Popen[bytes] | None = None
+
+    def start(self, **environ: str) -> None:
+        """Start the process, and wait until it exists.
+
+        Raises:
+            ProcessExited: the process could not be started.
+        """
+        self._pid_file.unlink(missing_ok=True)
+        with self.log_path.open("ab") as log:
+            self._guard = subprocess.Popen(
+                build_guard_command(self._command, self._pid_file, ProcessLifetime.TIED),
+                env={**self._environ, **environ},
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+        deadline = time.monotonic() + _START_S
+        while not self._pid_file.exists():
+            if self._guard.poll() is not None or time.monotonic() > deadline:
+                raise DemoProcessExited(f"{self.name} failed to start:\n{self.read_log_tail()}")
+            time.sleep(_POLL_INTERVAL_S)
+
+    def check_alive(self) -> None:
+        """Check that the process is still running.
+
+        Raises:
+            ProcessExited: the process has exited; the message includes the tail of its log.
+        """
+        if self._guard is None:
+            return
+        code = self._guard.poll()
+        if code is not None:
+            raise DemoProcessExited(
+                f"{self.name} exited unexpectedly (exit code {code}). No data was lost, but the "
+                f"demo cannot continue. Last lines of {self.log_path}:\n{self.read_log_tail()}"
+            )
+
+    def read_log(self) -> str:
+        """Return the process's output, including that from before any restart."""
+        return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
+
+    def wait(self, timeout_s: float) -> int | None:
+        """Wait for the process to exit; return its exit code, or None on timeout."""
+        try:
+            return None if self._guard is None else self._guard.wait(timeout_s)
+        except subprocess.TimeoutExpired:
+            return None
+
+    def kill(self) -> None:
+        """Kill the process with SIGKILL, and wait until it has exited."""
+        self._signal_and_wait(signal.SIGKILL, _KILL_S)
+
+    def stop(self) -> None:
+        """Shut the process down gracefully, and kill it if that times out."""
+        if not self._signal_and_wait(signal.SIGTERM, STOP_S):
+            self.kill()
+
+    def read_log_tail(self) -> str:
+        """Return the last lines of the process's output."""
+        return "\n".join(self.read_log().splitlines()[-_TAIL_LINES:])
+
+    def _signal_and_wait(self, number: signal.Signals, timeout_s: float) -> bool:
+        """Send a signal; return whether the process ended in time."""
+        guard = self._guard
+        if guard is None:
+            return True
+        # While the guard is running, the pid is still the worker's: only the guard would reap it.
+        if guard.poll() is None:
+            os.kill(int(self._pid_file.read_text()), number)
+        try:
+            guard.wait(timeout_s)
+        except subprocess.TimeoutExpired:
+            return False
+        self._guard = None
+        return True
+
+
+class SupervisedWorkers(DemoProcess):
+    """A supervisor process and the workers that it restarts."""
+
+    _log_start = 0
+    """The position in the log at which the current supervisor's output begins."""
+
+    def start(self, **environ: str) -> None:
+        """Start the supervisor process, and remember where its output begins in the log."""
+        self._log_start = len(self.read_log())
+        super().start(**environ)
+
+    @property
+    def numbers(self) -> set[int]:
+        """The numbers of the workers that were started."""
+        return {int(each) for each in re.findall(r"worker (\d+) started", self.read_log())}
+
+    def find_pid(self, number: int) -> int:
+        """Return the pid of a worker, counted from 0, from the supervisor's log."""
+        return int(re.findall(rf"worker {number} started, process (\d+)", self.read_log())[-1])
+
+    def find_incarnation(self, number: int) -> str:
+        """Return the instance id of a worker's latest start, or "" if it has none yet."""
+        lines = self.read_log()[self._log_start :].splitlines()
+        found = ""
+        for line in lines:
+            is_start = '"worker_started"' in line and f"/worker-{number}/" in line
+            if is_start or (found and '"incarnation_replaced"' in line and found in line):
+                found = str(orjson.loads(line)["incarnation"])
+        return found
+
+    @property
+    def restarts(self) -> int:
+        """The number of worker restarts in the supervisor's log."""
+        return self.read_log().count("; it is restarted")
+
+
+_APP = "onceflow.demo.app:app"
+_ONCEFLOW = [sys.executable, "-c", "from onceflow.cli import main; main()"]
+_UPGRADE_OPTIONS = {"status": "--output=json", "cutover": "--execute", "finish": "--execute"}
+
+
+def create_worker_process(
+    name: str, app_path: str, directory: Path, environ: Mapping[str, str], processes: int = 1
+) -> SupervisedWorkers:
+    """Return an ``onceflow worker`` process for ``app_path`` (``MODULE:app``).
+
+    Its data directory is called ``name``.
+    """
+    settings = {"APP_DATADIR": str(directory / name), "ONCEFLOW_LOG_FORMAT": "json"}
+    command = [*_ONCEFLOW, "worker", app_path, f"--processes={processes}"]
+    return SupervisedWorkers(name, 1, command, directory, {**environ, **settings})
+
+
+def _create_rescale_process(
+    count: int, directory: Path, environ: Mapping[str, str], fault: InjectedFault | None
+) -> DemoProcess:
+    """Return the ``onceflow rescale`` command that increases the partitions to ``count``."""
+    command = [*_ONCEFLOW]
+    if fault is InjectedFault.MISPLACE:
+        command[-1] = (
+            f"from onceflow.demo.fault_injection import misplace; misplace(); {command[-1]}"
+        )
+    command += ["rescale", _APP, f"{FLIGHTS}={count}", "--settle=0", "--execute"]
+    command += [f"--record-key=by-weather={_APP.partition(':')[0]}:route_of"]
+    for table in ("never-departed", "hourly", "aircraft", "skies"):  # short runs have few rows
+        command.append(f"--record-key={table}=same")
+    settings = {"APP_DATADIR": str(directory / WORKERS)}
+    return DemoProcess("rescale", 1, command, directory, {**settings, **environ})
+
+
+@dataclass(frozen=True, slots=True)
+class DemoProcesses:
+    """The processes of a demo run.
+
+    Fields:
+        former: the only worker of the old version.
+        heir: the worker of the new version during the upgrade.
+        workers: the workers of the new version after the upgrade.
+        members: the coordinator nodes.
+        upgrade: the ``onceflow upgrade`` subcommands, by name.
+        rescale: the ``onceflow rescale`` command.
+    """
+
+    former: SupervisedWorkers
+    heir: SupervisedWorkers
+    workers: SupervisedWorkers
+    members: list[DemoProcess]
+    upgrade: Mapping[str, DemoProcess]
+    rescale: DemoProcess
+
+    @property
+    def all_processes(self) -> list[DemoProcess]:
+        """All processes."""
+        versions = self.former, self.heir, self.workers
+        return [*versions, *self.members, *self.upgrade.values(), self.rescale]
+
+
+@dataclass(frozen=True, slots=True)
+class DemoProcessOptions:
+    """The options for the demo's processes: worker count, partition count and fault.
+
+    The two counts apply to the new version of the application.
+    """
+
+    workers: int
+    partitions: int
+    breakage: InjectedFault | None
+
+
+def create_demo_processes(
+    options: DemoProcessOptions,
+    members: list[DemoProcess],
+    directory: Path,
+    environ: Mapping[str, str],
+) -> DemoProcesses:
+    """Return the processes of a run. Only the coordinator nodes are already started."""
+    app_path, fault = _APP, options.breakage
+    if fault is not None and fault not in {InjectedFault.STALE, InjectedFault.MISPLACE}:
+        app_path = "onceflow.demo.fault_injection:app"
+        environ = {**environ, FAULT_VARIABLE: fault.value}
+    new = {**environ, VERSION_VARIABLE: "2"}
+    return DemoProcesses(
+        create_worker_process("former", app_path, directory, environ),
+        create_worker_process("heir", app_path, directory, new),
+        create_worker_process(WORKERS, app_path, directory, new, options.workers),
+        members,
+        {
+            name: DemoProcess(name, 1, [*_ONCEFLOW, "upgrade", name, _APP, option], directory, new)
+            for name, option in _UPGRADE_OPTIONS.items()
+        },
+        _create_rescale_process(options.partitions, directory, new, fault),
+    )
+
+
+def create_coordinator_nodes(directory: Path) -> tuple[list[DemoProcess], str]:
+    """Return coordinator nodes on free ports, and their client addresses."""
+    ports = find_free_ports(2 * COORDINATOR_NODES)
+    peers, clients = ports[:COORDINATOR_NODES], ports[COORDINATOR_NODES:]
+    numbers = range(1, COORDINATOR_NODES + 1)
+    listed = [
+        f"--member={number}=127.0.0.1:{peer},127.0.0.1:{client}"
+        for number, peer, client in zip(numbers, peers, clients, strict=True)
+    ]
+    members: list[DemoProcess] = []
+    for number in numbers:
+        options = [f"--id={number}", f"--dir={directory / f'member-{number}'}", "--http=off"]
+        command = [*_ONCEFLOW, "meta", "serve", *options, *listed]
+        members.append(DemoProcess("member", number, command, directory, {}))
+    return members, ",".join(f"127.0.0.1:{client}" for client in clients)

@@ -1,0 +1,295 @@
+"""Verifies every report, window and total in Kafka and in the sinks after a run.
+
+Only committed records count. Topics are read whole, up to the high watermark as a read_uncommitted
+client sees it, so that a transaction left open is noticed. Tables are read from their changelogs:
+the last value of each key.
+
+The functions that read sinks know where the rows are and share no code with the sinks, so that a
+mistake would have to be made twice to go unnoticed.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import closing
+from dataclasses import dataclass, field
+from itertools import chain
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import orjson
+
+from onceflow.demo.topic_and_table_names import (
+    HOURLY_COLUMNS,
+    HOURLY_TABLE,
+    REPORT_FILES,
+    REPORTS,
+    STATISTICS,
+    WINDOWS,
+    changelog_topic_name,
+    list_partitions,
+)
+from onceflow.errors import DataAtRisk
+from onceflow.ids import Partition
+from onceflow.kafka.blocking_admin_requests import create_admin_client, describe_topics
+from onceflow.kafka.changelog_reader import LogReadStalled, read_to_end
+from onceflow.kafka.configuration import ClientConfig
+from onceflow.kafka.errors import ConnectionMonitor
+from onceflow.kafka.records import RecordRun
+from onceflow.limits import ADMIN_S_MAX
+
+if TYPE_CHECKING:
+    from onceflow.demo.expected_results import ExpectedResults, Row
+    from onceflow.demo.postgres_schema import DemoPostgresSchema
+
+K = TypeVar("K")
+
+WindowKey = tuple[str, int, int]
+"""A window's name, start and end; the times are in hours since 1970."""
+
+
+def read_committed_record_batches(config: ClientConfig, topic: str) -> Iterator[RecordRun]:
+    """Yield all committed records of a topic, partition by partition. Blocks.
+
+    Raises:
+        DataAtRisk: a transaction stays open.
+        Unreachable: Kafka does not respond.
+    """
+    with create_admin_client(config, ConnectionMonitor()) as client:
+        count = describe_topics(client, [topic], ADMIN_S_MAX)[topic].partition_count
+    for partition in list_partitions(topic, count):
+        try:
+            for runs, _ in read_to_end(config, partition):
+                yield from runs
+        except LogReadStalled as error:
+            raise DataAtRisk(
+                f"{topic} has offsets that a read_committed consumer cannot read: a transaction "
+                "is still open although all workers have exited. The results cannot be verified."
+            ) from error
+
+
+def read_sqlite_rows(sinks: Path) -> dict[tuple[str, int], Row]:
+    """Return the statistics in the SQLite file by route and hour."""
+    with closing(sqlite3.connect(sinks / STATISTICS)) as file:
+        found = file.execute(
+            f"SELECT {', '.join(HOURLY_COLUMNS)} FROM {HOURLY_TABLE}"  # noqa: S608 - constants
+        )
+        return {(route, hour): tuple(counts) for route, hour, *counts in found}
+
+
+def read_report_files(sinks: Path) -> Iterator[tuple[int, Row]]:
+    """Yield every report in the report files, including duplicates."""
+    for path in sorted((sinks / REPORT_FILES).glob("*.jsonl")):
+        for line in path.read_bytes().splitlines():
+            row = orjson.loads(line)
+            yield row["id"], (row["weather"], row["delay"])
+
+
+_EXAMPLES_MAX = 8
+"""The maximum number of differences to display; the first few show what went wrong."""
+
+_HOUR_S = 3_600
+
+_METADATA_KEY_PREFIX = b"[null,"
+"""The key prefix of the table entry that stores which windows have closed."""
+
+
+@dataclass(slots=True)
+class VerificationResult:
+    """The errors that verification found in a run's results.
+
+    Fields:
+        lost: the number of flights without a report, plus hours that no window covers.
+        doubled: the number of duplicate reports and windows.
+        wrong: the number of incorrect reports and windows, plus missing, extra or incorrect totals.
+        rows: the number of windows and totals compared.
+        examples: descriptions of the first differences.
+    """
+
+    lost: int = 0
+    doubled: int = 0
+    wrong: int = 0
+    rows: int = 0
+    examples: list[str] = field(default_factory=list[str])
+
+    @property
+    def is_clean(self) -> bool:
+        """Whether nothing was lost, duplicated or wrong."""
+        return not (self.lost or self.doubled or self.wrong)
+
+    def add_example(self, example: str) -> None:
+        """Keep a difference for display, up to a limit."""
+        if len(self.examples) < _EXAMPLES_MAX:
+            self.examples.append(example)
+
+
+def verify_results(
+    config: ClientConfig,
+    expected: ExpectedResults,
+    sinks: Path,
+    demo_schema: DemoPostgresSchema | None = None,
+) -> VerificationResult:
+    """Read all results and compare them with the expected ones. Blocks for seconds."""
+    findings = VerificationResult()
+    compare_reports(findings, expected.reports, _read_reports(config))
+    hourly = _read_changelog_table(config, "hourly", parse_window_key, parse_delays)
+    compare_table_entries(
+        findings, "hourly", expected.hourly, {key[:2]: row for key, row in hourly.items()}
+    )
+    still_open = _read_changelog_table(config, "by-weather", parse_window_key, parse_delays)
+    compare_windows(findings, expected.by_weather, chain(_read_windows(config), still_open.items()))
+    never = _read_changelog_table(config, "never-departed", orjson.loads, orjson.loads)
+    compare_table_entries(findings, "never-departed", expected.never_departed, never)
+    aircraft = _read_changelog_table(config, "aircraft", orjson.loads, parse_aircraft)
+    compare_table_entries(findings, "aircraft", expected.aircraft, aircraft)
+    if demo_schema is None:
+        compare_table_entries(
+            findings, "hourly in SQLite", expected.hourly, read_sqlite_rows(sinks)
+        )
+    else:
+        compare_table_entries(
+            findings, "hourly in PostgreSQL", expected.hourly, demo_schema.read_hourly_rows()
+        )
+        report_leftover_prepared_txns(findings, demo_schema.list_prepared_transactions())
+    compare_reports(findings, expected.reports, read_report_files(sinks), "files")
+    return findings
+
+
+def compare_reports(
+    findings: VerificationResult,
+    expected: Mapping[int, Row],
+    found: Iterator[tuple[int, Row]],
+    destination: str = REPORTS,
+) -> None:
+    """Compare the reports of one destination, which must have exactly one per flight."""
+    seen: set[int] = set()
+    for number, report in found:
+        if number in seen:
+            findings.doubled += 1
+            findings.add_example(f"{destination}: duplicate report for flight {number}: {report}")
+        elif report != expected.get(number):
+            findings.wrong += 1
+            findings.add_example(
+                f"{destination}: flight {number}: got {report}, expected {expected.get(number)}"
+            )
+        seen.add(number)
+    for number in expected.keys() - seen:
+        findings.lost += 1
+        findings.add_example(f"{destination}: flight {number} was never reported")
+
+
+def compare_table_entries(
+    findings: VerificationResult,
+    table: str,
+    expected: Mapping[Any, object],
+    found: Mapping[Any, object],
+) -> None:
+    """Compare a table's entries, including missing and extra ones."""
+    findings.rows += len(expected)
+    for key in expected.keys() | found.keys():
+        if expected.get(key) != found.get(key):
+            findings.wrong += 1
+            findings.add_example(
+                f"{table} {key}: got {found.get(key)}, expected {expected.get(key)}"
+            )
+
+
+def compare_windows(
+    findings: VerificationResult,
+    expected: Mapping[tuple[str, int], Row],
+    found: Iterable[tuple[WindowKey, Row]],
+) -> None:
+    """Compare the emitted windows with the expected hourly results.
+
+    Windows may have any size. Together they must cover each (name, hour) exactly once.
+    """
+    findings.rows += len(expected)
+    left = dict(expected)
+    for (name, start, end), row in found:
+        hours = [left.pop((name, hour), None) for hour in range(start, end)]
+        counts = [each for each in hours if each is not None]
+        where = f"window {name} from {start} to {end}"
+        if not counts:
+            findings.doubled += 1
+            findings.add_example(f"{where}: duplicate result: {row}")
+        elif row != (right := _combine_delays(counts)):
+            findings.wrong += 1
+            findings.add_example(f"{where}: got {row}, expected {right}")
+    findings.lost += len(left)
+    for (name, hour), row in left.items():
+        findings.add_example(f"missing window for {name} in hour {hour}: expected {row}")
+
+
+def _combine_delays(counts: Iterable[Row]) -> Row:
+    departures, minutes, longest = zip(*counts, strict=True)
+    return sum(departures), sum(minutes), max(longest)
+
+
+def report_leftover_prepared_txns(findings: VerificationResult, left: list[str]) -> None:
+    """Count each transaction that is still prepared in PostgreSQL as an error.
+
+    All workers have shut down gracefully, so no such transaction should remain.
+    """
+    for gid in left:
+        findings.wrong += 1
+        findings.add_example(
+            f"transaction {gid} is still prepared in PostgreSQL: it was neither committed nor "
+            "rolled back"
+        )
+
+
+def parse_window_key(key: bytes) -> WindowKey:
+    """Parse a windowed table's key, ``["EWR-UA",[start,end]]``; its end is inclusive."""
+    name, (start_s, end_s) = orjson.loads(key)
+    return name, int(start_s) // _HOUR_S, int(end_s) // _HOUR_S + 1
+
+
+def parse_delays(value: bytes) -> Row:
+    """Parse a value into (departures, total delay, longest delay), in minutes."""
+    row = orjson.loads(value)
+    return row["departures"], row["minutes"], row["longest"]
+
+
+def parse_aircraft(value: bytes) -> Row:
+    """Parse a value into (flights, miles, cancelled flights)."""
+    row = orjson.loads(value)
+    return row["flights"], row["miles"], row["cancelled"]
+
+
+def _read_reports(config: ClientConfig) -> Iterator[tuple[int, Row]]:
+    for run in read_committed_record_batches(config, REPORTS):
+        for value in run.values:
+            row = orjson.loads(value or b"null")
+            yield row["id"], (row["weather"], row["delay"])
+
+
+def _read_windows(config: ClientConfig) -> Iterator[tuple[WindowKey, Row]]:
+    for run in read_committed_record_batches(config, WINDOWS):
+        for value in run.values:
+            row = orjson.loads(value or b"null")
+            yield (row["name"], row["start"], row["end"]), parse_delays(value or b"")
+
+
+def _read_changelog_table(
+    config: ClientConfig, name: str, key_of: Callable[[bytes], K], row_of: Callable[[bytes], Any]
+) -> dict[K, Any]:
+    """Rebuild the final contents of a table from its changelog topic.
+
+    If a key occurs in two partitions, its entry holds both values.
+    """
+    rows: dict[tuple[Partition, bytes], bytes] = {}
+    for run in read_committed_record_batches(config, changelog_topic_name(name)):
+        for key, value in zip(run.keys, run.values, strict=True):
+            if value is None:
+                rows.pop((run.partition, key or b""), None)
+            else:
+                rows[run.partition, key or b""] = value
+    folded: dict[K, Any] = {}
+    for (_, raw_key), value in rows.items():
+        if raw_key.startswith(_METADATA_KEY_PREFIX):
+            continue
+        key = key_of(raw_key)
+        row = row_of(value)
+        folded[key] = ("in two partitions", folded[key], row) if key in folded else row
+    return folded

@@ -1,0 +1,213 @@
+"""Collects lists of records for ``take()`` and its variants.
+
+A list has records of one partition only, so that its table writes belong to that partition. Until
+it is handed out, its records count as unread and are not decoded.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import faust
+
+from onceflow.engine.execution.processing_gate import BufferedTakeRecords
+from onceflow.engine.execution.record_event import (
+    FILTERED,
+    CurrentRecordWeakRef,
+    RecordEvent,
+    current_event_ref,
+    track_unacknowledged,
+)
+from onceflow.engine.execution.stream_reader import InFlightBatch, StreamReader
+from onceflow.engine.runtime.runtime import get_punctuator, get_runtime
+from onceflow.ids import AttemptId, Partition
+
+if TYPE_CHECKING:
+    from onceflow.engine.adapter.topic import Topic
+
+
+@dataclass(eq=False)
+class TakeBuffer:
+    """Collects the records for one stream's ``take()``, in one list per partition.
+
+    Fields:
+        held: the collected records of each partition. The cursor's ``collected`` holds the same
+            lists. A list that is missing there belongs to an aborted transaction or to a lost
+            partition.
+    """
+
+    stream: faust.Stream
+    reader: StreamReader
+    process: Callable[[Any], Awaitable[Any]]
+    channel: Topic
+    max_size: int
+    within_s: float | None
+
+    def __post_init__(self) -> None:
+        self.decode, self.values_of = self.channel.reading()
+        self.cursor = self.channel.cursor
+        self.gate = self.cursor.gate
+        self.held: dict[Partition, BufferedTakeRecords] = {}
+        self.attempt_id: AttemptId = self.gate.attempt_id
+
+    async def iterate_event_lists(self) -> AsyncGenerator[list[RecordEvent], None]:
+        """Yield lists of events for ``take()``.
+
+        The caller must pass each list to `ack_events` or to `defer_acks`.
+        """
+        punctuator = get_punctuator(self.stream.app)
+        while not self.stream.should_stop:
+            if self.attempt_id is not self.gate.attempt_id:
+                self._drop_stale_lists()
+            partition = self._find_partition_to_deliver()
+            if partition is None:
+                try:
+                    await self._collect_records()
+                except StopAsyncIteration:
+                    return  # the subscription ended
+                continue
+            if punctuator and punctuator.should_pause_for_callbacks(
+                self.cursor, *self.held[partition].records[0]
+            ):
+                await punctuator.fire_callbacks_or_wait()
+                continue
+            events = await self._take_due_events(partition)
+            if events:
+                yield events
+
+    def ack_events(self, events: list[RecordEvent]) -> None:
+        for event in events:
+            event.ack()
+
+    def defer_acks(self, events: list[RecordEvent]) -> None:
+        """Leave the records unfinished until the agent acknowledges them."""
+        for event in events:
+            track_unacknowledged(event)
+
+    def _drop_stale_lists(self) -> None:
+        """Drop the records collected in an aborted transaction or from a lost partition."""
+        for partition, collected in list(self.held.items()):
+            if collected not in self.cursor.collected:
+                del self.held[partition]
+        self.attempt_id = self.gate.attempt_id
+
+    def _count_deliverable_records(self, partition: Partition) -> int:
+        """Return how many collected records of ``partition`` may be delivered now."""
+        held = self.held[partition].records
+        if not self.gate.closed:
+            return len(held) if self.gate.only is None or partition in self.gate.only else 0
+        limit = self.gate.limits.get(partition)
+        if limit is None:
+            return 0
+        return sum(1 for batch, index in held if batch.run.offsets[index] < limit)
+
+    def _find_partition_to_deliver(self) -> Partition | None:
+        """Return a partition whose list is full, overdue, or needed for a commit."""
+        now_s = asyncio.get_running_loop().time()
+        for partition, collected in self.held.items():
+            admitted = self._count_deliverable_records(partition)
+            if not admitted:
+                continue
+            if (
+                self.gate.closed
+                or self.cursor.is_awaited
+                or len(collected.records) >= self.max_size
+            ):
+                return partition
+            if self.within_s is not None and now_s >= collected.due_s:
+                return partition
+        return None
+
+    async def _collect_records(self) -> None:
+        """Move unread records into the per-partition lists.
+
+        If no record can be collected, wait until records arrive, a list times out, or processing
+        resumes after a commit.
+        """
+        batch = self.cursor.get_readable_batch()
+        if batch is not None and batch.attempt_id is not self.gate.attempt_id:
+            self.cursor.drop_batch(batch)
+            return
+        if batch is None or (self.gate.closed and not self._is_below_commit_offset_limit(batch)):
+            if batch is not None and self.cursor.requeue_if_at_commit_limit(batch):
+                return
+            self.gate.mark_reader_idle(self.cursor)
+            await self._wait_for_records()
+            return
+        collected = self.held.get(batch.partition)
+        if collected is None:
+            due_s = asyncio.get_running_loop().time() + (self.within_s or 0.0)
+            collected = self.held[batch.partition] = BufferedTakeRecords(batch.partition, due_s)
+            self.cursor.collected.append(collected)
+        capacity = max(self.max_size - len(collected.records), 1)
+        stop = min(len(batch.run.offsets), self.cursor.index + capacity)
+        collected.records.extend((batch, index) for index in range(self.cursor.index, stop))
+        self.cursor.index = stop
+        if stop == len(batch.run.offsets):
+            self.cursor.finish_batch(batch)
+
+    def _is_below_commit_offset_limit(self, batch: InFlightBatch) -> bool:
+        limit = self.gate.limits.get(batch.partition)
+        return limit is not None and batch.run.offsets[self.cursor.index] < limit
+
+    async def _wait_for_records(self) -> None:
+        if self.gate.closed:
+            await self.gate.opened.wait()
+            return
+        timeout_s = None
+        if self.within_s is not None and self.held:
+            due_s = min([each.due_s for each in self.held.values()])
+            timeout_s = max(0.0, due_s - asyncio.get_running_loop().time())
+        try:
+            await asyncio.wait_for(self.cursor.waiters.wait(), timeout_s)
+        except TimeoutError:
+            return
+
+    async def _take_due_events(self, partition: Partition) -> list[RecordEvent]:
+        """Decode and process the due records of ``partition``, and return their events."""
+        collected = self.held[partition]
+        count = min(self._count_deliverable_records(partition), self.max_size)
+        due, collected.records = collected.records[:count], collected.records[count:]
+        if not collected.records:
+            del self.held[partition]
+            self.cursor.collected.remove(collected)
+        self.cursor.is_awaited = self.cursor.is_awaited and bool(self.cursor.collected)
+        last, index = due[-1]
+        taken = self.cursor.taken
+        taken[partition] = max(taken.get(partition, 0), last.run.offsets[index] + 1)
+        self.cursor.in_progress += len(due)
+        # A failure here is attributed to the single record, not to the list.
+        self.reader.delivered_range = None
+        events: list[RecordEvent] = []
+        for batch, index in due:
+            event = await self._build_event(batch, index)
+            if event is not None:
+                events.append(event)
+            elif batch.attempt_id is self.gate.attempt_id:
+                self.cursor.in_progress -= 1
+        if events:
+            # The last record that was decoded may have been filtered out.
+            self.stream.current_event = events[-1]
+            current_event_ref.set(CurrentRecordWeakRef(events[-1]))
+            self.stream.events_total += len(events)
+        self.gate.signal_progress()
+        return events
+
+    async def _build_event(self, batch: InFlightBatch, index: int) -> RecordEvent | None:
+        failures = get_runtime(self.stream.app).failures
+        try:
+            value: Any = self.decode(self.values_of(batch.run)[index])
+        except Exception as error:  # noqa: BLE001 - loop root: a record is to blame
+            failures.on_decode_error(self.channel, batch, index, error)
+            return None
+        event = RecordEvent(self.channel, batch, index, value)
+        current_event_ref.set(CurrentRecordWeakRef(event))
+        self.stream.current_event = event
+        event.value = await self.process(value)
+        if event.value is FILTERED:
+            event.live = False
+            return None
+        return event

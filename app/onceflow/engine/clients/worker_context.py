@@ -1,0 +1,389 @@
+"""The settings, metrics, state and errors shared by an application's components."""
+
+from __future__ import annotations
+
+import signal
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass
+from functools import cached_property
+from typing import TYPE_CHECKING, Protocol, TypeVar
+
+from mode import Worker
+
+from onceflow.decisions.commit.partition_takeover import OffsetResetPolicy
+from onceflow.decisions.event_time.watermarks import PartitionIdleTimeout
+from onceflow.decisions.rescale_plan import RescaleStage, RescaleState
+from onceflow.engine.clients.component_registry import get_component_registry
+from onceflow.engine.clients.faust_internals import is_event_loop_run_by_worker
+from onceflow.engine.clients.upgrade_role import UpgradeState
+from onceflow.environment import env
+from onceflow.errors import (
+    ApplicationEnded,
+    ConfigError,
+    InvariantViolation,
+    OnceflowError,
+    Unreachable,
+)
+from onceflow.ids import POSITIONS_SUFFIX, Incarnation, Partition
+from onceflow.observe import metric_definitions
+from onceflow.observe.health import WorkerHealth, WorkerState
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
+from onceflow.observe.metrics import WorkerMetrics
+from onceflow.observe.status_snapshot import WorkerStatusTracker
+from onceflow.output_name_suffix import has_name_suffix
+from onceflow.schemas.registry import RegistryClient
+from onceflow.schemas.schema_cache import SchemaCache
+from onceflow.settings import Settings
+from onceflow.text_sanitizing import format_error_message
+
+if TYPE_CHECKING:
+    from faust.types import AppT, TopicT
+
+    from onceflow.decisions.commit.crash_points import CrashPoint
+
+log = EventLogger(__name__)
+
+RECENT_ERROR_S = 60.0
+"""How long the last Kafka error continues to be reported as the cause of a stall.
+
+A persistent error recurs within this time, because no call has a timeout above 30 s.
+"""
+
+DENIAL_S_MAX = 30.0
+"""How long a running worker retries a request that fails on a missing ACL or topic.
+
+The value is the time that librdkafka allows for metadata to reach all brokers
+(``topic.metadata.propagation.max.ms``).
+"""
+
+
+def wall_ms() -> int:
+    """Return the Unix time in ms, for values that are persisted or displayed."""
+    return int(env.time() * 1000)
+
+
+def dead_letter_topic_name(app_id: str) -> str:
+    """Return the name of an application's dead-letter topic."""
+    return f"{app_id}-dead-letter"
+
+
+def offset_backup_topic_name(app_id: str) -> str:
+    return app_id + POSITIONS_SUFFIX
+
+
+def replay_checkpoint_topic(app_id: str) -> str:
+    """Return the name of the topic that holds an application's replay checkpoints."""
+    return f"{app_id}-onceflow-moments"
+
+
+class TransientErrorTracker:
+    """Decides which Kafka errors are retried, and remembers the most recent one.
+
+    Attributes:
+        has_committed: whether the worker has committed, which shows that its configuration works.
+    """
+
+    def __init__(self) -> None:
+        self.has_committed = False
+        self._last: tuple[BaseException, float] | None = None
+        self._first_denial_s = self._last_denial_s = float("-inf")
+
+    def is_transient(self, error: BaseException) -> bool:
+        """Return whether a Kafka error should be retried.
+
+        An error about a missing ACL or topic is retried only if the worker has committed before,
+        and only until such errors have recurred for `DENIAL_S_MAX`. To measure that time, call this
+        method for every error.
+        """
+        if not isinstance(error, ConfigError) or error.is_lasting or not self.has_committed:
+            return isinstance(error, Unreachable)
+        now_s = env.monotonic()
+        if now_s - self._last_denial_s > DENIAL_S_MAX:
+            self._first_denial_s = now_s
+        self._last_denial_s = now_s
+        return now_s - self._first_denial_s <= DENIAL_S_MAX
+
+    def record_or_raise(self, error: OnceflowError) -> None:
+        """Record a transient error so that the caller can retry; raise any other error."""
+        if not self.is_transient(error):
+            raise error
+        self.record(error)
+
+    def record(self, error: BaseException) -> None:
+        """Remember an error. Thread-safe."""
+        self._last = error, env.monotonic()
+
+    def get_recent_error(self) -> BaseException | None:
+        """Return the last error if it is younger than `RECENT_ERROR_S`."""
+        if self._last is None:
+            return None
+        error, at_s = self._last
+        return error if env.monotonic() - at_s < RECENT_ERROR_S else None
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class DeclaredJoin:
+    """Describes a join that the application declares, for display.
+
+    Attributes:
+        name: the name of the join.
+        left, right: the joined topics or tables, as ``topic:name`` or ``table:name``.
+        how: the join type, which decides whether unmatched rows are emitted: ``inner`` and so on.
+        by: the condition of the join, in words.
+        parts: its agents, tables and topics, with names of the same form.
+    """
+
+    name: str
+    left: tuple[str, ...]
+    right: tuple[str, ...]
+    how: str
+    by: str
+    parts: tuple[str, ...]
+
+
+class _HasName(Protocol):
+    @property
+    def name(self) -> str: ...
+
+
+_NamedT = TypeVar("_NamedT", bound=_HasName)
+
+
+class WorkerContext:
+    """Settings, metrics and state shared by the components of one app in this process.
+
+    Fields:
+        settings: always read them here, because they may be replaced before the worker starts.
+        incarnation: random; part of the worker's transactional ids and commit markers.
+        former_incarnations: the earlier incarnations of this process.
+        partition_counts: the partition count of each topic at the time it was subscribed.
+        joins: all joins, for display.
+        repartition_topics: internal topics whose records are deleted once they are processed.
+        idle_timeouts: the idle timeout of each topic that declares one.
+        other_names: the alternative name of each `App.group_by` topic; see `repartition_names`.
+        has_predecessor: whether a command found in Kafka that this version replaces another.
+        pending_repartitions: agents that have not started and may repartition records. Which topics
+            are downstream of others is known only after they start.
+        joined_topics: topics that were subscribed when their tasks were already running.
+        placement_checked: topics whose partitioning by key has been checked.
+        described: the application's first description of each topic.
+        unpublished: per topic, the private fields that sends are known to have omitted.
+        has_event_time: whether a table has windows that close permanently.
+        upgrade: this version's role in a blue/green upgrade.
+        rescale: the application's most recent rescale; None if there was none.
+        is_bounded: whether the worker exits at the end of its input.
+        ended: the error raised by every call after the application has ended while its host process
+            continues; None before.
+        http_url: where other workers reach this worker's HTTP server; "" without one.
+        exit_with_error: exits the process with the error's exit code; when embedded in another
+            program, it ends only the application.
+    """
+
+    def __init__(
+        self,
+        app: AppT,
+        settings: Settings,
+        incarnation: Incarnation,
+        *,
+        changelog_topics: Callable[[], Iterable[str]],
+        schema_topics: Collection[str],
+        exit_with_error: Callable[[BaseException, int], None],
+    ) -> None:
+        """Create the context; ``schema_topics`` is a live view of the topics with schemas."""
+        self.app = app
+        self.settings = settings
+        self.incarnation = incarnation
+        self.former_incarnations: frozenset[Incarnation] = frozenset()
+        self.metrics = WorkerMetrics()
+        self.transient_errors = TransientErrorTracker()
+        self.health = WorkerHealth()
+        self.status_board = WorkerStatusTracker(self.health)
+        self.partition_counts: dict[str, int] = {}
+        self.joins: list[DeclaredJoin] = []
+        self.repartition_topics: set[str] = set()
+        self.idle_timeouts: dict[str, PartitionIdleTimeout] = {}
+        self.other_names: dict[str, str] = {}
+        self.has_predecessor = False
+        self.pending_repartitions: set[str] = set()
+        self.joined_topics: set[str] = set()
+        self.placement_checked: set[str] = set()
+        self.described: dict[str, TopicT] = {}
+        self.unpublished: dict[str, set[str]] = {}
+        self.has_event_time = False
+        self.upgrade = UpgradeState(self.repartition_topics)
+        self.rescale: RescaleState | None = None
+        self.is_bounded = False
+        self.is_stopping = False
+        self.ended: ApplicationEnded | None = None
+        self.exit_with_error = exit_with_error
+        self.http_url = ""
+        self._changelog_topics = changelog_topics
+        self._schema_topics = schema_topics
+        self._crash_point_hits = 0
+        self._late = Counter[str]()
+
+    def count_late_records(self, store: str, records: int) -> None:
+        """Count records that are late for a table or aggregate."""
+        self.metrics.update(metric_definitions.LATE_RECORDS, records, store)
+        self._late[store] += records
+
+    def pop_late_record_counts(self) -> Counter[str]:
+        """Return how many records were late since the last call, by table or aggregate."""
+        late, self._late = self._late, Counter()
+        return late
+
+    @cached_property
+    def is_embedded(self) -> bool:
+        """Whether the app runs inside another program, such as a web server, not in a worker."""
+        root = self.app.beacon.root
+        if root is None or not isinstance(root.data, Worker):
+            return True
+        return not is_event_loop_run_by_worker(root.data)
+
+    @property
+    def is_rescale_moving_state(self) -> bool:
+        """Whether a rescale has added partitions that must not be read yet.
+
+        The new partitions wait until the table entries have been moved to them.
+        """
+        return self.rescale is not None and self.rescale.stage is RescaleStage.SETTLING
+
+    @property
+    def has_other_version(self) -> bool:
+        """Whether another version of the application may exist in a blue/green upgrade.
+
+        Both versions have the same agent names, so internal topic names must include the app id.
+        """
+        predecessor = self.upgrade.version_info.after or self.settings.predecessor
+        return has_name_suffix() or self.has_predecessor or bool(predecessor)
+
+    @property
+    def is_event_time_frozen(self) -> bool:
+        """Whether watermarks must not advance, because of a rescale or an upgrade."""
+        return self.is_rescale_moving_state or self.upgrade.is_event_time_frozen
+
+    @cached_property
+    def schemas(self) -> SchemaCache:
+        """This process's cache of Schema Registry schemas."""
+        settings = self.settings
+        return SchemaCache(
+            self._create_registry, settings.schema_subjects, settings.schema_registration
+        )
+
+    def _create_registry(self) -> RegistryClient:
+        settings = self.settings
+        if settings.schema_registry is None:
+            topics = ", ".join(sorted(self._schema_topics))
+            raise ConfigError(
+                f"Records of {topics} use Schema Registry schemas, but no "
+                "registry is configured. No records were processed. Set "
+                'schema_registry="http://registry:8081" on the App. See '
+                "app/docs/schema-registry.md."
+            )
+        return RegistryClient(
+            settings.schema_registry, settings.schema_registry_token, settings.schema_registry_tls
+        )
+
+    @property
+    def subscribed_partitions(self) -> frozenset[Partition]:
+        counts = self.partition_counts.items()
+        return frozenset(Partition(topic, number) for topic, n in counts for number in range(n))
+
+    def exclude_read_only_tables(self, sources: list[_NamedT]) -> list[_NamedT]:
+        """Return only the tables, aggregates and joins that this version may update.
+
+        The inactive version in a blue/green upgrade must not update state that it does not compute
+        itself.
+        """
+        frozen = self.upgrade.frozen
+        return [each for each in sources if each.name not in frozen] if frozen else sources
+
+    @property
+    def dead_letter_topic(self) -> str:
+        """The topic for records whose retries are exhausted."""
+        return dead_letter_topic_name(self.app.conf.id)
+
+    @property
+    def accepted_app_ids(self) -> tuple[str, ...]:
+        """The app ids whose internal records this version processes.
+
+        These are this version's own id and the ids of earlier versions.
+        """
+        return (str(self.app.conf.id), *self.upgrade.predecessor_app_ids, "")
+
+    @property
+    def own_topics(self) -> frozenset[str]:
+        """The topics that only this application writes to and reads."""
+        changelogs = self._changelog_topics()
+        others = self.dead_letter_topic, offset_backup_topic_name(self.app.conf.id)
+        return frozenset(
+            {*self.repartition_topics, *self.upgrade.private_topics, *changelogs, *others}
+        )
+
+    @property
+    def reset_policy(self) -> OffsetResetPolicy:
+        """The offset reset policy for partitions without a committed offset."""
+        if self.upgrade.is_shadow or has_name_suffix():
+            return OffsetResetPolicy.EARLIEST
+        return OffsetResetPolicy(
+            self.app.conf.consumer_auto_offset_reset or OffsetResetPolicy.EARLIEST
+        )
+
+    def report_state(self, state: WorkerState) -> None:
+        """Report the worker's state to health and metrics."""
+        if self.ended is not None:
+            return
+        self.health.worker(state)
+        for each in WorkerState:
+            self.metrics.update(metric_definitions.WORKER_STATE, each is state, each)
+
+    def fail(self, error: BaseException | None) -> None:
+        """Stop the worker with an error. This is always safe, because a state store is never ahead
+        of its changelog.
+        """
+        if error is None or self.ended is not None:
+            return
+        self.health.record_fatal_error(error)
+        self.report_state(WorkerState.FAILED)
+        if isinstance(error, InvariantViolation):
+            self.metrics.update(metric_definitions.INVARIANT_VIOLATIONS, 1)
+            log.critical(
+                LogEvent.INVARIANT_VIOLATED,
+                error=format_error_message(error),
+                meaning="this is a bug in onceflow; the current transaction was not committed",
+                action="keep the log and the data directory, and report the bug",
+            )
+        known = isinstance(error, (OnceflowError, InvariantViolation))
+        exit_code = error.exit_code if known else 1
+        embedded_details = {
+            "meaning": "the application has stopped, but the host process keeps running"
+        }
+        log.critical(
+            LogEvent.WORKER_FAILED,
+            error=format_error_message(error),
+            exit_code=exit_code,
+            exc_info=error,
+            **(embedded_details if self.is_embedded else {}),
+        )
+        self.exit_with_error(error, exit_code)
+
+    def crash_if_configured(self, point: CrashPoint) -> None:
+        """Kill this process if a crash test has selected this crash point.
+
+        The ``crash_point`` setting also specifies how often the point must be reached before the
+        kill.
+        """
+        env.reach(point)
+        wanted = self.settings.crash_at
+        if wanted is None or wanted.name is not point:
+            return
+        self._crash_point_hits += 1
+        if self._crash_point_hits >= wanted.passing:
+            env.signal_self(signal.SIGKILL)
+
+
+def get_context(app: AppT) -> WorkerContext:
+    """Return the context of an app whose broker is ``onceflow://``."""
+    return get_component_registry(app)[WorkerContext]

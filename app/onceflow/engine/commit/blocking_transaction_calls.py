@@ -1,0 +1,407 @@
+"""The blocking calls of Kafka transactions.
+
+Each job runs on the transaction thread and posts its result as an event. `epoch_driver` starts at
+most one at a time. A call that times out makes its producer unusable, and is abandoned with it. So
+a call is bound to its producer, and shares no result with later transactions.
+
+Offsets are sent concurrently with the last records. librdkafka sends a request per partition, at
+most five per round trip to each broker, and a broker handles those of a connection one at a time.
+So transactions with many partitions take longer; app/docs/speed.md has the formula.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING
+
+from onceflow.decisions.commit import state_machine_effects as fx
+from onceflow.decisions.commit import state_machine_events as ev
+from onceflow.decisions.commit.commit_marker import PartitionReleaseState
+from onceflow.decisions.commit.crash_points import CrashPoint
+from onceflow.decisions.commit.offset_tracking import PendingTransaction, TransactionPurpose
+from onceflow.engine.clients.kafka_clients import log_pending_offsets
+from onceflow.engine.clients.offset_backup import WorkerEndpoint, encode_backup_record
+from onceflow.engine.clients.upgrade_metadata import build_manifest_record
+from onceflow.engine.clients.upgrade_role import build_version_info_record
+from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded
+from onceflow.engine.tables.global_table import list_non_global_changelogs
+from onceflow.environment import env
+from onceflow.errors import (
+    ConfigError,
+    Fenced,
+    OnceflowError,
+    SerializationError,
+    TransactionAborted,
+)
+from onceflow.ids import CommitEpoch, Partition
+from onceflow.kafka.blocking_call_thread import CallTimedOut
+from onceflow.kafka.offsets import OffsetReadConsistency, OffsetsPending
+from onceflow.kafka.producer import ProducerFull, TransactionalProducer, TxnEndOutcome, TxnEndResult
+from onceflow.limits import COMMIT_S_MAX, FLUSH_S_MAX, SEND_OFFSETS_S_MAX
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
+from onceflow.observe.metric_definitions import TransactionOutcome
+from onceflow.observe.status_snapshot import FinishedEpochSummary
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.offset_backup import OffsetBackup
+    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.commit.group_membership import GroupMembership
+    from onceflow.engine.commit.replay_checkpointer import ReplayCheckpointer
+    from onceflow.engine.failures.txn_error_attribution import TransactionErrorHandler
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
+
+log = EventLogger(__name__)
+
+_COMMIT_S = SEND_OFFSETS_S_MAX + FLUSH_S_MAX + COMMIT_S_MAX
+
+
+@dataclass(slots=True)
+class KafkaCommitCallState:
+    """Carries errors from one step of a Kafka commit to the next step.
+
+    All steps run on the transaction thread.
+
+    Fields:
+        unsent: the failure event of the offset send, or None if the send succeeded.
+        rejection: the error with which brokers rejected a part of the transaction.
+    """
+
+    commit_epoch: CommitEpoch
+    transaction: TransactionalProducer
+    unsent: ev.EpochEvent | None = None
+    rejection: OnceflowError | None = None
+
+
+@dataclass(eq=False)
+class KafkaTransactionRunner:
+    """Begins, commits and aborts the Kafka transaction of each epoch."""
+
+    context: WorkerContext
+    state_registry: StatefulOperatorRegistry
+    clients: KafkaClients
+    inbox: CommitEventInbox
+    membership: GroupMembership
+    offset_backup: OffsetBackup
+    checkpointer: ReplayCheckpointer
+    txn_errors: TransactionErrorHandler
+
+    def __post_init__(self) -> None:
+        self.phases: dict[str, float] = {}
+        self.begun = CommitEpoch(0)
+        self._is_reported = False
+
+    async def begin(self, effect: fx.BeginTransaction) -> None:
+        """Switch to the other producer and begin a transaction on it."""
+        if self.txn_errors.is_fenced:
+            self.record_abort()
+        self.begun = effect.commit_epoch
+        self.offset_backup.report = None
+        self.context.upgrade.adopt_latest_role()
+        self._is_reported = self.txn_errors.is_fenced = False
+        self.clients.alternate_producer()
+        await self.clients.begin_transaction()
+        self.context.metrics.mark_transaction_empty()
+
+    def record_epoch_end(self, outcome: TransactionOutcome) -> EpochEnded:
+        """Report the end of the epoch to the metrics and the status page.
+
+        Repeated calls for one epoch report nothing. Every call returns an `EpochEnded`.
+        """
+        inputs, closed_s = self.membership.intake.inputs, self.phases.pop("closed", 0.0)
+        offsets, busy = self.inbox.machine.committed_offsets, [*inputs.busy]
+        records, phases = inputs.discard_committed(offsets), dict(self.phases)
+        self.phases.clear()
+        if not self._is_reported:
+            self._is_reported = True
+            self.context.metrics.record_epoch_end(outcome, phases, closed_s)
+            self.context.status_board.record_epoch(
+                FinishedEpochSummary(
+                    number=self.begun,
+                    outcome=outcome.value,
+                    ended_unix_s=wall_ms() / 1000,
+                    duration_s=sum(phases.values()),
+                    closed_s=closed_s,
+                    phases=phases,
+                    records=records,
+                )
+            )
+        return EpochEnded(self.begun, offsets, busy)
+
+    def record_abort(self) -> EpochEnded:
+        """Report to the metrics and the status page that the epoch was aborted or fenced.
+
+        Only the first call for an epoch reports anything. Every call returns an `EpochEnded`.
+        """
+        is_fenced = self.txn_errors.is_fenced
+        return self.record_epoch_end(
+            TransactionOutcome.FENCED if is_fenced else TransactionOutcome.ABORTED
+        )
+
+    async def commit_transaction(self, effect: fx.CommitTransaction) -> None:
+        """Send the offsets, flush and commit; post the outcome."""
+        before, after = _get_handover_crash_points(self.inbox.machine.pending_transaction)
+        if before is not None:
+            self.context.crash_if_configured(before)
+        calls = KafkaCommitCallState(effect.commit_epoch, self.clients.transaction)
+        try:
+            event = await self._commit_on_thread(calls, effect)
+        except CallTimedOut as error:
+            if error.has_begun:
+                event = self._build_outcome_event(
+                    calls, TxnEndResult(TxnEndOutcome.UNKNOWN, True, _COMMIT_S, error)
+                )
+            else:
+                event = self.report_producer_lost(effect.commit_epoch, error)
+        else:
+            if calls.rejection is not None:
+                event = await self.txn_errors.attribute_failure_to_records(
+                    effect.commit_epoch, calls.rejection
+                )
+        if after is not None:
+            self.context.crash_if_configured(after)
+        self.inbox.post(event)
+
+    async def _commit_on_thread(
+        self, calls: KafkaCommitCallState, effect: fx.CommitTransaction
+    ) -> ev.EpochEvent:
+        """Send the offsets, flush and commit on the transaction thread. Return the outcome.
+
+        Only a timeout of `flush_and_commit` raises `CallTimedOut`.
+        """
+        thread = self.clients.transaction_thread
+        # The thread gets both calls at once: on a busy machine it takes milliseconds to return to
+        # the event loop in between. The first has its own timeout, because it alone may never
+        # return.
+        sent = asyncio.ensure_future(
+            thread.run(self.send_offsets, calls, effect, timeout_s=SEND_OFFSETS_S_MAX)
+        )
+        decided = asyncio.ensure_future(
+            thread.run(self.flush_and_commit, calls, timeout_s=_COMMIT_S)
+        )
+        try:
+            with suppress(CallTimedOut):
+                await sent
+            return await decided
+        finally:
+            decided.cancel()  # withdraws the call if this job is cancelled
+
+    def send_offsets(self, calls: KafkaCommitCallState, effect: fx.CommitTransaction) -> None:
+        """Send the offsets and their metadata to the transaction, on the transaction thread.
+
+        A failure is not raised but stored in ``calls``. `flush_and_commit` returns it later.
+        """
+        calls.unsent = ev.SendFailed(effect.commit_epoch, ev.SendFailureKind.FATAL)
+        calls.unsent = self._try_send_offsets(calls, effect)
+
+    def _try_send_offsets(
+        self, calls: KafkaCommitCallState, effect: fx.CommitTransaction
+    ) -> ev.EpochEvent | None:
+        started_s = env.monotonic()
+        try:
+            self.context.crash_if_configured(CrashPoint.BEFORE_SEND_OFFSETS)
+            self._produce_metadata(calls.transaction, effect)
+        except OnceflowError as error:
+            return self._build_failure_event(calls, error)
+        try:
+            calls.transaction.send_offsets(
+                [(p, at.offset, at.metadata) for p, at in effect.offsets.items()],
+                self.membership.group_metadata[effect.membership],
+            )
+            self.context.crash_if_configured(CrashPoint.AFTER_SEND_OFFSETS)
+        except TransactionAborted as error:
+            self.context.transient_errors.record(error)
+            return ev.OffsetsRejected(effect.commit_epoch)
+        except OnceflowError as error:
+            return self._build_failure_event(calls, error)
+        self.phases["offsets"] = env.monotonic() - started_s
+        return None
+
+    def _produce_metadata(
+        self, transaction: TransactionalProducer, effect: fx.CommitTransaction
+    ) -> None:
+        """Produce the commit's offset backups, metadata records and replay checkpoint, if any."""
+        backup, tasks = self.offset_backup, self.membership.tasks
+        due: list[tuple[str, bytes | None, bytes | None, int]] = [
+            (backup.topic, record.value, record.key, 0)
+            for record in backup.build_position_records(
+                effect.offsets,
+                tasks.list_tables_needing_no_backfill,
+                tasks.watermarks.measured_delay_ms,
+            )
+        ]
+        pending = self.inbox.machine.pending_transaction
+        is_claim = pending is not None and pending.kind is TransactionPurpose.CLAIM
+        metadata = backup.build_metadata_records(
+            tasks.scattered, self._describe_worker() if is_claim else None
+        )
+        due += [(backup.topic, entry.value, entry.key, 0) for entry in metadata]
+        if is_claim and backup.is_enabled:
+            upgrade = self.context.upgrade
+            for entry in (
+                build_version_info_record(upgrade.version_info),
+                build_manifest_record(upgrade.manifest),
+            ):
+                record = encode_backup_record(*entry)
+                due.append((backup.topic, record.value, record.key, 0))
+        is_release = pending is not None and pending.kind is TransactionPurpose.RELEASE
+        if (checkpoint := self.checkpointer.take_checkpoint_if_due(is_last=is_release)) is not None:
+            due.append((self.checkpointer.topic, checkpoint, None, 0))
+        if is_claim:
+            due += [
+                entry for join in self.state_registry.table_joins for entry in join.backfill_records
+            ]
+        for record in due:
+            try:
+                transaction.produce(*record)
+            except ProducerFull:
+                transaction.flush(FLUSH_S_MAX)
+                transaction.produce(*record)
+
+    def _describe_worker(self) -> WorkerEndpoint:
+        """Return this worker's name, URLs and changelog topics, for routing queries."""
+        context, conf = self.context, self.context.app.conf
+        web_url = str(conf.canonical_url) if conf.web_enabled else ""
+        name = context.settings.worker_id or context.incarnation
+        tables = (*sorted(list_non_global_changelogs(self.state_registry)),)
+        return WorkerEndpoint(name, context.incarnation, context.http_url, web_url, tables)
+
+    def flush_and_commit(self, calls: KafkaCommitCallState) -> ev.EpochEvent:
+        """Flush and commit on the transaction thread. Return the outcome or a send failure."""
+        if calls.unsent is not None:
+            return calls.unsent
+        transaction, crash = calls.transaction, self.context.crash_if_configured
+        started_s = env.monotonic()
+        try:
+            crash(CrashPoint.BEFORE_FLUSH)
+            transaction.flush(FLUSH_S_MAX)
+            crash(CrashPoint.AFTER_FLUSH)
+        except OnceflowError as error:
+            return self._build_failure_event(calls, error)
+        self.phases["flush"] = env.monotonic() - started_s
+        crash(CrashPoint.BEFORE_COMMIT)
+        if self.context.ended is not None:
+            return ev.SendFailed(calls.commit_epoch, ev.SendFailureKind.FATAL)
+        started_s = env.monotonic()
+        result = transaction.commit_transaction(COMMIT_S_MAX)
+        crash(CrashPoint.AFTER_COMMIT)
+        self.phases["commit"] = env.monotonic() - started_s
+        if result.outcome is TxnEndOutcome.ABORTABLE and result.error is not None:
+            return self._build_failure_event(calls, result.error)
+        return self._build_outcome_event(calls, result)
+
+    def _build_outcome_event(
+        self, calls: KafkaCommitCallState, result: TxnEndResult
+    ) -> ev.TransactionEnded:
+        """Return the event for a commit's result, and log a fenced or unknown outcome."""
+        commit_epoch = calls.commit_epoch
+        if result.outcome is TxnEndOutcome.FENCED:
+            error = result.error or Fenced("the producer was fenced during a commit")
+            self.txn_errors.report_fenced(commit_epoch, error)
+        elif result.outcome is TxnEndOutcome.UNKNOWN:
+            log.warning(
+                LogEvent.OUTCOME_UNKNOWN,
+                commit_epoch=commit_epoch,
+                elapsed_s=result.elapsed_s,
+                error=str(result.error),
+                meaning="the response to a commit was lost; the worker replaces the producer and "
+                "reads the commit markers to find out whether the commit succeeded",
+            )
+        return ev.TransactionEnded(
+            commit_epoch, _to_commit_outcome(result), result.is_producer_unusable
+        )
+
+    def _build_failure_event(
+        self, calls: KafkaCommitCallState, error: OnceflowError
+    ) -> ev.SendFailed:
+        self.context.transient_errors.record(error)
+        if isinstance(error, (TransactionAborted, SerializationError, ConfigError)):
+            # The delivery reports name the rejected sends.
+            calls.rejection = calls.transaction.diagnose_failure()
+            return ev.SendFailed(calls.commit_epoch, ev.SendFailureKind.ABORTABLE)
+        return self.report_producer_lost(calls.commit_epoch, error)
+
+    def report_producer_lost(
+        self, commit_epoch: CommitEpoch, error: OnceflowError
+    ) -> ev.SendFailed:
+        """Return the event for a producer that can no longer be used; log the reason."""
+        if isinstance(error, Fenced):
+            self.txn_errors.report_fenced(commit_epoch, error)
+        log.warning(
+            LogEvent.EPOCH_ABORTED,
+            commit_epoch=commit_epoch,
+            error=str(error),
+            kind=ev.SendFailureKind.FATAL.value,
+        )
+        return ev.SendFailed(commit_epoch, ev.SendFailureKind.FATAL)
+
+    async def abort(self, effect: fx.AbortTransaction) -> None:
+        """Abort the open transaction, then post ``AbortCompleted``."""
+        result = await abort_transaction(self.clients)
+        if result.outcome is TxnEndOutcome.FENCED:
+            error = result.error or Fenced("the producer was fenced during an abort")
+            self.txn_errors.report_fenced(effect.commit_epoch, error)
+        self.record_abort()
+        is_unusable = result.is_producer_unusable or result.outcome is not TxnEndOutcome.ABORTED
+        self.inbox.post(ev.AbortCompleted(effect.commit_epoch, is_unusable))
+
+    async def replace_producer(self) -> None:
+        """Replace the unusable producer; post ``ProducerReady``."""
+        await self.clients.replace_unusable_producer()
+        self.inbox.post(ev.ProducerReady())
+
+    async def read_commit_markers(self, partitions: frozenset[Partition]) -> None:
+        """Read the committed offsets and their metadata (commit markers) from Kafka.
+
+        Post ``CommitMarkersRead`` with the result, or ``CommitMarkerReadBlocked`` if an open
+        transaction blocks the read.
+        """
+        read = partial(self.clients.read_offsets, partitions, OffsetReadConsistency.STABLE)
+        try:
+            markers = await self.clients.retry_transient_errors(read)
+        except OffsetsPending as pending:
+            log_pending_offsets(self.context, pending)
+            self.inbox.post(ev.CommitMarkerReadBlocked())
+        else:
+            self.inbox.post(ev.CommitMarkersRead(markers))
+
+
+async def abort_transaction(clients: KafkaClients) -> TxnEndResult:
+    """Abort the open Kafka transaction.
+
+    If the call does not return in time, the outcome of the transaction is unknown.
+    """
+    abort, timeout_s = clients.transaction.abort_transaction, COMMIT_S_MAX * 2
+    try:
+        return await clients.transaction_thread.run(abort, COMMIT_S_MAX, timeout_s=timeout_s)
+    except CallTimedOut as error:
+        return TxnEndResult(TxnEndOutcome.UNKNOWN, True, timeout_s, error)
+
+
+def _get_handover_crash_points(
+    pending: PendingTransaction | None,
+) -> tuple[CrashPoint | None, CrashPoint | None]:
+    """Return the crash test points for a commit that acquires or releases partitions.
+
+    One point is before the commit, and the other is after it.
+    """
+    if pending is None:
+        return None, None
+    if pending.kind is TransactionPurpose.CLAIM:
+        return None, CrashPoint.AFTER_CLAIM
+    if any(at.released is not PartitionReleaseState.HELD for at in pending.positions.values()):
+        return CrashPoint.BEFORE_RELEASE, CrashPoint.AFTER_RELEASE
+    return None, None
+
+
+def _to_commit_outcome(result: TxnEndResult) -> ev.CommitOutcome:
+    if result.outcome is TxnEndOutcome.COMMITTED:
+        return ev.CommitOutcome.COMMITTED
+    if result.outcome in {TxnEndOutcome.ABORTABLE, TxnEndOutcome.ABORTED}:
+        return ev.CommitOutcome.NOT_COMMITTED
+    return ev.CommitOutcome.UNKNOWN

@@ -1,0 +1,448 @@
+"""Membership of the consumer group: assignments and revocations."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Generator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
+
+from onceflow.decisions.commit import state_machine_events as ev
+from onceflow.decisions.commit.copartition import check_tasks_not_split, find_missing_partitions
+from onceflow.engine.topology.agent_inspection import get_topic_names
+from onceflow.environment import env
+from onceflow.errors import OnceflowError, Unreachable
+from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
+from onceflow.kafka.broker_probe import fetch_api_versions
+from onceflow.kafka.configuration import ClientHooks, build_consumer_config
+from onceflow.kafka.errors import OffsetOutOfRange
+from onceflow.kafka.group_membership import PartitionAssignment, check_consumer_protocol
+from onceflow.kafka.offsets import OffsetReadConsistency
+from onceflow.kafka.poll_thread import PollLimits, PollThread
+from onceflow.limits import (
+    CLOSE_S_MAX,
+    OFFSETS_S_MAX,
+    OUTAGE_AT_STOP_S,
+    RELEASE_S_MAX,
+    STOP_IN_OUTAGE_S,
+)
+from onceflow.observe.health import WorkerState
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
+from onceflow.observe.metric_definitions import RebalanceKind
+from onceflow.settings import GroupProtocol
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.execution.commit_event_queue import CommitEventInbox
+    from onceflow.engine.failures.failure_handler import FailureHandler
+    from onceflow.engine.intake.record_intake import RecordIntake
+    from onceflow.engine.tasks.task_manager import TaskManager
+
+log = EventLogger(__name__)
+
+_STATISTICS_MS = 1000
+_STATISTICS_OFTEN_MS = 100
+"""The librdkafka statistics interval if agents wait for tables (``after=``).
+
+The statistics show how far those tables have read, so they are needed often.
+"""
+
+_PARTITIONS_MANY = 500
+_STATISTICS_SELDOM_MS = 2000
+"""The librdkafka statistics interval if there are many partitions.
+
+A report on 1,000 partitions takes about 10 ms. The interval must stay below `RESPONSE_AGE_S_MAX`,
+or partitions would not count as fully read between two reports.
+"""
+
+_OUTAGE_S = 15.0
+"""How long Kafka may be unresponsive before the worker reports that it is not ready.
+
+By default, Kafka replaces a failed broker within 9 s.
+"""
+
+_RELEASE_SHARE = 0.5
+"""The extra time to release partitions, as a fraction of the revocation timeout.
+
+The poll thread waits for twice the revocation timeout.
+"""
+
+
+class FaustRebalanceCallbacks(NamedTuple):
+    """The callbacks through which the engine notifies Faust of rebalances and aborts.
+
+    `adapter.consumer` implements and documents them.
+    """
+
+    assigned: Callable[[PartitionAssignment], None]
+    assignments_applied: Callable[[], Awaitable[None]]
+    revoked: Callable[[frozenset[Partition]], Awaitable[None]]
+    end_rebalance: Callable[[], bool]
+    replace_actors: Callable[[], Awaitable[None]]
+
+
+@dataclass(eq=False)
+class GroupMembership:
+    """Handles the rebalance callbacks of the poll thread, on the event loop.
+
+    Fields:
+        hooks: calls into Faust; set when the app creates its consumer.
+        assigned: partitions of the current assignment, claimed or not.
+        incomplete: assigned partitions whose task still lacks partitions. With KIP-848 an
+            assignment arrives in pieces, and a task is claimed as a whole.
+        is_member: whether the group has assigned anything since it last revoked everything.
+        group_metadata: the consumer's group metadata by assignment number.
+    """
+
+    context: WorkerContext
+    clients: KafkaClients
+    inbox: CommitEventInbox
+    intake: RecordIntake
+    failures: FailureHandler
+    tasks: TaskManager
+
+    def __post_init__(self) -> None:
+        self.hooks: FaustRebalanceCallbacks
+        self.assigned: frozenset[Partition] = frozenset()
+        self.incomplete: frozenset[Partition] = frozenset()
+        self.is_member = False
+        self._has_lost_session = False
+        self._connected: PollThread | None = None
+        """The poll thread that `connect` started in advance for the first subscription."""
+        self.group_metadata: dict[int, object] = {}
+        self._assigned_s = 0.0
+        """The time at which the current assignment arrived, or 0 once processing has resumed."""
+        self._revokes: list[tuple[ev.RevokeRequested, asyncio.Event]] = []
+
+    def connect(self) -> None:
+        """Create the Kafka consumer early, so that `subscribe` need not find the coordinator."""
+        if self.intake.poll is None:
+            self._connected = self._start_polling(_STATISTICS_MS)
+
+    async def subscribe(self, topics: list[str]) -> None:
+        """Subscribe to these topics; the first call joins the group."""
+        intake, settings = self.intake, self.context.settings
+        if intake.poll is None and settings.group_protocol is GroupProtocol.CONSUMER:
+            requested = self.clients.config
+            check_consumer_protocol(
+                await asyncio.to_thread(fetch_api_versions, requested, OFFSETS_S_MAX)
+            )
+        is_changed = self.tasks.static_member_id.begin_subscription(
+            self._get_partition_counts(topics)
+        )
+        if intake.poll is None:
+            connected, self._connected = self._connected, None
+            if (
+                sum(self._get_partition_counts(topics).values()) > _PARTITIONS_MANY
+                or connected is None
+            ):
+                if connected is not None:
+                    await connected.stop()
+                connected = self._start_polling(_STATISTICS_SELDOM_MS)
+            intake.poll = connected
+            common = self._get_common_topic_counts()
+            # Without a persistent directory, the previous subscription is unknown. But an outdated
+            # assignment lacks the partitions of a new topic.
+            intake.poll.is_outdated = lambda assigned: (
+                is_changed
+                or bool(find_missing_partitions(_filter_by_topics(assigned, common), common))
+            )
+        await intake.poll.subscribe(topics)
+
+    def _start_polling(self, statistics_ms: int) -> PollThread:
+        intake, settings = self.intake, self.context.settings
+        config = build_consumer_config(
+            self.clients.config,
+            self.context.app.conf.id,
+            worker_id=self._static_member_id,
+            protocol=settings.group_protocol,
+            session_timeout_ms=settings.session_timeout_ms,
+            max_poll_interval_ms=settings.max_poll_interval_ms,
+            hooks=ClientHooks(
+                on_statistics=intake.progress.on_statistics,
+                statistics_interval_ms=_STATISTICS_OFTEN_MS
+                if intake.waits.waits
+                else statistics_ms,
+            ),
+        )
+        poll = PollThread(
+            config,
+            loop=asyncio.get_running_loop(),
+            on_runs=intake.on_runs,
+            on_assigned=self.on_assigned,
+            on_revoked=self.on_revoked,
+            on_lost=self.on_lost,
+            on_failure=self._on_client_failed,
+            bounds=PollLimits(
+                run_records_max=settings.run_records,
+                flight_records_max=settings.in_flight_records,
+                flight_bytes_max=int(settings.in_flight_bytes),
+                revoke_s=settings.revoke_bound_s * 2,
+            ),
+        )
+        poll.on_overdue = self.on_revoke_overdue
+        poll.start()
+        return poll
+
+    def _on_client_failed(self, error: BaseException) -> None:
+        if isinstance(error, OffsetOutOfRange):
+            self.inbox.spawn(self._handle_offset_out_of_range(error))
+        else:
+            self.failures.on_client_error(error)
+
+    async def _handle_offset_out_of_range(self, error: OffsetOutOfRange) -> None:
+        """Fail the worker, unless another worker has already processed the deleted records.
+
+        A worker that was suspended fetches at its old position before it learns that it has lost
+        the partition. By then the new owner may have deleted those records from an internal topic.
+        """
+        clients, partition = self.clients, error.partition
+        found = await clients.retry_transient_errors(
+            lambda: clients.read_offsets([partition], OffsetReadConsistency.LATEST)
+        )
+        offset, marker = found[partition].offset, found[partition].marker
+        is_taken_over = marker is not None and marker.incarnation != self.context.incarnation
+        if not (is_taken_over and offset is not None and offset > error.offset):
+            self.failures.on_client_error(error)
+
+    def _get_partition_counts(self, topics: Collection[str]) -> dict[str, int]:
+        """Return the partition count of each of these topics."""
+        return {name: self.context.partition_counts[name] for name in topics}
+
+    @property
+    def _static_member_id(self) -> str | None:
+        """The ``group.instance.id`` for static membership, or None.
+
+        With the KIP-848 group protocol, only an explicitly set ``worker_id`` is used. An id that is
+        stored in the data directory is ignored, because static membership is costly there. The
+        group rejects the id of a killed worker until its session expires. It also reserves the
+        partitions of a stopped worker for the same time.
+        """
+        settings = self.context.settings
+        is_classic = settings.group_protocol is GroupProtocol.CLASSIC
+        return settings.worker_id if is_classic or settings.is_explicit("worker_id") else None
+
+    @property
+    def outage(self) -> str:
+        """A description of the current Kafka outage, or "" if there is none."""
+        if (unresponsive_s := self.clients.admin.unresponsive_s) > _OUTAGE_S:
+            return f"Kafka has not answered for {unresponsive_s:.0f} s"
+        return "the consumer group session has expired" if self._has_lost_session else ""
+
+    async def stop(self) -> None:
+        """Stop polling, and leave the consumer group.
+
+        The worker stays in the group if a restarted process is meant to keep its partitions.
+        """
+        intake = self.intake
+        if self._connected is not None:
+            await self._connected.stop()
+            self._connected = None
+        if intake.poll is not None:
+            leaves = self.context.is_bounded or not self.context.settings.keeps_place
+            is_unreachable = self.clients.admin.unresponsive_s > OUTAGE_AT_STOP_S
+            if leaves and not is_unreachable:
+                try:
+                    await intake.poll.leave_group()
+                except Unreachable as error:
+                    log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
+            try:
+                await intake.poll.stop(STOP_IN_OUTAGE_S if is_unreachable else CLOSE_S_MAX)
+            except Unreachable as error:
+                log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
+            intake.poll = None
+
+    def _omit_pending_rescale_partitions(
+        self, partitions: frozenset[Partition]
+    ) -> frozenset[Partition]:
+        """Omit the partitions that a rescale adds, until their state has been moved."""
+        if not self.context.is_rescale_moving_state:
+            return partitions
+        counts = self.context.partition_counts
+        return frozenset(each for each in partitions if each.number < counts[each.topic])
+
+    def on_assigned(self, assignment: PartitionAssignment) -> None:
+        """Check that the assigned topics are co-partitioned, then take over the partitions.
+
+        A group of co-partitioned partitions (a task) is taken over only once all of them are
+        assigned.
+        """
+        if self.context.is_rescale_moving_state:
+            assignment = assignment._replace(
+                partitions=self._omit_pending_rescale_partitions(assignment.partitions),
+                added=self._omit_pending_rescale_partitions(assignment.added),
+            )
+        log.info(
+            LogEvent.PARTITIONS_ASSIGNED,
+            partitions=[f"{p.topic}-{p.number}" for p in sorted(assignment.partitions)],
+        )
+        self.tasks.static_member_id.confirm_subscription(
+            self._get_partition_counts(assignment.subscribed)
+        )
+        self.assigned = assignment.partitions
+        self.is_member, self._has_lost_session = True, False
+        if assignment.partitions:
+            self.context.report_state(WorkerState.REBALANCING)
+        else:
+            # Without partitions no gate opens, which would do this.
+            self.tasks.report_takeover_started(())
+            self.context.report_state(WorkerState.RUNNING)
+        added = assignment.added | (self.incomplete & assignment.partitions)
+        self._assigned_s = env.monotonic()
+        counts = self.context.partition_counts
+        try:
+            if self.context.settings.group_protocol is GroupProtocol.CLASSIC:
+                self._check_copartitioning(assignment.partitions)
+            absent = find_missing_partitions(assignment.partitions, counts)
+        except OnceflowError as error:
+            self.context.fail(error)
+            return
+        self.incomplete = frozenset(p for p in added if TaskId(counts[p.topic], p.number) in absent)
+        self.hooks.assigned(assignment)
+        inbox, known = self.inbox, self.group_metadata
+        known[assignment.number] = assignment.group_metadata
+        for number in [n for n in known if n < inbox.machine.membership]:
+            del known[number]
+        inbox.post(ev.PartitionsAssigned(added - self.incomplete, assignment.number))
+
+    def _check_copartitioning(self, assigned: frozenset[Partition]) -> None:
+        """Raise if the assignment splits co-partitioned topics that all workers subscribe to.
+
+        Topics of ``group_by()``, ``through()`` and tasks are subscribed when the code reaches them,
+        which may be later in another worker. Until then the partitions of incomplete tasks wait.
+        """
+        common = self._get_common_topic_counts()
+        read = _filter_by_topics(assigned, common)
+        check_tasks_not_split(read, common)
+        if any(common[each.topic] == 1 for each in read):
+            # All subscribe to the leader's topic too: another worker gets it if subscriptions
+            # differ.
+            counts = self.context.partition_counts
+            common |= {topic: 1 for topic in counts if topic.endswith(LEADER_SUFFIX)}
+            check_tasks_not_split(_filter_by_topics(assigned, common), common)
+
+    def _get_common_topic_counts(self) -> dict[str, int]:
+        """Return the partition counts of the topics that every worker reads from startup."""
+        agents = self.context.app.agents.values()
+        named = {name for agent in agents for name in get_topic_names(agent.channel)}
+        counts = self.context.partition_counts
+        return {topic: count for topic, count in counts.items() if topic in named}
+
+    def on_gate_opened(self) -> None:
+        """Record the time from the assignment to the start of processing."""
+        if self._assigned_s:
+            took_s, self._assigned_s = env.monotonic() - self._assigned_s, 0.0
+            self.context.metrics.record_rebalance(RebalanceKind.ASSIGNED, took_s)
+
+    async def on_revoked(self, partitions: frozenset[Partition]) -> None:
+        """Commit and release the partitions, then inform Faust."""
+        partitions = self._omit_pending_rescale_partitions(partitions)
+        left = self._remove_from_assignment(partitions)
+        log.info(
+            LogEvent.PARTITIONS_REVOKED,
+            partitions=[f"{p.topic}-{p.number}" for p in sorted(partitions)],
+        )
+        started_s = env.monotonic()
+        await self.revoke(left, self.context.settings.revoke_bound_s)
+        await self.hooks.revoked(partitions)
+        self.context.metrics.record_rebalance(RebalanceKind.REVOKED, env.monotonic() - started_s)
+
+    async def revoke(self, partitions: frozenset[Partition], timeout_s: float) -> None:
+        """Commit, or abort on timeout, then release the partitions for reassignment.
+
+        Several calls may wait concurrently, because the poll thread abandons a call after its own
+        timeout.
+        """
+        inbox = self.inbox
+        if inbox.stopped.is_set():
+            return
+        requested, revoked = ev.RevokeRequested(partitions), asyncio.Event()
+        self._revokes.append((requested, revoked))
+        inbox.post(requested)
+        with enforce_revocation_timeouts(inbox, timeout_s):
+            await revoked.wait()
+
+    def unblock_handled_revocations(self, unhandled: Collection[object]) -> None:
+        """Let the waiting `revoke` calls return if their revocation has been handled.
+
+        A call keeps waiting if its event is still in ``unhandled``.
+        """
+        waiting = {id(event) for event in unhandled}
+        for requested, revoked in self._revokes:
+            if id(requested) not in waiting:
+                revoked.set()
+        self._revokes = [each for each in self._revokes if not each[1].is_set()]
+
+    async def on_lost(self, partitions: frozenset[Partition]) -> None:
+        """Drop partitions that may already belong to another member."""
+        partitions = self._omit_pending_rescale_partitions(partitions)
+        left = self._remove_from_assignment(partitions)
+        log.warning(
+            LogEvent.PARTITIONS_LOST,
+            partitions=[f"{p.topic}-{p.number}" for p in sorted(partitions)],
+            meaning="Kafka received no heartbeat from this worker for session_timeout_ms; other "
+            "workers take over its partitions",
+            action="if this repeats, check for CPU starvation, a slow network or blocking agents",
+        )
+        self._has_lost_session = True
+        self.inbox.post(ev.PartitionsLost(left))
+        await self.hooks.revoked(partitions)
+        self.context.metrics.record_rebalance(RebalanceKind.LOST, 0.0)
+
+    def on_revoke_overdue(self, partitions: frozenset[Partition]) -> None:
+        """Treat partitions as lost because their revocation exceeded the poll thread's timeout."""
+        self.inbox.post(
+            ev.PartitionsLost(
+                self._remove_from_assignment(self._omit_pending_rescale_partitions(partitions))
+            )
+        )
+
+    def _remove_from_assignment(self, partitions: frozenset[Partition]) -> frozenset[Partition]:
+        """Remove partitions from `assigned`, and return the partitions to stop reading.
+
+        The result has the removed partitions and all partitions that are co-partitioned with them.
+        With KIP-848, a task may lose a single partition. The task's other partitions are not read
+        until the task is complete again.
+
+        Only rebalance callbacks change `assigned`. The commit protocol must not, because it may
+        finish dropping a partition after the group has assigned that partition again.
+        """
+        self.assigned -= partitions
+        self.is_member = bool(self.assigned)
+        counts = self.context.partition_counts
+        absent = find_missing_partitions(self.assigned, counts)
+        self.incomplete = frozenset(
+            p for p in self.assigned if TaskId(counts[p.topic], p.number) in absent
+        )
+        left = partitions | self.incomplete
+        self.intake.calls.cancel(left)
+        return left
+
+
+def _filter_by_topics(
+    partitions: frozenset[Partition], topics: Collection[str]
+) -> frozenset[Partition]:
+    return frozenset(each for each in partitions if each.topic in topics)
+
+
+@contextmanager
+def enforce_revocation_timeouts(inbox: CommitEventInbox, timeout_s: float) -> Generator[None]:
+    """Enforce the timeouts of a revocation or a shutdown within a ``with`` block.
+
+    After the first timeout, the open transaction is aborted. After the second timeout, the worker
+    drops its partitions without recording in Kafka that it released them.
+    """
+    loop = asyncio.get_running_loop()
+    release_s = min(timeout_s * _RELEASE_SHARE, RELEASE_S_MAX)
+    timers = (
+        loop.call_later(timeout_s, inbox.post, ev.HandoverDrainTimedOut()),
+        loop.call_later(timeout_s + release_s, inbox.post, ev.RevokeTimedOut()),
+    )
+    try:
+        yield
+    finally:
+        for timer in timers:
+            timer.cancel()

@@ -1,0 +1,227 @@
+"""Commits or discards the table writes, sends and sink rows of an epoch as one unit."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from onceflow.engine.clients.worker_context import WorkerContext
+from onceflow.engine.event_time.window_and_timer_callbacks import WindowAndTimerCallbackRunner
+from onceflow.engine.event_time.window_closing import (
+    close_due_entries,
+    get_wall_clock_timers,
+    is_wall_clock_timer_due,
+)
+from onceflow.engine.output.sender import OutputRecordSender
+from onceflow.engine.stores.changelog_flush import EpochStoreChanges, produce_epoch_changelogs
+from onceflow.engine.stores.table_partition import trim_partition_caches
+from onceflow.ids import AttemptId, Offset, Partition
+from onceflow.observe import metric_definitions
+from onceflow.observe.health import WorkerState
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.commit.group_membership import GroupMembership
+    from onceflow.engine.commit.upgrade_listener import StandbyEpochListener
+    from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkSet
+    from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
+    from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
+    from onceflow.engine.intake.record_intake import RecordIntake
+    from onceflow.engine.stores.table_base import StoredTable
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
+    from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
+    from onceflow.engine.tasks.task_manager import TaskManager
+
+
+@dataclass(eq=False)
+class OpenEpoch:
+    """Manages the table writes, sends and sink rows of a worker's current transaction.
+
+    Before the commit, it produces the changelog records. After the commit, it writes the changes to
+    the state stores. After an abort, it discards the changes.
+
+    Fields:
+        listeners: the components to notify when the epoch ends, in this order.
+        sealed: the table changes that were sent to the changelogs, until they are applied or
+            discarded.
+    """
+
+    context: WorkerContext
+    state_registry: StatefulOperatorRegistry
+    clients: KafkaClients
+    sender: OutputRecordSender
+    intake: RecordIntake
+    tasks: TaskManager
+    membership: GroupMembership
+    participants: TwoPhaseSinkSet
+    punctuator: DueCallbackPunctuator
+    standby: StandbyEpochListener
+    listeners: Sequence[EpochListener]
+
+    def __post_init__(self) -> None:
+        self.gate = self.sender.gate
+        self.sealed: EpochStoreChanges | None = None
+
+    def on_gate_opened(self) -> None:
+        """Update the worker's state and metrics when record processing starts or resumes."""
+        has_begun = self.tasks.mark_restored_tasks_running()
+        if self.membership.hooks.end_rebalance() or has_begun:
+            self.context.report_state(WorkerState.RUNNING)
+        self.tasks.watermarks.opened()
+        self.punctuator.reset()
+        self.membership.on_gate_opened()
+        self.intake.on_epoch_opened()
+
+    def has_effects(self) -> bool:
+        """Return whether the epoch changed state, sent anything or has rows for sinks."""
+        return (
+            self.sender.has_effects
+            or self.participants.rows.has_rows()
+            or self.tasks.watermarks.is_due
+            or is_wall_clock_timer_due(
+                get_wall_clock_timers(self.context, self.state_registry),
+                self.tasks.watermarks.wall_ms(),
+            )
+            or any(s.is_dirty() for s in self._get_writable_tables_and_aggregates())
+            or self.standby.has_effects()
+        )
+
+    def _get_writable_tables_and_aggregates(self) -> list[StoredTable | WindowedAggregate]:
+        """Return the tables and aggregates whose changes are committed.
+
+        See `WorkerContext.exclude_read_only_tables` for those that are left out.
+        """
+        return self.context.exclude_read_only_tables(self.state_registry.list_state_sources())
+
+    def has_due_work(self) -> bool:
+        """Return whether the last epoch left due windows, timers or join work unfinished."""
+        context = self.context
+        if self.standby.has_uncopied_changelog_records():
+            return True
+        return not context.is_event_time_frozen and (
+            any(task.has_due_left for task in self.tasks.open.values())
+            or bool(self.state_registry.list_state_with_pending_work(self.standby.frozen))
+        )
+
+    def estimate_memory_bytes(self) -> int:
+        """Estimate the memory of the epoch's records, sends, writes and async call results."""
+        changed_bytes = sum(
+            part.changed_bytes
+            for table in self.state_registry.list_tables()
+            for part in table.parts.values()
+        )
+        rows_bytes = self.participants.rows.size_bytes
+        given_bytes = self.intake.calls.delivered_bytes
+        read_bytes = self.intake.size_bytes
+        return self.sender.sent_bytes + rows_bytes + changed_bytes + given_bytes + read_bytes
+
+    def may_run_user_callbacks(self) -> bool:
+        """Return whether ending the epoch may run the app's window or timer callbacks."""
+        return any(
+            table.kind.time_source is not None and table.closes_windows()
+            for table in self.state_registry.list_tables()
+        )
+
+    async def close_due_windows_and_timers(self) -> bool:
+        """Close due windows and fire due timers. Return whether the epoch can be committed.
+
+        If a callback failed, the epoch has to be repeated without that callback.
+        """
+        callbacks = WindowAndTimerCallbackRunner(
+            self.context,
+            self.state_registry,
+            self.sender,
+            self.tasks.open,
+            self.punctuator.skipped,
+        )
+        await close_due_entries(callbacks, self.tasks.watermarks)
+        return not callbacks.has_failed()
+
+    async def seal(self) -> Collection[str]:
+        """Produce the changelog records, and the results of table joins and aggregates.
+
+        Return the changelog topics that were written.
+        """
+        update, unfrozen = self.context.metrics.update, self.context.exclude_read_only_tables
+        for source in unfrozen([*self.state_registry.table_joins, *self.state_registry.aggregates]):
+            produced = await source.emit(self.clients.transaction, self.tasks.watermarks)
+            for topic, records in produced.items():
+                self.sender.produced[topic] = self.sender.produced.get(topic, 0) + records
+        for aggregate in self.state_registry.aggregates:
+            update(metric_definitions.WINDOWS_CLOSED, aggregate.windows_closed, aggregate.name)
+        copied = await self.standby.seal(self.clients.transaction)
+        self.sealed = await produce_epoch_changelogs(
+            [*self._get_writable_tables_and_aggregates(), *copied], self.clients.transaction
+        )
+        by_name = {source.name: source for source in self.state_registry.list_state_sources()}
+        for (name, number), change in self.sealed.changes.items():
+            written = (store_key for store_key, row in change.rows if row is not None)
+            self.tasks.record_if_keys_misplaced(by_name[name], number, written)
+        return self.sealed.records
+
+    def apply(self, held: frozenset[Partition]) -> int:
+        """Write the committed changes to the stores; return how many rows agents have changed."""
+        sealed, self.sealed = self.sealed, None
+        if sealed is not None:
+            sealed.attach_changelog_offsets()
+            self.tasks.apply(sealed, held)
+            for topic, records in sealed.records.items():
+                self.context.metrics.update(metric_definitions.RECORDS_PRODUCED, records, topic)
+        self.standby.before_table_changes_cleared()
+        parts = [
+            part for table in self.state_registry.list_tables() for part in table.parts.values()
+        ]
+        rows = sum(len(part.dirty) for part in parts)
+        for source in (
+            *self._get_writable_tables_and_aggregates(),
+            *self.state_registry.table_joins,
+        ):
+            source.settle()
+        trim_partition_caches(parts, int(self.context.settings.state_memory_bytes) // 2)
+        return rows
+
+    def notify_committed(self, ended: EpochEnded) -> None:
+        """Notify all listeners that the epoch is committed and applied."""
+        for listener in self.listeners:
+            listener.on_commit(ended)
+
+    async def discard_uncommitted_work(self, attempt_id: AttemptId, ended: EpochEnded) -> None:
+        """Discard all table writes, sends, sink rows and buffered records after an abort.
+
+        New agent instances are then started.
+        """
+        # No limits: those of the aborted epoch would let replayed records through before the next
+        # transaction has begun.
+        self.gate.close(())
+        self.gate.attempt_id, self.gate.rejected, self.gate.is_punctuating = attempt_id, None, False
+        self.sealed = None
+        for source in self.state_registry.list_state_sources():
+            source.drop()
+        for listener in self.listeners:
+            listener.on_abort(ended)
+        for cursor in self.gate.cursors:
+            cursor.reset()
+        self.intake.requeue_uncommitted()
+        await self.tasks.backfill.write_to_tables()
+        await self.membership.hooks.replace_actors()
+
+    def rewind_cursors(
+        self, offsets: Mapping[Partition, Offset], held: frozenset[Partition]
+    ) -> dict[Partition, Offset]:
+        """Reset the read positions of all agents to these offsets.
+
+        Return the offsets to fetch from. The paused partitions in ``held`` are left out.
+        """
+        for partition, offset in offsets.items():
+            for cursor in self.intake.get_cursors(partition):
+                cursor.done[partition] = offset
+        return {partition: offset for partition, offset in offsets.items() if partition not in held}
+
+    async def drop_partitions(self, partitions: frozenset[Partition]) -> None:
+        """Close the tasks of revoked partitions and drop their buffered records."""
+        self.intake.drop_partitions(partitions)
+        self.intake.isolation.policy.forget_partitions(partitions)
+        for cursor in self.gate.cursors:
+            cursor.drop_partitions(partitions)
+        await self.tasks.close(partitions)

@@ -1,0 +1,395 @@
+"""Takes over newly assigned partitions: fences old owners and restores state.
+
+`decisions.commit.partition_takeover` decides the steps, and this module performs them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, assert_never
+
+from onceflow.decisions.commit import partition_takeover as td
+from onceflow.decisions.commit import prepared_txn_recovery as bs
+from onceflow.decisions.commit import state_machine_events as ev
+from onceflow.decisions.commit.commit_marker import OffsetBackupRecord, offsets_expired_error
+from onceflow.decisions.commit.crash_points import CrashPoint
+from onceflow.decisions.commit.state_machine_effects import BeginPartitionTakeover
+from onceflow.decisions.recreated_topic_detection import (
+    RecordedTopicIdentity,
+    find_unsafe_topic_change,
+)
+from onceflow.decisions.upgrade.cutover import SHADOW_STAGES
+from onceflow.engine.clients.kafka_clients import log_pending_offsets
+from onceflow.engine.clients.worker_context import WorkerContext
+from onceflow.engine.joins.table_join import restart_stale_backfills
+from onceflow.engine.tables.global_table import list_non_global_changelogs
+from onceflow.engine.tasks.table_backfill import BACKFILL_RECORDS_MAX, BackfillRange
+from onceflow.errors import DataAtRisk
+from onceflow.ids import Offset, Partition
+from onceflow.kafka.offsets import OffsetReadConsistency, OffsetsPending
+from onceflow.observe import metric_definitions
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.offset_backup import OffsetBackup
+    from onceflow.engine.commit.group_membership import GroupMembership
+    from onceflow.engine.delivery.prepared_txn_resolution import InDoubtTransactionResolver
+    from onceflow.engine.intake.topic_registry import TopicRegistry
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
+    from onceflow.engine.tasks.task_manager import TaskManager
+    from onceflow.kafka.admin import TopicDescription
+
+log = EventLogger(__name__)
+
+
+@dataclass(eq=False)
+class PartitionTakeoverDriver:
+    """Prepares newly assigned partitions for processing.
+
+    A rebalance may cancel this takeover at any point.
+    """
+
+    context: WorkerContext
+    state_registry: StatefulOperatorRegistry
+    topic_registry: TopicRegistry
+    clients: KafkaClients
+    membership: GroupMembership
+    tasks: TaskManager
+    offset_backup: OffsetBackup
+    branch_resolver: InDoubtTransactionResolver
+    checks: Sequence[Callable[[], Awaitable[None]]]
+    effect: BeginPartitionTakeover
+
+    def __post_init__(self) -> None:
+        self._fenced: list[str] = []
+        self.task: asyncio.Task[Any] | None = None
+        """The asyncio task in which the takeover runs."""
+
+    def _build_options(self) -> td.TakeoverOptions:
+        upgrade = self.context.upgrade
+        is_standby = upgrade.latest_role.stage in SHADOW_STAGES
+        # A standby rebuilds from the earliest offsets, but deferred records will have output.
+        is_latest = self.context.app.conf.consumer_auto_offset_reset == "latest"
+        return td.TakeoverOptions(
+            own=self.context.incarnation,
+            reset_policy=self.context.reset_policy,
+            participants=self.branch_resolver.participants.configured,
+            materialized=self.state_registry.materialized_topics,
+            dead=self.tasks.liveness_files.find_dead_workers(),
+            former=self.context.former_incarnations,
+            skipped=upgrade.plan.expendable_topics if is_standby else frozenset(),
+            from_end=upgrade.plan.deferred if is_standby and is_latest else frozenset(),
+        )
+
+    async def run(self) -> None:
+        """Take the partitions over, then post ``TakeoverCompleted``.
+
+        A takeover can be interrupted at any step, so it starts over whenever Kafka does not answer.
+        Other errors end the worker.
+        """
+        try:
+            while True:
+                try:
+                    return await self.clients.retry_transient_errors(self._run_takeover_steps)
+                except OffsetsPending as pending:
+                    log_pending_offsets(self.context, pending)
+        except asyncio.CancelledError:
+            await self.tasks.close(self.effect.partitions)
+
+    async def _run_takeover_steps(self) -> None:
+        # A store that is still open could be stale: another worker may have written since.
+        await self.tasks.close(self.effect.partitions)
+        self.tasks.report_takeover_started(self.effect.partitions)
+        await asyncio.sleep(self.effect.after_s)
+        for check in self.checks:
+            await self.clients.retry_transient_errors(check)
+        steps = td.take_over_partitions(self.effect.partitions, self._build_options())
+        event = await self._perform_effect(next(steps))
+        while event is not None:
+            event = await self._perform_effect(steps.send(event))
+
+    async def cancel(self) -> None:
+        """Cancel the takeover and close the stores that it opened."""
+        if self.task is not None:
+            self.task.cancel()
+            await asyncio.gather(self.task, return_exceptions=True)
+        # The task does not close them if it has ended, or never began.
+        await self.tasks.close(self.effect.partitions)
+
+    async def _perform_effect(self, effect: td.TakeoverEffect) -> td.TakeoverEvent | None:
+        match effect:
+            case td.ReadUnstableCommitMarkers(partitions):
+                return td.UnstableCommitMarkersRead(
+                    await self._read_offsets(partitions, OffsetReadConsistency.LATEST)
+                )
+            case td.ReadStableCommitMarkers():
+                response = await self._read_stable_commit_markers(effect)
+                if isinstance(response, td.OffsetsStillPending):
+                    log.error(
+                        LogEvent.OFFSETS_PENDING,
+                        partitions=sorted(str(p) for p in response.partitions),
+                        waited_reads=effect.waited_reads + 1,
+                        meaning="an open transaction of a failed worker blocks these offsets; "
+                        "this worker waits until that transaction times out, and no data is lost",
+                        action="if this lasts longer than the transaction timeout, run 'onceflow "
+                        "txn end-forgotten MODULE:APP'",
+                    )
+                return response
+            case td.ReadLogBounds(partitions):
+                return await self._read_log_bounds(partitions)
+            case td.RestoreStateStores(partitions):
+                self.tasks.log_takeover_done(partitions, self._fenced)
+                await self.tasks.restore(partitions)
+                return td.StateStoresRestored()
+            case td.TakeoverReadyToCommit() | td.TakeoverFailed():
+                await self._complete_or_fail_takeover(effect)
+            case (
+                bs.FenceIncarnations()
+                | bs.ListPreparedSinkTxns()
+                | bs.ReadAllCommitMarkers()
+                | bs.CommitOrRollBackSinkTxns()
+                | bs.FenceIncarnationsInSinks()
+                | bs.ReadLastSinkCommits()
+            ):
+                return await self._perform_sink_recovery_step(effect)
+            case _:
+                assert_never(effect)
+        return None
+
+    async def _complete_or_fail_takeover(
+        self, effect: td.TakeoverReadyToCommit | td.TakeoverFailed
+    ) -> None:
+        match effect:
+            case td.TakeoverReadyToCommit(starts, settled):
+                await self.membership.hooks.assignments_applied()
+                self.branch_resolver.reports.report_all_worker_txns_ended(settled)
+                backups = await self._read_offset_backups(starts)
+                error = self._detect_topic_changes(starts) or await self._detect_offset_rewind(
+                    starts, backups
+                )
+                if error is not None:
+                    self.context.fail(error)
+                    return
+                await self._backfill_tables(starts, backups)
+                restart_stale_backfills(
+                    self.state_registry.table_joins, self.context.partition_counts, starts
+                )
+                self.tasks.liveness_files.register(self.context.incarnation)
+                self.context.crash_if_configured(CrashPoint.BEFORE_CLAIM)
+                self.membership.failures.policy.on_partitions_taken_over(starts)
+                delays_ms = {each: at.delay_ms for each, at in backups.items()}
+                self.tasks.watermarks.restore_watermarks(starts, delays_ms)
+                self.offset_backup.first_offsets |= {
+                    each: at.offset if at.is_first else None for each, at in starts.items()
+                }
+                self.branch_resolver.inbox.post(
+                    ev.TakeoverCompleted(self.effect.assignment, starts)
+                )
+            case td.TakeoverFailed(message, exit_code, heuristic):
+                error = DataAtRisk(message)
+                error.exit_code = exit_code
+                # A rebalance may cancel this report, but the worker must end in any case.
+                try:
+                    if heuristic is not None:
+                        log.critical(LogEvent.HEURISTIC_OUTCOME, error=message)
+                        self.context.metrics.update(metric_definitions.HEURISTIC_OUTCOMES, 1)
+                        await self.branch_resolver.reports.report_contradiction(heuristic)
+                finally:
+                    self.context.fail(error)
+
+    def _detect_topic_changes(
+        self, starts: Mapping[Partition, ev.PartitionStartPosition]
+    ) -> DataAtRisk | None:
+        """Return an error if topics were recreated or repartitioned since the application last ran.
+
+        A topic is ignored if the app has no state and no commit marker for it.
+        """
+        context, backup, rescale = self.context, self.offset_backup, self.context.rescale
+        begun = {partition.topic for partition, start in starts.items() if not start.is_new}
+        present = {
+            name: topic
+            for name, topic in backup.topics.items()
+            if self.state_registry.list_state_sources() or name in begun
+        }
+        rescaled = {} if rescale is None else rescale.completed_topics
+        changelogs = list_non_global_changelogs(self.state_registry)
+        return find_unsafe_topic_change(
+            context.app.conf.id, backup.known_topics, present, changelogs, rescaled
+        )
+
+    async def _detect_offset_rewind(
+        self,
+        starts: Mapping[Partition, ev.PartitionStartPosition],
+        backups: Mapping[Partition, OffsetBackupRecord],
+    ) -> DataAtRisk | None:
+        """Return an error if another tool has moved the committed offsets backwards.
+
+        Processing those records again would apply them to the tables twice.
+        """
+        for partition, at in sorted(backups.items()):
+            start = starts[partition]
+            if (
+                start.is_new
+                and at.metadata
+                and start.offset < at.offset
+                and self.state_registry.list_state_sources()
+            ):
+                now = await self._read_offsets(frozenset({partition}), OffsetReadConsistency.LATEST)
+                if now[partition].marker is not None:
+                    continue  # Another worker has claimed it since; Kafka will reject our claim.
+                name = f"{partition.topic}:{partition.number}"
+                return DataAtRisk(
+                    f"Another tool has moved the committed offset of {name} back from {at.offset} "
+                    f"to {start.offset}. The tables already include the records in between, which "
+                    "would be counted twice. No records were processed. To start at that offset "
+                    "with empty tables, run: onceflow reset MODULE:APP --offset "
+                    f"{name}={start.offset} --execute. To resume where the application stopped, "
+                    "run: onceflow reset MODULE:APP --to kept --keep-tables --execute"
+                )
+        return None
+
+    async def _backfill_tables(
+        self,
+        starts: Mapping[Partition, ev.PartitionStartPosition],
+        backups: Mapping[Partition, OffsetBackupRecord],
+    ) -> None:
+        """Fill newly declared tables with records that the app has already consumed.
+
+        If that is not possible, log a warning.
+        """
+        materialized = sorted(
+            [each for each in starts if each.topic in self.state_registry.materialized_topics]
+        )
+        read = partial(self.clients.admin.fetch_watermarks, materialized)
+        marks = await self.clients.retry_transient_errors(read) if materialized else {}
+        passed = {
+            each: starts[each] for each in materialized if starts[each].offset != marks[each].low
+        }
+        missed: dict[Partition, BackfillRange] = {}
+        budget = BACKFILL_RECORDS_MAX
+        for partition, start in passed.items():
+            since, topic = marks[partition].low, partition.topic
+            complete = backups[partition].tables if partition in backups else None
+            tables = self.tasks.find_tables_to_backfill(partition, complete)
+            if not tables:
+                continue
+            records = (start.offset - since) * len(tables)
+            if records <= budget and topic not in self.topic_registry.schema_topics:
+                budget -= records
+                missed[partition] = BackfillRange(tables, since, start.offset)
+                continue
+            for table in tables:
+                log.warning(
+                    LogEvent.TABLE_BEGINS_LATE,
+                    table=table.name,
+                    partition=f"{topic}-{partition.number}",
+                    offset=start.offset,
+                    meaning="the table lacks the records before this offset, which the "
+                    "application consumed before the table was materialized from this topic",
+                )
+        await self.tasks.backfill.read_missed_records(missed)
+        await self.tasks.backfill.write_to_tables()
+
+    async def _read_offset_backups(
+        self, starts: Mapping[Partition, ev.PartitionStartPosition]
+    ) -> dict[Partition, OffsetBackupRecord]:
+        """Read the backed-up offsets of the partitions that need them.
+
+        A partition needs its backup if a table is materialized from it, or if it has a watermark. A
+        partition without a commit marker needs it too, because another program may have committed
+        its offset. The first takeover always reads the backup topic, which also holds the metadata
+        records about topics.
+        """
+        partitions = frozenset(
+            partition
+            for partition, start in starts.items()
+            if partition.topic in self.state_registry.materialized_topics
+            or start.is_new
+            or (self.context.has_event_time and start.watermark is not None)
+        )
+        while partitions or not self.offset_backup.has_read_topic:
+            try:
+                return await self.clients.retry_transient_errors(
+                    lambda: self.offset_backup.read_last_positions(partitions)
+                )
+            except (
+                OffsetsPending
+            ) as pending:  # by another worker that died; it is fenced or times out
+                self.context.transient_errors.record(pending)
+        return {}
+
+    async def _perform_sink_recovery_step(self, effect: bs.BranchEffect) -> td.TakeoverEvent:
+        """Perform one step of resolving the prepared sink transactions of previous owners."""
+        response = await self.branch_resolver.perform(effect)
+        if isinstance(effect, bs.FenceIncarnations):
+            self.tasks.liveness_files.remove_files(effect.incarnations)
+            self._fenced.extend(sorted(effect.incarnations))
+            self.context.crash_if_configured(CrashPoint.AFTER_FENCE)
+        elif isinstance(response, bs.PreparedSinkTxnsListed) and response.branches:
+            self.context.crash_if_configured(CrashPoint.AFTER_LIST)
+        return response
+
+    async def _read_stable_commit_markers(
+        self, effect: td.ReadStableCommitMarkers
+    ) -> td.StableCommitMarkersRead | td.OffsetsStillPending:
+        await asyncio.sleep(effect.after_s)
+        try:
+            markers = await self._read_offsets(effect.partitions, OffsetReadConsistency.STABLE)
+        except OffsetsPending as pending:
+            self.context.transient_errors.record(pending)
+            return td.OffsetsStillPending(pending.partitions)
+        if any(at.offset is None and at.marker is None for at in markers.values()):
+            await self._check_offsets_not_expired()
+        return td.StableCommitMarkersRead(markers)
+
+    async def _check_offsets_not_expired(self) -> None:
+        """Raise if the app has run before, but Kafka has expired its committed offsets.
+
+        Non-empty changelogs show that the app has run, even if it has no offset backup. The
+        changelogs are checked before the offsets. A worker commits an offset before it writes to a
+        changelog, so this order cannot mistake a starting worker for expired offsets.
+        """
+        context, clients = self.context, self.clients
+        topics = {
+            name: self.offset_backup.topics[name]
+            for name in list_non_global_changelogs(self.state_registry)
+        }
+        ends = await clients.admin.fetch_end_offsets(_list_partitions(topics))
+        written = sorted({partition.topic for partition, end in ends.items() if end})
+        if not written:
+            return
+        read = _list_partitions(await clients.admin.describe_topics(context.partition_counts))
+        try:
+            found = await clients.read_offsets(read, OffsetReadConsistency.STABLE)
+        except OffsetsPending:
+            return  # A worker has an open transaction.
+        if not any(at.offset is not None or at.marker for at in found.values()):
+            raise offsets_expired_error(context.app.conf.id, written)
+
+    async def _read_log_bounds(self, partitions: frozenset[Partition]) -> td.LogBoundsRead:
+        marks = await self.clients.admin.fetch_watermarks(partitions)
+        bounds = {p: td.LogBounds(Offset(m.low), Offset(m.high)) for p, m in marks.items()}
+        return td.LogBoundsRead(bounds)
+
+    async def _read_offsets(
+        self, partitions: frozenset[Partition], stability: OffsetReadConsistency
+    ) -> dict[Partition, Any]:
+        clients = self.clients
+        return await clients.retry_transient_errors(
+            lambda: clients.read_offsets(partitions, stability)
+        )
+
+
+def _list_partitions(
+    topics: Mapping[str, TopicDescription | RecordedTopicIdentity],
+) -> frozenset[Partition]:
+    return frozenset(
+        Partition(name, number)
+        for name, topic in topics.items()
+        for number in range(topic.partition_count)
+    )

@@ -1,0 +1,577 @@
+"""Prepares, commits and rolls back this worker's own transactions in two-phase sinks.
+
+All sinks prepare concurrently, before Kafka decides. Commits and roll-backs run concurrently with
+later epochs and are retried until they succeed. Results are posted as events to the commit
+protocol.
+
+A sink that is down holds back only the partitions that need it. A release does not wait for it: the
+marker lets the next owner finish the branch. A stop does wait, up to its timeout, because there may
+be no next owner for a while.
+
+A worker with sinks that has lost a partition without releasing it continues as a new
+incarnation. The next owner fences its marker rows, so the old incarnation cannot prepare any more.
+And the partition's last marker must keep naming the incarnation's last epoch with rows, or "the
+sink is ahead of Kafka" would prove nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Mapping, MutableMapping
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import chain
+from typing import TYPE_CHECKING
+
+from onceflow.decisions.commit import state_machine_effects as fx
+from onceflow.decisions.commit import state_machine_events as ev
+from onceflow.decisions.commit.crash_points import CrashPoint
+from onceflow.decisions.commit.epoch_states import EpochState
+from onceflow.decisions.commit.prepared_txn_recovery import (
+    SinkKafkaMismatchFound,
+    SinkKafkaMismatchKind,
+)
+from onceflow.decisions.error_policy import PERMANENT_AFTER_FAILURES
+from onceflow.engine.failures.skip_without_abort import AgentRecordFailure
+from onceflow.environment import env
+from onceflow.errors import DataAtRisk, ParticipantUnavailable, RowsRefused, Superseded
+from onceflow.ids import BranchId, CommitEpoch, Offset, Partition
+from onceflow.limits import (
+    AWAIT_BRANCHES_S_MAX,
+    PARTICIPANT_RETRY_S,
+    PARTICIPANT_RETRY_S_MAX,
+    PREPARE_S_MAX,
+)
+from onceflow.observe import metric_definitions
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
+from onceflow.sinks.participant import Participant
+from onceflow.sinks.row_conversion import REJECTED_SEARCH_S_MAX
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.delivery.coordinator_reports import CoordinatorEpochReporter
+    from onceflow.engine.delivery.two_phase_participants import (
+        BufferedRows,
+        TwoPhaseSinkCaller,
+        TwoPhaseSinkSet,
+    )
+    from onceflow.engine.execution.commit_event_queue import CommitEventInbox
+    from onceflow.engine.execution.input_partition import InputPartitions
+    from onceflow.engine.failures.failure_handler import FailureHandler
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
+
+log = EventLogger(__name__)
+
+_PREPARE_FAILURE_KINDS: tuple[tuple[type[BaseException], ev.SinkPrepareFailureKind], ...] = (
+    (Superseded, ev.SinkPrepareFailureKind.SUPERSEDED),
+    (RowsRefused, ev.SinkPrepareFailureKind.ROWS),
+    (ParticipantUnavailable, ev.SinkPrepareFailureKind.UNAVAILABLE),
+)
+"""Maps each error that a sink's PREPARE can raise to a kind of failure.
+
+The list is in order of priority, which decides if several sinks fail.
+"""
+
+
+class SinkPausedPartitions:
+    """Partitions that are paused because a sink cannot currently accept their rows.
+
+    A sink that is down aborts every epoch with rows for it, which would repeat the work of all
+    partitions again and again. So partitions with such rows are not read after the rewind, while
+    the others continue. They resume after all sinks have responded and a backoff delay has passed.
+
+    Fields:
+        is_due: whether the partitions may be resumed, as soon as no abort is under way.
+    """
+
+    def __init__(self, inputs: InputPartitions, on_due: Callable[[], None]) -> None:
+        """Start with no paused partitions. ``on_due`` is called when ``is_due`` becomes true."""
+        self.is_due = False
+        self._inputs = inputs
+        self._on_due = on_due
+        self._wait_s = PARTICIPANT_RETRY_S
+        self._timer: asyncio.TimerHandle | None = None
+
+    @property
+    def partitions(self) -> frozenset[Partition]:
+        """The paused partitions.
+
+        They are not fetched again after an abort, until `release` resumes them.
+        """
+        return frozenset([each for each, at in self._inputs.items() if at.is_held_by_sink])
+
+    def _mark_paused(self, partitions: frozenset[Partition]) -> None:
+        for each in partitions:
+            self._inputs[each].is_held_by_sink = True
+
+    def pause_until_available(self, partitions: frozenset[Partition]) -> None:
+        """Pause partitions until the sinks respond again. The pause begins at the next abort.
+
+        Call this only if the epoch is about to be aborted, because its records must be dropped
+        first.
+        """
+        if not partitions:
+            return
+        self._mark_paused(partitions)
+        self.is_due = False
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        log.error(
+            LogEvent.PARTITIONS_HELD_BACK,
+            partitions=sorted(f"{each.topic}-{each.number}" for each in self.partitions),
+            meaning="these partitions are paused because a sink is not accepting their rows; "
+            "other partitions continue",
+        )
+
+    def pause_for(self, partitions: frozenset[Partition], for_s: float) -> None:
+        """Pause partitions for ``for_s`` seconds. Their failures would otherwise force other
+        partitions to reprocess records.
+        """
+        is_sink_down = bool(self.partitions) and self._timer is None and not self.is_due
+        self._mark_paused(partitions)
+        if not is_sink_down:
+            self.is_due = False
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer = asyncio.get_running_loop().call_later(for_s, self._on_backoff_elapsed)
+
+    def start_backoff(self) -> None:
+        """Start the delay before resuming, now that all sinks have responded."""
+        if self.partitions and self._timer is None and not self.is_due:
+            self._timer = asyncio.get_running_loop().call_later(
+                self._wait_s, self._on_backoff_elapsed
+            )
+            self._wait_s = min(self._wait_s * 2, PARTICIPANT_RETRY_S_MAX)
+
+    def reset_backoff(self) -> None:
+        """Reset the delay, because the sinks have prepared an epoch."""
+        self._wait_s = PARTICIPANT_RETRY_S
+
+    def _on_backoff_elapsed(self) -> None:
+        self._timer = None
+        self.is_due = True
+        self._on_due()
+
+    def release(self, committed: Mapping[Partition, Offset]) -> dict[Partition, Offset]:
+        """Resume all paused partitions.
+
+        Return the committed offsets of the resumed partitions that this worker still owns.
+        """
+        held, self.is_due = self.partitions, False
+        for each in held:
+            self._inputs[each].is_held_by_sink = False
+        return {partition: at for partition, at in committed.items() if partition in held}
+
+
+@dataclass(eq=False)
+class TwoPhaseCommitter:
+    """Prepares, commits and rolls back this worker's own epochs in the two-phase sinks.
+
+    Fields:
+        phases: receives the duration of the PREPARE, in seconds.
+        paused: partitions that are not read while a sink cannot accept their rows.
+        in_doubt: when each unfinished branch was begun, on the monotonic clock.
+    """
+
+    context: WorkerContext
+    state_registry: StatefulOperatorRegistry
+    inbox: CommitEventInbox
+    participants: TwoPhaseSinkSet
+    reports: CoordinatorEpochReporter
+    failures: FailureHandler
+    inputs: InputPartitions
+    phases: MutableMapping[str, float]
+
+    def __post_init__(self) -> None:
+        self.paused = SinkPausedPartitions(self.inputs, self.inbox.awake.set)
+        self.in_doubt: dict[CommitEpoch, float] = {}
+        self._rejection_counts: Counter[str] = Counter()
+        """Per sink, the number of records rejected since it last accepted a row."""
+
+    @property
+    def rows(self) -> ev.SinkRowPresence:
+        """Whether the epoch that is about to commit has rows for two-phase sinks."""
+        return (
+            ev.SinkRowPresence.SOME
+            if self.participants.rows.has_rows()
+            else ev.SinkRowPresence.NONE
+        )
+
+    def _build_sink_transaction_id(self, commit_epoch: CommitEpoch) -> BranchId:
+        return BranchId(self.context.incarnation, commit_epoch)
+
+    def _get_partitions_being_committed(self) -> frozenset[Partition]:
+        """Return the input partitions of the transaction that is being committed."""
+        pending = self.inbox.machine.pending_transaction
+        return frozenset(pending.positions) if pending is not None else frozenset()
+
+    async def prepare(self, effect: fx.PrepareSinkTxn) -> None:
+        """Prepare in every sink, then post ``SinkTxnPrepared`` or ``SinkPrepareFailed``."""
+        started_s = self.in_doubt[effect.commit_epoch] = env.monotonic()
+        participants = self.participants
+        rows = {
+            handle.name: list(participants.rows.get_rows(handle.name)) for handle in participants
+        }
+        self.context.crash_if_configured(CrashPoint.BEFORE_PREPARE)
+        branch, partitions = (
+            self._build_sink_transaction_id(effect.commit_epoch),
+            self._get_partitions_being_committed(),
+        )
+        self.reports.report_begun(branch, partitions)
+        errors = await asyncio.gather(
+            *(self._prepare_in_sink(handle, branch, rows[handle.name]) for handle in participants),
+            return_exceptions=True,
+        )
+        failed = {
+            handle.name: error
+            for handle, error in zip(participants, errors, strict=True)
+            if error is not None
+        }
+        if not failed:
+            self.context.crash_if_configured(CrashPoint.AFTER_PREPARE)
+            self.phases["prepare"] = env.monotonic() - started_s
+            self.paused.reset_backoff()
+            self.reports.report_prepared(branch, partitions)
+            self.inbox.post(ev.SinkTxnPrepared(effect.commit_epoch))
+            return
+        self._report_prepare_failure(effect.commit_epoch, failed, rows)
+
+    async def _prepare_in_sink(
+        self, handle: TwoPhaseSinkCaller, branch: BranchId, rows: list[BufferedRows]
+    ) -> None:
+        started_s = env.monotonic()
+        sink = handle.participant
+        last = BranchId(branch.incarnation, self.inbox.machine.branch.last_committed)
+
+        def prepare() -> bool:
+            """Prepare the transaction. Return False instead if the sink lacks the previous commit.
+
+            The check and the PREPARE share one call on the sink's thread, because agents are
+            waiting.
+            """
+            if last.commit_epoch and _read_marker_epoch(sink, last) < last.commit_epoch:
+                return False
+            sink.prepare(branch, [each.encoded for each in rows])
+            self.context.crash_if_configured(CrashPoint.DURING_PREPARE)
+            return True
+
+        excluded: list[tuple[BufferedRows, RowsRefused]] = []
+        while True:
+            try:
+                if await handle.call(prepare, timeout_s=PREPARE_S_MAX):
+                    break
+            except RowsRefused as error:
+                rejected = _find_rejected_rows(rows, error)
+                if not rejected and (
+                    own := await self._find_rejected_agent_rows(handle, branch, rows)
+                ):
+                    raise _RejectedRowsError([*excluded, (own, error)], error) from error
+                excluded += rejected
+                has_time = env.monotonic() - started_s < REJECTED_SEARCH_S_MAX
+                if not (has_time and self._try_exclude_rejected_rows(handle.name, rows, rejected)):
+                    raise _RejectedRowsError(excluded, error) from error
+            else:
+                await self._recommit_last_epoch(handle, last)
+        if rows:
+            del self._rejection_counts[handle.name]
+        self.context.metrics.update(
+            metric_definitions.BRANCH_PREPARE_DURATION, env.monotonic() - started_s, handle.name
+        )
+
+    async def _find_rejected_agent_rows(
+        self, handle: TwoPhaseSinkCaller, branch: BranchId, rows: list[BufferedRows]
+    ) -> BufferedRows | None:
+        """Find out which agent produced the rows that a sink rejected.
+
+        This is needed if several agents yielded rows for the same record, and the sink did not
+        identify the bad row. The PREPARE is repeated with one agent fewer each time, until it
+        succeeds. That may leave a prepared transaction in the sink, which the abort rolls back.
+
+        Returns:
+            Rows of the responsible agent. None if the rows come from a single agent or from several
+            records.
+        """
+        by_agent = {each.agent: each for each in rows}
+        if len(by_agent) < 2 or any(each.culprits != rows[0].culprits for each in rows):  # noqa: PLR2004
+            return None
+        while len(by_agent) > 1:
+            _, dropped = by_agent.popitem()
+            rest = [each.encoded for each in rows if each.agent in by_agent]
+            with suppress(RowsRefused):
+                await handle.call(handle.participant.prepare, branch, rest, timeout_s=PREPARE_S_MAX)
+                return dropped
+        return by_agent.popitem()[1]
+
+    def _try_exclude_rejected_rows(
+        self,
+        name: str,
+        rows: list[BufferedRows],
+        rejected: list[tuple[BufferedRows, RowsRefused]],
+    ) -> bool:
+        """Try to remove rejected rows from the open epoch. Return whether that succeeded.
+
+        The records that produced the rows get their failure action, such as dead-lettering. This is
+        possible only if these records had no other effects in the epoch.
+        """
+        records = {each.record for each, _ in rejected}
+        others = [each for each in self.participants.handles if each != name]
+        other_sink_rows = chain.from_iterable(map(self.participants.rows.get_rows, others))
+        if any(each.record in records for each in other_sink_rows):
+            return False
+        # If a record has several rejected rows, the last one is used.
+        faults = {
+            row.record: AgentRecordFailure(row.failure_suspects, row.record, why)
+            for row, why in rejected
+        }
+        if not self.failures.try_skip_rejected_rows([*faults.values()]):
+            return False
+        rows[:] = [each for each in rows if each.record not in records]
+        return True
+
+    async def _recommit_last_epoch(self, handle: TwoPhaseSinkCaller, last: BranchId) -> None:
+        """Commit this worker's previous transaction again, in a sink that does not show it.
+
+        The sink may have been restored from a backup. Without this step, the sink would accept the
+        next transaction and silently lack the rows in between.
+        """
+        sink = handle.participant
+        if last in await handle.call(sink.branches, timeout_s=PREPARE_S_MAX):
+            await self.participants.commit_prepared_transactions([(handle.name, last)])
+        sink_epoch = await handle.call(_read_marker_epoch, sink, last, timeout_s=PREPARE_S_MAX)
+        if last.commit_epoch <= sink_epoch:
+            return
+        message = (
+            f"the marker row in the sink {handle.name} shows epoch {sink_epoch} as the last commit "
+            f"of worker instance {last.incarnation}, but epoch {last.commit_epoch} was committed "
+            "there. The rows of the later epochs are missing: the database was restored from a "
+            "backup, or failed over to a replica that lacked them. Nothing more will be written. "
+            "Stop all workers and follow the repair steps in app/docs/in-doubt.md."
+        )
+        self.context.metrics.update(metric_definitions.HEURISTIC_OUTCOMES, 1)
+        await self.reports.report_contradiction(
+            SinkKafkaMismatchFound(message, handle.name, last, SinkKafkaMismatchKind.BEHIND)
+        )
+        raise DataAtRisk(message)
+
+    def _report_prepare_failure(
+        self,
+        commit_epoch: CommitEpoch,
+        failed: dict[str, BaseException],
+        rows: dict[str, list[BufferedRows]],
+    ) -> None:
+        """Post the highest-priority sink failure. Raise any error that is not a sink failure."""
+        for error in failed.values():
+            if not isinstance(error, tuple(kind for kind, _ in _PREPARE_FAILURE_KINDS)):
+                raise error
+        for kind, failure in _PREPARE_FAILURE_KINDS:
+            for name, error in failed.items():
+                if isinstance(error, kind):
+                    log.warning(
+                        LogEvent.PREPARE_FAILED,
+                        participant=name,
+                        commit_epoch=commit_epoch,
+                        kind=failure.value,
+                        error=str(error),
+                        meaning="the transaction is aborted, and its records will be reprocessed",
+                    )
+                    if isinstance(error, RowsRefused):
+                        self._attribute_rejections_to_records(name, rows[name], error)
+                    elif failure is ev.SinkPrepareFailureKind.UNAVAILABLE:
+                        self.context.metrics.update(
+                            metric_definitions.PARTICIPANT_FAILURES, 1, name
+                        )
+                        self.context.transient_errors.record(error)
+                        self._pause_epoch_partitions(commit_epoch, EpochState.PREPARING)
+                    self.inbox.post(ev.SinkPrepareFailed(commit_epoch, failure, str(error)))
+                    return
+
+    def _attribute_rejections_to_records(
+        self, name: str, rows: list[BufferedRows], error: RowsRefused
+    ) -> None:
+        """Determine which input records caused the rows that a sink rejected.
+
+        The partitions of these records then back off for longer than the failed attempt took.
+
+        A valid record's row may be rejected because an earlier bad record wrote to a table. Only
+        the abort undoes that write. So only the first rejected record of each task counts as
+        failed, and some of the other records are retried individually. If the sink keeps rejecting
+        every row, all the records count as failed.
+        """
+        rejected = error.rejected if isinstance(error, _RejectedRowsError) else []
+        if not (rejected and all(each.culprits.records == 1 for each, _ in rejected)):
+            known = [each for each, _ in rejected] or rows
+            self.failures.bisect_suspect_records([each.failure_suspects for each in known], error)
+            return
+        rejects_all = {*map(id, rows)} <= {id(each) for each, _ in rejected}
+        is_sure = (
+            rejects_all and self._rejection_counts[name] >= PERMANENT_AFTER_FAILURES
+        ) or not any(source.is_dirty() for source in self.state_registry.list_state_sources())
+        tasks = set[int]()
+        for each, why in rejected if is_sure else rejected[:PERMANENT_AFTER_FAILURES]:
+            task = each.culprits.partition.number
+            if is_sure or task not in tasks:
+                self._rejection_counts[name] += 1
+                self.failures.on_row_rejected(each.failure_suspects, why)
+            else:
+                self.failures.isolate_rejected_row_record(each.failure_suspects, why)
+            tasks.add(task)
+
+    def _pause_epoch_partitions(self, commit_epoch: CommitEpoch, state: EpochState) -> None:
+        """Pause the partitions that have rows in an epoch, if it is about to be aborted."""
+        machine = self.inbox.machine
+        if machine.commit_epoch != commit_epoch or machine.state is not state:
+            return  # It was aborted for another reason; other records are read by now.
+        rows = self.participants.rows
+        names = self.participants.handles
+        self.paused.pause_until_available(
+            frozenset(each.batch.partition for name in names for each in rows.get_rows(name))
+        )
+
+    async def wait_for_earlier_transactions(self, effect: fx.AwaitEarlierSinkTxns) -> None:
+        """Wait a limited time for earlier prepared sink transactions to finish. Then post
+        ``EarlierSinkTxnsTimedOut``.
+        """
+        await asyncio.sleep(AWAIT_BRANCHES_S_MAX)
+        if effect.branches & self.in_doubt.keys():
+            log.error(
+                LogEvent.BRANCH_IN_DOUBT,
+                commit_epoch=effect.commit_epoch,
+                waiting_for=sorted(effect.branches),
+                meaning="earlier prepared transactions cannot be committed or rolled back, so no "
+                "new one can be prepared; records are retried until the sinks are available",
+            )
+            self._pause_epoch_partitions(effect.commit_epoch, EpochState.AWAITING_BRANCH)
+        self.inbox.post(ev.EarlierSinkTxnsTimedOut(effect.commit_epoch))
+
+    async def commit_branch(self, effect: fx.CommitSinkTxn) -> None:
+        """Commit an epoch's prepared transaction in every sink.
+
+        Post ``SinkTxnCommitted``, or ``PreparedSinkTxnMissing`` if a sink has lost the transaction.
+        """
+        self.context.crash_if_configured(CrashPoint.BEFORE_FINISH)
+        branch, participants = (
+            self._build_sink_transaction_id(effect.commit_epoch),
+            self.participants,
+        )
+        self.reports.report_commits_and_aborts([branch], [])
+        missing = await participants.commit_prepared_transactions(
+            [(handle.name, branch) for handle in participants]
+        )
+        self.context.crash_if_configured(CrashPoint.AFTER_FINISH)
+        self._on_sink_transaction_ended(effect.commit_epoch)
+        if missing:
+            names = ", ".join(sorted(name for name, _ in missing))
+            message = (
+                f"epoch {effect.commit_epoch} of worker instance {branch.incarnation} is neither "
+                f"prepared nor committed in {names}"
+            )
+            self.context.metrics.update(metric_definitions.HEURISTIC_OUTCOMES, 1)
+            await self.reports.report_missing(missing, message)
+            log.critical(
+                LogEvent.HEURISTIC_OUTCOME,
+                commit_epoch=effect.commit_epoch,
+                participants=names,
+                error=message,
+            )
+            self.inbox.post(ev.PreparedSinkTxnMissing(effect.commit_epoch, message))
+            return
+        self.reports.report_ended([branch])
+        self.inbox.post(ev.SinkTxnCommitted(effect.commit_epoch))
+
+    async def roll_back(self, effect: fx.RollBackSinkTxn) -> None:
+        """Roll back an epoch's prepared transaction in every sink.
+
+        Also roll back the transactions that aborted attempts left behind. Then post
+        ``SinkTxnRolledBack``.
+        """
+        own, participants = self.context.incarnation, self.participants
+        branch = self._build_sink_transaction_id(effect.commit_epoch)
+        self.reports.report_commits_and_aborts([], [branch])
+        await participants.roll_back_prepared_transactions(
+            [(handle.name, branch) for handle in participants]
+        )
+        ours = self.inbox.machine.branch
+        while True:
+            listed = await participants.list_prepared_transactions(frozenset({own}))
+            left = [each for each in listed if each[1].commit_epoch in ours.dropped]
+            # A sink that fell back to an earlier state has our last committed branch prepared
+            # again. Its locks block further PREPAREs until it is committed.
+            again = [each for each in listed if each[1].commit_epoch == ours.last_committed]
+            await participants.commit_prepared_transactions(again)
+            if not left:
+                break
+            await participants.roll_back_prepared_transactions(left)
+            self.context.metrics.update(
+                metric_definitions.BRANCHES_RESOLVED,
+                len(left),
+                metric_definitions.PreparedTransactionResolution.ROLLED_BACK,
+            )
+            log.info(
+                LogEvent.BRANCHES_RESOLVED,
+                rolled_back=[f"{name} {branch.commit_epoch}" for name, branch in sorted(left)],
+                meaning="a PREPARE of an aborted transaction reached the sink late and was rolled "
+                "back",
+            )
+        self._on_sink_transaction_ended(effect.commit_epoch)
+        self.reports.report_ended([branch])
+        self.inbox.post(ev.SinkTxnRolledBack(effect.commit_epoch))
+
+    def _on_sink_transaction_ended(self, commit_epoch: CommitEpoch) -> None:
+        del self.in_doubt[commit_epoch]
+        if not self.in_doubt:
+            self.paused.start_backoff()
+
+    def log_in_doubt_transactions(self) -> None:
+        """Log the sink transactions that are still prepared when this worker exits. In that case
+        the worker does not release its partitions.
+        """
+        if self.in_doubt:
+            log.error(
+                LogEvent.BRANCH_IN_DOUBT,
+                commit_epoch=max(self.in_doubt),
+                waiting_for=sorted(self.in_doubt),
+                meaning="the worker is exiting with prepared transactions in its sinks; the next "
+                "owner of its partitions will commit or roll them back, and the app will not "
+                "start without these sinks",
+                action="fix the sinks, and run the app with them once more before you remove them",
+            )
+
+    def update_metrics(self) -> None:
+        """Update the gauges; call it about once a second."""
+        if self.participants.handles:
+            now_s = env.monotonic()
+            oldest_s = min(self.in_doubt.values(), default=now_s)
+            update = self.context.metrics.update
+            update(metric_definitions.BRANCHES_IN_DOUBT, len(self.in_doubt))
+            update(metric_definitions.BRANCH_OLDEST_AGE, now_s - oldest_s)
+            update(metric_definitions.PARTITIONS_HELD_BACK, len(self.paused.partitions))
+
+
+class _RejectedRowsError(RowsRefused):
+    """Carries the rows that a sink rejected, each with its error. The epoch is aborted."""
+
+    def __init__(
+        self, rejected: list[tuple[BufferedRows, RowsRefused]], error: RowsRefused
+    ) -> None:
+        super().__init__(str(error), culprit=None)
+        self.rejected = rejected
+
+
+def _find_rejected_rows(
+    rows: list[BufferedRows], error: RowsRefused
+) -> list[tuple[BufferedRows, RowsRefused]]:
+    """Return the rejected rows that the sink identified, each with its error."""
+    every = (error, *error.further)
+    return [(rows[each.culprit], each) for each in every if each.culprit is not None]
+
+
+def _read_marker_epoch(sink: Participant, last: BranchId) -> int:
+    """Return the last epoch that a worker instance committed in a sink.
+
+    The epoch is read from the instance's marker row. Return 0 if there is no such row.
+    """
+    row = sink.marker_row(last.incarnation)
+    return 0 if row is None else row.commit_epoch

@@ -1,0 +1,175 @@
+"""Priority queues of a table partition's timers, sessions and windows, for `punctuation`.
+
+A queue lives for one epoch, during which the store does not change. It merges the stored entries,
+which it reads in order and only a little beyond the watermark, with those that the epoch writes.
+Taking an entry is an ordinary deletion, so the end of the epoch needs to know nothing about it.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from heapq import heappop, heappush
+from itertools import islice
+from typing import TYPE_CHECKING, Final, cast
+
+from onceflow.engine.event_time.due_entry_scan import build_window_close_arguments
+from onceflow.engine.event_time.timer_table_partition import TimerOrSessionPartition
+from onceflow.engine.stores.cache_entry import TableCacheEntry
+from onceflow.engine.stores.table_partition import TablePartition
+from onceflow.state.key_encoding import decode_sortable_seconds
+from onceflow.state.timer_codec import split_timer_index_key
+
+if TYPE_CHECKING:
+    from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerCallbackArgs
+
+_SCAN_KEYS: Final = 256
+"""The maximum number of stored entries that one scan reads."""
+
+_LOOKAHEAD_MS: Final = 500
+"""How far beyond the watermark an epoch's first scan for due entries reads.
+
+The distance doubles with each scan, so a backlog needs few scans. It starts small, so that live
+traffic does not scan all cancelled timers.
+"""
+
+
+class DueTimeQueue(ABC):
+    """A priority queue of one table partition's timers, sessions or windows.
+
+    The entries are ordered by the time at which they fire or close, and then by key.
+
+    The heap may hold outdated items. Each entry has at least one item at or before its due time,
+    and an item is checked against the table when it reaches the top.
+    """
+
+    def __init__(self, part: TablePartition) -> None:
+        self.part = part
+        self._heap: list[tuple[int, bytes]] = []
+        self._scan_from = part.expiry.floor
+        self._scanned_to: tuple[float, bytes] = (float("-inf"), b"")
+        """The position up to which the store has been scanned, as (due time, key).
+
+        All stored entries before this position are in the heap.
+        """
+        self._lookahead_ms = _LOOKAHEAD_MS
+
+    def first_due_ms(self, watermark_ms: int) -> int | None:
+        """Return the first entry's due time, or None if the watermark has not reached it."""
+        heap = self._heap
+        self._push_written_entries()
+        while True:
+            if heap and heap[0] < self._scanned_to:
+                at_ms, key = heap[0]
+                if at_ms > watermark_ms:
+                    return None
+                if self._get_due_ms(key) == at_ms:
+                    return at_ms
+                heappop(heap)
+                self._push_at_due_time(key)
+            elif self._scanned_to[0] > watermark_ms:
+                return None
+            else:
+                self._load_stored_entries(watermark_ms)
+
+    def pop(self) -> WindowOrTimerCallbackArgs:
+        """Delete the entry that `first_due_ms` found, and return its callback's arguments."""
+        return self._delete_entry(heappop(self._heap)[1])
+
+    def _push_at_due_time(self, key: bytes) -> None:
+        due_ms = self._get_due_ms(key)
+        if due_ms is not None:
+            heappush(self._heap, (due_ms, key))
+
+    def _load_stored_entries(self, watermark_ms: int) -> None:
+        part, until_ms = self.part, watermark_ms + self._lookahead_ms
+        stop, keys = part.horizon_key(until_ms), list[bytes]()
+        if self._scan_from < stop:
+            found = part.store.scan_keys(part.codec.name, self._scan_from or None, stop)
+            keys += islice(found, _SCAN_KEYS)
+        for each in keys:
+            heappush(self._heap, self._to_heap_item(each))
+        if len(keys) == _SCAN_KEYS:
+            self._scan_from, self._scanned_to = keys[-1] + b"\x00", self._to_heap_item(keys[-1])
+        else:
+            self._scan_from, self._scanned_to = max(self._scan_from, stop), (until_ms + 1, b"")
+            self._lookahead_ms *= 2
+
+    @abstractmethod
+    def _to_heap_item(self, store_key: bytes) -> tuple[int, bytes]:
+        """Convert a store key to a heap item: (earliest possible due time, entry key)."""
+
+    @abstractmethod
+    def _push_written_entries(self) -> None:
+        """Add the entries that the epoch has written since the last call."""
+
+    @abstractmethod
+    def _get_due_ms(self, key: bytes) -> int | None:
+        """Return an entry's due time, or None if the entry does not exist."""
+
+    @abstractmethod
+    def _delete_entry(self, key: bytes) -> WindowOrTimerCallbackArgs:
+        """Delete an entry, and return the arguments of its callback."""
+
+
+class TimerQueue(DueTimeQueue):
+    """A priority queue of the timers or sessions of one partition, ordered by due time."""
+
+    part: TimerOrSessionPartition
+
+    def __init__(self, part: TimerOrSessionPartition) -> None:
+        super().__init__(part)
+        part.changed = [cell.store_key for cell in part.dirty]
+
+    def _to_heap_item(self, store_key: bytes) -> tuple[int, bytes]:
+        return split_timer_index_key(store_key)
+
+    def _push_written_entries(self) -> None:
+        for key in self.part.take_changed_row_keys():
+            self._push_at_due_time(key)
+
+    def _get_due_ms(self, key: bytes) -> int | None:
+        return self.part.get_due_ms(key)
+
+    def _delete_entry(self, key: bytes) -> WindowOrTimerCallbackArgs:
+        cell = self.part.find_cache_entry_by_store_key(key)
+        span = self.part.pop_first_timer_or_session(cell)
+        return self.part.build_callback_arguments(self.part.codec.decode_key(key, cell.mark), span)
+
+
+class WindowQueue(DueTimeQueue):
+    """A priority queue of the windows of one partition, ordered by closing time.
+
+    It is used for tumbling and hopping windows that have a grace period.
+    """
+
+    def __init__(self, part: TablePartition) -> None:
+        super().__init__(part)
+        self._seen = 0
+        """How many of the entries changed in this epoch have been pushed onto the heap."""
+
+    def _to_heap_item(self, store_key: bytes) -> tuple[int, bytes]:
+        return self.part.grace.due_ms(decode_sortable_seconds(store_key[:8])), store_key
+
+    def _push_written_entries(self) -> None:
+        dirty = self.part.dirty
+        seen, self._seen = self._seen, len(dirty)
+        for cell in dirty[seen:]:
+            # Push the cell even if it is deleted now: it is not listed again when a later record
+            # rewrites it.
+            heappush(self._heap, self._to_heap_item(cell.store_key))
+
+    def _get_due_ms(self, key: bytes) -> int | None:
+        return self._to_heap_item(key)[0] if self.part.has_store_key(key) else None
+
+    def _delete_entry(self, key: bytes) -> WindowOrTimerCallbackArgs:
+        part = self.part
+        cell = cast("TableCacheEntry", part.find_cache_entry_by_store_key(key))
+        value = cell.value if cell.fresh else part.decode_cell(cell)
+        arguments = build_window_close_arguments(part, key, cell.row or cell.mark, value)
+        part.delete(cell)
+        return arguments
+
+
+def create_due_queue(part: TablePartition) -> DueTimeQueue:
+    """Return a queue for a partition of timers, sessions or windows."""
+    return TimerQueue(part) if isinstance(part, TimerOrSessionPartition) else WindowQueue(part)

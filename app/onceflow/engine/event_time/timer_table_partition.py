@@ -1,0 +1,428 @@
+"""One partition of timers or sessions: a row per key, and a timer index sorted by time.
+
+An epoch finds the due keys through the index alone, however many keys there are.
+`state.timer_codec` defines the rows and index entries. Both are in the changelog, so they move with
+their partition.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, ClassVar, cast
+
+from onceflow.decisions.event_time.end_of_input import DueTimeRange
+from onceflow.decisions.event_time.timer_index import (
+    TimerOrSession,
+    TimerOrSessionRow,
+    total_value_bytes,
+)
+from onceflow.engine.event_time.due_entry_scan import MORE_DUE_KEY, DueEntryCollector
+from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerCallbackArgs
+from onceflow.engine.event_time.windowed_table import WindowedCodec
+from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
+from onceflow.engine.stores.changelog_flush import PartitionRowChanges
+from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior, WindowClosingPolicy
+from onceflow.engine.stores.table_codec import UnwindowedTableCodec
+from onceflow.engine.stores.table_partition import TableCodec, TablePartition
+from onceflow.engine.stores.window_expiry import ExpiryTimeSource
+from onceflow.state.key_encoding import BOUNDS_BYTES, to_changelog_key, to_changelog_keys
+from onceflow.state.restore import StoreKeyLayout
+from onceflow.state.timer_codec import (
+    ROWS_FROM,
+    due_timers_end_key,
+    extract_table_key_json,
+    pack_timer_or_session_row,
+    split_timer_index_key,
+    timer_index_key,
+    to_main_row_key,
+    unpack_timer_or_session_row,
+)
+
+
+def timed_table_kind(
+    part: Callable[[Any, int, Any], TimerOrSessionPartition],
+    grace: WindowClosingPolicy | None = None,
+    time_source: ExpiryTimeSource = ExpiryTimeSource.TASK,
+) -> TableKindBehavior:
+    """Return the `TableKindBehavior` of a timer or session table."""
+    return TableKindBehavior(
+        part,
+        TimerOrSessionCodec,
+        StoreKeyLayout.WINDOWED,
+        time_source,
+        grace,
+        DueTimersOrSessions,
+        extract_table_key_json,
+    )
+
+
+class TimerOrSessionCodec:
+    """The codec for tables of timers or sessions. The value of each timer or session is encoded as
+    in any other table.
+    """
+
+    windowed = False
+    encode_value = staticmethod(pack_timer_or_session_row)
+    decode_value = staticmethod(unpack_timer_or_session_row)
+
+    def __init__(self, plain: UnwindowedTableCodec) -> None:
+        windowed = WindowedCodec(plain)
+        self.name = windowed.name
+        self.of_windows = windowed
+        self._key_of_text = plain.decode_inner_key
+        self.variety, self.marks_keys = plain.variety, plain.marks_keys
+        self.text_of = windowed.encode_inner_key
+        self.row_of = windowed.encode_value
+        self.value_of = windowed.decode_value
+
+    def store_key(self, key: Any) -> bytes:
+        return ROWS_FROM + self.text_of(key)
+
+    def legacy_key(self, key: Any) -> bytes | None:
+        """Return None, because timer keys have no legacy encoding."""
+        del key
+
+    def key_type_hint(self, key: Any) -> bytes:
+        """Return the type hint for a key that JSON does not round-trip."""
+        return self.of_windows.key_type_hint((key,))
+
+    def changelog_key(self, store_key: bytes) -> bytes:
+        """Return the changelog key, in the same format as window keys."""
+        return to_changelog_key(store_key)
+
+    def decode_key(self, store_key: bytes, row: bytes = b"") -> Any:
+        """Decode a store key into the key that the agent passed."""
+        return self._key_of_text(to_main_row_key(store_key)[BOUNDS_BYTES:], row)
+
+
+class TimerOrSessionPartition(TablePartition):
+    """The timers or sessions of one partition, with their timer index.
+
+    Fields:
+        codec: encodes the rows and the values within them.
+        index_changes: this epoch's changes to the timer index, by store key; None deletes an entry.
+        watermark_ms: the watermark that currently decides which writes are late; None if unknown.
+        closing_ms: the watermark up to which the epoch fires timers and closes sessions; None until
+            closing starts.
+        changed: the store keys of the rows written since `take_changed_row_keys`; None while
+            tracking is off.
+    """
+
+    __slots__ = ("changed", "closing_ms", "index_changes", "watermark_ms")
+
+    codec: TimerOrSessionCodec
+    rows_from = ROWS_FROM
+    has_contents = True
+    write_hint: ClassVar[str]
+    """The sentence of an error message that explains how to write to this kind of table."""
+    close_delay_ms = 0
+    """The time from the last timestamp of a timer or session until it is due, in ms."""
+    reach_ms = 0
+    """The delay, in ms, between a record's timestamp and the due time of the timer or session that
+    the record creates.
+    """
+
+    def __init__(self, codec: TimerOrSessionCodec, number: int, store: Any) -> None:
+        super().__init__(cast("TableCodec", codec), number, store)
+        self.index_changes: dict[bytes, bytes | None] = {}
+        self.watermark_ms: int | None = None
+        self.closing_ms: int | None = None
+        self.changed: list[bytes] | None = None
+
+    # -- implemented by subclasses --
+
+    @abstractmethod
+    def build_callback_arguments(self, key: Any, span: TimerOrSession) -> WindowOrTimerCallbackArgs:
+        """Return the callback's arguments for a timer or session."""
+
+    @abstractmethod
+    def to_table_item(self, key: Any, span: TimerOrSession) -> tuple[Any, Any]:
+        """Return the (key, value) pair that table reads show for a timer or session."""
+
+    # -- rows --
+
+    def cell_to_write(self, key: Any) -> TableCacheEntry:
+        """Raise an error: timers and sessions cannot be written like plain table entries."""
+        del key
+        message = f"{self.codec.name}: nothing was written. {self.write_hint}"
+        raise NotImplementedError(message)
+
+    def get_timer_or_session_cell(self, key: Any) -> TableCacheEntry:
+        return super().cell_to_write(key)
+
+    def find_cache_entry_by_store_key(self, store_key: bytes) -> TableCacheEntry:
+        return super().find_cache_entry_by_store_key(store_key) or TableCacheEntry(store_key, None)
+
+    def read_row_timers_or_sessions(self, cell: TableCacheEntry) -> tuple[TimerOrSession, ...]:
+        timed = cell.value if cell.fresh else self.decode_cell(cell)
+        return () if timed is ABSENT else timed.spans
+
+    def read_all_timers_or_sessions(self, cell: TableCacheEntry) -> tuple[TimerOrSession, ...]:
+        """Return the timer of a key, or all sessions of the key.
+
+        ``cell`` is the cache entry of the key's main row.
+        """
+        return self.read_row_timers_or_sessions(cell)
+
+    def store_timers_or_sessions(
+        self,
+        cell: TableCacheEntry,
+        spans: tuple[TimerOrSession, ...],
+        pages: tuple[int, ...] | None = None,
+        grown_bytes: int | None = None,
+    ) -> None:
+        """Replace the timer or sessions (the *spans*) that a row stores. The row's entry in the
+        timer index is updated only if the row is now due earlier.
+
+        Args:
+            cell: the row's cell.
+            spans: the new spans. If there are none, the row is deleted.
+            pages: the key's additional rows; None leaves them unchanged.
+            grown_bytes: the change in the total size of the values, if known. Computing it is slow
+                with many spans.
+        """
+        timed = cell.value if cell.fresh else self.decode_cell(cell)
+        if spans:
+            index_time_ms = self.due_ms(spans)
+            # After a change to a shorter grace the index entry is later than the old spans' due
+            # time.
+            if timed is not ABSENT and (
+                index_time_ms > timed.index_time_ms or index_time_ms >= self.due_ms(timed.spans)
+            ):
+                index_time_ms = timed.index_time_ms
+            if pages is None and timed is not ABSENT:
+                pages = timed.pages
+            self._write_row(cell, TimerOrSessionRow(index_time_ms, spans, pages or ()), grown_bytes)
+        elif timed is not ABSENT:
+            self.index_changes[timer_index_key(cell.store_key, timed.index_time_ms)] = None
+            self.delete(cell)
+
+    def store_first_timer_or_session(self, key: Any, span: TimerOrSession) -> None:
+        """Store the first timer or session of a new key, without reading the store."""
+        store_key = self.codec.store_key(key)
+        cell = self.by_store_key[store_key] = TableCacheEntry(store_key, None)
+        self._write_row(cell, TimerOrSessionRow(span.last_ms + self.close_delay_ms, (span,)))
+
+    def due_ms(self, spans: tuple[TimerOrSession, ...]) -> int:
+        """Return the watermark at which a key's timer or earliest session is due."""
+        return spans[0][1] + self.close_delay_ms
+
+    def _write_row(
+        self, cell: TableCacheEntry, timed: TimerOrSessionRow, grown_bytes: int | None = None
+    ) -> None:
+        before, index_time_ms = cell.value, timed.index_time_ms
+        if before is ABSENT or before.index_time_ms != index_time_ms:
+            if before is not ABSENT:
+                self.index_changes[timer_index_key(cell.store_key, before.index_time_ms)] = None
+            self.index_changes[timer_index_key(cell.store_key, index_time_ms)] = (
+                self.index_entry_value
+            )
+        if not cell.dirty or before is ABSENT:
+            grown_bytes = total_value_bytes(timed.spans)
+        elif grown_bytes is None:
+            grown_bytes = total_value_bytes(timed.spans) - total_value_bytes(before.spans)
+        self.changed_bytes += grown_bytes
+        self.set_value_without_encoding(cell, timed)
+        if self.changed is not None:
+            self.changed.append(cell.store_key)
+
+    def take_changed_row_keys(self) -> Iterable[bytes]:
+        """Return the keys of the rows that were written since the last call, each once."""
+        changed = self.changed
+        if not changed:
+            return ()
+        self.changed = []
+        return dict.fromkeys(changed)
+
+    def pop_first_timer_or_session(self, cell: TableCacheEntry) -> TimerOrSession:
+        """Delete and return the timer or the earliest session of a row."""
+        spans = self.read_row_timers_or_sessions(cell)
+        self.store_timers_or_sessions(cell, spans[1:], grown_bytes=-len(spans[0].row or b""))
+        return spans[0]
+
+    # -- reads of the table --
+
+    def to_row_key(self, key: Any) -> Any:
+        """Convert a table key to the key of the row that stores its value."""
+        return key
+
+    def get_value(self, key: Any) -> Any:
+        return self._find_value(
+            key, self.read_all_timers_or_sessions(self.cell_to_read(self.to_row_key(key)))
+        )
+
+    def read_committed(self, key: Any) -> Any:
+        return self._find_value(key, self.read_committed_timers_or_sessions(self.to_row_key(key)))
+
+    def read_committed_timers_or_sessions(self, key: Any) -> tuple[TimerOrSession, ...]:
+        row = self.store.get(self.codec.name, self.find_committed_key(key))
+        return () if row is None else unpack_timer_or_session_row(row).spans
+
+    def _find_value(self, key: Any, spans: tuple[TimerOrSession, ...]) -> Any:
+        items = [self.to_table_item(self.to_row_key(key), span) for span in spans]
+        return next((value for each, value in items if each == key), ABSENT)
+
+    def iter_pairs(self, rows: Iterable[tuple[bytes, bytes, Any]]) -> Iterator[tuple[Any, Any]]:
+        """Yield a (key, value) pair for each timer or session in these rows.
+
+        A key with several sessions yields several pairs.
+        """
+        for store_key, row, timed in rows:
+            key = self.codec.decode_key(store_key, row)
+            for span in timed.spans:
+                yield self.to_table_item(key, span)
+
+    # -- event time --
+
+    def set_watermark(self, watermark_ms: int | None) -> None:
+        """Set the watermark that decides which writes are late."""
+        self.watermark_ms = watermark_ms
+
+    def horizon_key(self, watermark_ms: int | None) -> bytes:
+        """Return the exclusive upper bound for a scan of the due timer index entries.
+
+        Every entry with a lower store key is due at ``watermark_ms``.
+        """
+        return b"" if watermark_ms is None else due_timers_end_key(watermark_ms)
+
+    def get_due_ms(self, row_key: bytes) -> int | None:
+        """Return when a row's timer or earliest session is due; None if there is no such row.
+
+        If the grace period was shortened, the change takes effect only with the row's next index
+        entry.
+        """
+        cell = self.find_cache_entry_by_store_key(row_key)
+        timed = cell.value if cell.fresh else self.decode_cell(cell)
+        return None if timed is ABSENT else max(timed.index_time_ms, self.due_ms(timed.spans))
+
+    def postpone_index_entry(self, row_key: bytes) -> None:
+        """Move a row's index entry forward to the row's actual due time."""
+        due_ms, cell = self.get_due_ms(row_key), self.find_cache_entry_by_store_key(row_key)
+        if due_ms is not None and cell.value.index_time_ms < due_ms:
+            self._write_row(cell, cell.value._replace(index_time_ms=due_ms), 0)
+
+    def first_index_time_ms(self) -> int | None:
+        """Return the time of the earliest stored index entry, or None."""
+        found = self.store.scan_keys(self.codec.name, self.expiry.floor or None, ROWS_FROM)
+        return next((split_timer_index_key(key)[0] for key in found), None)
+
+    def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
+        """Return the first and last due time of the stored timers or sessions, or None.
+
+        Only entries from records up to ``timestamp_ms`` count. The timer index covers only the
+        first session of each row, so the last row's other sessions are read too.
+        """
+        timestamp_ms += self.reach_ms
+        first_ms = self.first_index_time_ms()
+        if first_ms is None or first_ms > timestamp_ms:
+            return None
+        last = self.store.last_key(self.codec.name, due_timers_end_key(timestamp_ms))
+        if last is None:
+            return DueTimeRange(first_ms, first_ms)
+        last_ms, row_key = split_timer_index_key(last)
+        row = self.store.get(self.codec.name, row_key)
+        spans = () if row is None else unpack_timer_or_session_row(row).spans
+        dues_ms = [span.last_ms + self.close_delay_ms for span in spans]
+        return DueTimeRange(
+            first_ms, max([last_ms, *(each for each in dues_ms if each <= timestamp_ms)])
+        )
+
+    # -- end of the epoch --
+
+    def seal(self) -> PartitionRowChanges:
+        """Return the changed rows and timer index entries."""
+        rows = super().seal()
+        rows.store_keys += self.index_changes
+        rows.changelog_keys += to_changelog_keys(self.index_changes)
+        rows.values += self.index_changes.values()
+        earliest_index_key = min(
+            (key for key, row in self.index_changes.items() if row is not None), default=None
+        )
+        if earliest_index_key is not None:
+            self.expiry.rewind_scan_to(earliest_index_key)
+        return rows
+
+    def clear_epoch_state(self) -> None:
+        """Clear the per-epoch state."""
+        self.index_changes.clear()
+        self.changed = self.closing_ms = None
+
+
+class DueTimersOrSessions(DueEntryCollector):
+    """The timers or sessions of one partition that are due at a watermark."""
+
+    part: TimerOrSessionPartition
+
+    def __init__(
+        self, table: StoredTable, part: TimerOrSessionPartition, watermark_ms: int
+    ) -> None:
+        self._visited_keys: list[bytes] = []
+        super().__init__(table, part, watermark_ms)
+        part.closing_ms, part.changed = watermark_ms, []
+
+    def iter_index_entries(self) -> Iterator[tuple[int, bytes]]:
+        """Iterate over the due entries of the timer index.
+
+        The visited entries are remembered, so that `finish` can postpone the entries that were too
+        early.
+        """
+        for entry in self.index_entries:
+            if entry[1] != MORE_DUE_KEY:
+                self._visited_keys.append(entry[1])
+            yield entry
+
+    def parse_index_key(self, store_key: bytes) -> tuple[int, bytes]:
+        """Return the time and row key of a timer index entry."""
+        return split_timer_index_key(store_key)
+
+    def due_index_keys(self) -> set[bytes]:
+        """Return the keys of the due index entries, including this epoch's changes."""
+        index_changes, horizon = self.part.index_changes, self.horizon
+        found = {
+            key
+            for key in self.stored
+            if index_changes.get(key, self.part.index_entry_value) is not None
+        }
+        return found | {
+            key for key, row in index_changes.items() if row is not None and key < horizon
+        }
+
+    def get_due_ms(self, row_key: bytes) -> int | None:
+        """Return when a row's timer or earliest session is due; None if there is no such row."""
+        return self.part.get_due_ms(row_key)
+
+    def pop_due(self, row_key: bytes) -> WindowOrTimerCallbackArgs | None:
+        """Delete a key's timer or earliest session. Return the arguments for the table's callback,
+        or None if there is no callback.
+        """
+        part = self.part
+        cell = part.find_cache_entry_by_store_key(row_key)
+        span = part.pop_first_timer_or_session(cell)
+        self.closed_count += 1
+        if not self.table.closes_windows():
+            self.requeue_written_rows(self.watermark_ms)  # as after a callback
+            return None
+        return part.build_callback_arguments(part.codec.decode_key(row_key, cell.mark), span)
+
+    def requeue_written_rows(self, watermark_ms: int) -> None:
+        """Put the keys that a callback changed back into the queue."""
+        del watermark_ms
+        for row_key in self.part.take_changed_row_keys():
+            self.entries.requeue(row_key)
+
+    def set_overdue_timer_firing_time(self, watermark_ms: int) -> None:
+        self.part.closing_ms = min(watermark_ms, self.watermark_ms)
+
+    def finish(self, *, is_left: bool) -> None:
+        """Update the timer index after the epoch's callbacks have run.
+
+        An index entry that was earlier than its row's actual due time is moved to that time. Due
+        entries that were not handled remain for the next epoch.
+        """
+        del is_left
+        for row_key in self._visited_keys:
+            self.part.postpone_index_entry(row_key)
+        left = min(self.due_index_keys(), default=None)
+        if left is not None:
+            self.part.expiry.resume_next_scan_at(left)

@@ -1,0 +1,310 @@
+"""Runs the callbacks of the windows and timers that become due in an epoch.
+
+A callback runs like an agent with a record: its sends and table writes belong to the epoch. If it
+raises or takes too long there is no record to attribute the failure to, so the worker stops (or,
+with ``on_error="skip"``, deletes the row as if nothing had been called, and logs the failure). An
+abort undoes the sends and writes of a skipped callback; all such failures of an epoch are found in
+one attempt.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine, Generator
+from contextlib import suppress
+from hashlib import sha256
+from types import coroutine
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from onceflow.engine.clients.worker_context import WorkerContext
+from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
+from onceflow.engine.execution.record_event import (
+    CurrentRecordWeakRef,
+    RecordEvent,
+    current_event_ref,
+)
+from onceflow.engine.execution.stream_reader import InFlightBatch
+from onceflow.engine.execution.user_error_classification import reraise_interruption
+from onceflow.engine.stores.table_base import StoredTable
+from onceflow.engine.stores.table_partition import TablePartition
+from onceflow.environment import env
+from onceflow.errors import ProcessingError, StaleAttempt
+from onceflow.ids import AttemptId, Partition, TaskId
+from onceflow.kafka.records import RecordRun
+from onceflow.limits import CLOSING_S_MAX, CLOSING_SHARE, CLOSING_TIMES_BOUNDED
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
+from onceflow.settings import OnError
+from onceflow.text_sanitizing import format_error
+
+if TYPE_CHECKING:
+    from onceflow.engine.event_time.state_registry_protocol import EventTimeStateView
+    from onceflow.engine.output.sender import OutputRecordSender
+    from onceflow.engine.stores.task import OpenTasks
+
+
+log = EventLogger(__name__)
+
+
+class WindowOrTimerId(NamedTuple):
+    """Identifies the window or timer for which a callback runs."""
+
+    table: str
+    number: int
+    key: bytes
+    timestamp_ms: int = 0
+
+
+class WindowOrTimerCallbackArgs(NamedTuple):
+    """The arguments of a window or timer callback, in decoded and in encoded form.
+
+    A callback runs as if it were processing a record. That synthetic record is built from the
+    encoded arguments.
+    """
+
+    key: Any
+    value: Any
+    timestamp_ms: int
+    text: bytes
+    row: bytes | None
+    set_ms: int = 0
+
+
+class _CallbackBatch(InFlightBatch):
+    """A batch of one synthetic record, which stands in for the input of a callback.
+
+    The record has no real offset that could identify it.
+    """
+
+    __slots__ = ("_arguments", "_table")
+
+    def __init__(
+        self,
+        run: RecordRun,
+        attempt_id: AttemptId,
+        table: StoredTable,
+        arguments: WindowOrTimerCallbackArgs,
+    ) -> None:
+        super().__init__(run, attempt_id, 1)
+        self._table = table
+        self._arguments = arguments
+
+    def format_record_id(self, offset: int) -> str:
+        """Return a record id built from the table, partition, key and due time."""
+        del offset
+        key = sha256(self._arguments.text).hexdigest()[:32]
+        return (
+            f"{self._table.changelog_topic_name}-{self.number}-{key}-{self._arguments.timestamp_ms}"
+        )
+
+
+class FailedCallbackTracker(EpochListener):
+    """Tracks the windows and timers whose callbacks failed under ``on_error="skip"``.
+
+    If a callback fails after it has sent or written something, the epoch is repeated without it.
+    All due callbacks run first, so that many failures cost one repetition.
+
+    Fields:
+        has_new_failure: whether a callback failed in the present attempt, which cannot be
+            committed.
+        ran_out_of_time: whether the last attempt had no time for all callbacks. The retry then runs
+            as few as possible, since more slow failures would prevent its commit too.
+    """
+
+    def __init__(self) -> None:
+        self.has_new_failure = False
+        self.ran_out_of_time = False
+        self._failed: set[WindowOrTimerId] = set()
+        self._skipped: set[WindowOrTimerId] = set()
+
+    def add(self, target: WindowOrTimerId) -> None:
+        self.has_new_failure = True
+        self._failed.add(target)
+
+    @property
+    def has_skipped_callbacks(self) -> bool:
+        """Whether the current retry of the epoch has skipped a previously failed callback."""
+        return bool(self._skipped)
+
+    def skip_if_failed_before(self, target: WindowOrTimerId) -> bool:
+        """Skip a callback that failed in an earlier attempt. Return True if it is skipped."""
+        if target not in self._failed:
+            return False
+        self._skipped.add(target)
+        return True
+
+    def on_commit(self, ended: EpochEnded) -> None:
+        """Forget the entries whose callbacks were skipped, since they are now deleted."""
+        del ended
+        self._failed -= self._skipped
+        self._skipped.clear()
+        self.ran_out_of_time = False
+
+    def on_abort(self, ended: EpochEnded) -> None:
+        """Reset the per-attempt state for the retry."""
+        del ended
+        self.has_new_failure = False
+        self._skipped.clear()
+
+
+class WindowAndTimerCallbackRunner:
+    """Runs the window and timer callbacks of one epoch, within a time budget.
+
+    Fields:
+        context: the worker's context.
+        gate: identifies the current attempt to process the epoch.
+        tasks: the open tasks.
+        skipped: the entries whose callbacks are skipped.
+        call_count: the number of callbacks so far. The first always runs, so that every epoch makes
+            progress.
+    """
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        state: EventTimeStateView,
+        sender: OutputRecordSender,
+        tasks: OpenTasks,
+        skipped: FailedCallbackTracker,
+    ) -> None:
+        self.context = context
+        self.state = state
+        self.sender = sender
+        self.gate = gate = sender.gate
+        self.tasks = tasks
+        self.skipped = skipped
+        self.attempt_id = gate.attempt_id
+        begun_s, is_bounded = env.monotonic(), context.is_bounded
+        budget_s = CLOSING_S_MAX * (CLOSING_TIMES_BOUNDED if is_bounded else 1)
+        self._until_s = begun_s + budget_s
+        is_awaited = not is_bounded and any(each.batch or each.batches for each in gate.cursors)
+        self._enough_s = begun_s + budget_s * (CLOSING_SHARE if is_awaited else 1)
+        self.call_count = 0
+        closing = [each for each in state.list_tables() if each.closes_windows()]
+        self._changed = sum(len(part.dirty) for each in closing for part in each.parts.values())
+        self._sources: dict[TablePartition, tuple[Partition, Any]] = {}
+
+    def _choose_partition_for_callback(
+        self, table: StoredTable, part: TablePartition
+    ) -> tuple[Partition, Any]:
+        """Return the input partition and topic for the synthetic record of a callback."""
+        source = self._sources.get(part)
+        if source is None:
+            inputs = self.tasks[TaskId(table.partition_count, part.number)].partitions
+            # Avoid topics that joined a running task: tables with grace reject their records, and
+            # the window may belong to another topic.
+            avoided = self.context.joined_topics
+            partition = min(inputs, key=lambda each: (each.topic in avoided, each))
+            source = self._sources[part] = partition, self.context.app.topic(partition.topic)
+        return source
+
+    @property
+    def is_out_of_time(self) -> bool:
+        """Whether the remaining callbacks must wait for the next epoch."""
+        if self.call_count == 0:
+            return False
+        until_s = self._until_s if self.call_count < self._changed else self._enough_s
+        return self.skipped.ran_out_of_time or env.monotonic() > until_s
+
+    def has_failed(self) -> bool:
+        """Return whether a callback failed, so that the epoch must be retried without it."""
+        self.skipped.ran_out_of_time = self.is_out_of_time
+        return self.skipped.has_new_failure
+
+    async def run_callback(
+        self,
+        table: StoredTable,
+        part: TablePartition,
+        arguments: WindowOrTimerCallbackArgs,
+        timestamp_ms: int,
+    ) -> None:
+        """Run a table's callback, subject to the processing timeout.
+
+        It runs like an agent with a record of the partition, so that its sends and writes join the
+        epoch.
+        """
+        self.call_count += 1
+        target = WindowOrTimerId(table.name, part.number, arguments.text, arguments.set_ms)
+        if self.skipped.skip_if_failed_before(target):
+            return
+        partition, topic = self._choose_partition_for_callback(table, part)
+        run = RecordRun(
+            partition, [0], [arguments.text], [arguments.row], [timestamp_ms], None, 0, 0
+        )
+        event = RecordEvent(topic, _CallbackBatch(run, self.attempt_id, table, arguments), 0, None)
+        token = current_event_ref.set(CurrentRecordWeakRef(event))
+        try:
+            failure = await self._invoke_callback(table, arguments)
+        finally:
+            event.live = False
+            current_event_ref.reset(token)
+        if failure is None:
+            return
+        if self.context.settings.on_error is not OnError.SKIP:
+            raise ProcessingError(
+                f"{table.callback} of table {table.name} failed for {arguments.key!r}: "
+                f"{format_error(failure).reason}. The current transaction was not committed, and "
+                "the callback is called again when the worker restarts. Fix the callback, or set "
+                "on_error='skip' to skip failed calls and discard their effects."
+            ) from failure
+        log.error(
+            LogEvent.WINDOW_CLOSE_FAILED,
+            table=table.name,
+            key=repr(arguments.key),
+            meaning="the call was skipped (on_error='skip'); its effects are discarded and it is "
+            "not retried",
+            exc_info=failure,
+        )
+        if not event.has_no_sends_or_writes:
+            self.skipped.add(target)
+
+    async def _invoke_callback(
+        self, table: StoredTable, arguments: WindowOrTimerCallbackArgs
+    ) -> BaseException | None:
+        """Run the callback, and return its exception, or None if it succeeded."""
+        failure: BaseException | None = None
+        try:
+            running = table.on_window_close(arguments.key, arguments.value)
+            await _await_with_timeout(self.context.settings.record_bound_s, running)
+        except asyncio.CancelledError as error:
+            if (task := asyncio.current_task()) is None or task.cancelling():
+                raise
+            failure = error  # The callback awaited something that was cancelled elsewhere.
+        except BaseException as error:  # noqa: BLE001 - loop root: the app's own code
+            reraise_interruption(error)
+            failure = error
+        if self.gate.attempt_id is not self.attempt_id or self.gate.rejected is not None:
+            raise StaleAttempt(
+                f"The transaction in which {table.callback} of {table.name} ran was aborted. The "
+                "callback is called again at the end of the next transaction. No action is needed."
+            )
+        return failure
+
+
+async def _await_with_timeout(timeout_s: float, running: Coroutine[Any, Any, None]) -> None:
+    """Await a callback with a timeout.
+
+    The timer starts only if the callback suspends. Most callbacks never suspend, and a timer would
+    cost as much as the callback itself.
+    """
+    try:
+        waited_for = running.send(None)
+    except StopIteration:
+        return
+    async with asyncio.timeout(timeout_s):
+        await _resume_coroutine(running, waited_for)
+
+
+@coroutine
+def _resume_coroutine(
+    running: Coroutine[Any, Any, None], waited_for: Any
+) -> Generator[Any, Any, None]:
+    """Drive a coroutine that has already started and is suspended on ``waited_for``."""
+    with suppress(StopIteration):
+        while True:
+            try:
+                result = yield waited_for
+            except BaseException as error:  # noqa: BLE001 - the coroutine gets it
+                waited_for = running.throw(error)
+            else:
+                waited_for = running.send(result)

@@ -1,0 +1,32 @@
+"""Determines how long after its end a window closes, for any kind of table."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from onceflow.decisions.event_time.grace_period import WindowsWithGracePeriod
+from onceflow.decisions.upgrade.cutover import Windows
+from onceflow.engine.stores.table_base import StoredTable
+from onceflow.engine.stores.window_type import WindowRowFormat
+
+
+def has_sessions(table: Any) -> bool:
+    """Return whether a table or columnar aggregate uses session windows."""
+    if not isinstance(table, StoredTable):
+        return bool(table.spec.gap_ms)
+    return table.kind.window_type.row_format is WindowRowFormat.SESSIONS
+
+
+def get_window_timing(table: Any) -> Windows:
+    """Return the timing of the windows of a table or columnar aggregate.
+
+    The timing consists of the delay until a window closes, and the step between windows.
+    """
+    if not isinstance(table, StoredTable):
+        spec = table.spec
+        return Windows((spec.grace_ms or 0) + (spec.gap_ms or 0), spec.step_ms)
+    match table.grace:
+        case WindowsWithGracePeriod(windows, grace_ms):
+            return Windows(grace_ms, int(windows.step_s) * 1000)
+        case _:
+            return Windows(table.kind.window_type.gap_ms + table.callback_delay_ms)

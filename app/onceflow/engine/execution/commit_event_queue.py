@@ -1,0 +1,134 @@
+"""The commit state machine's event queue, and the interface of epoch listeners."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from onceflow.decisions.commit.epoch_states import EpochState
+from onceflow.decisions.commit.state_machine import CommitStateMachine
+from onceflow.decisions.commit.state_machine_events import EpochEvent
+from onceflow.ids import CommitEpoch, Offset, Partition
+
+if TYPE_CHECKING:
+    from onceflow.engine.execution.input_partition import InputPartition
+    from onceflow.engine.execution.processing_gate import RecordDeliveryGate
+
+
+class EpochEnded(NamedTuple):
+    """A commit epoch that has ended.
+
+    Fields:
+        offsets: the committed offset of every partition that this worker owns.
+        inputs: the partitions with records that were not committed before.
+    """
+
+    commit_epoch: CommitEpoch
+    offsets: Mapping[Partition, Offset]
+    inputs: Sequence[InputPartition]
+
+
+class EpochListener:
+    """A component that is notified when an epoch commits or aborts.
+
+    `EngineComponents._create_open_epoch` lists these components, in the order in which they are
+    called.
+    """
+
+    def on_commit(self, ended: EpochEnded) -> None:
+        """Called after Kafka has committed the epoch and its changes are in the state stores."""
+
+    def on_abort(self, ended: EpochEnded) -> None:
+        """Called when the epoch is aborted; its records will be processed again."""
+
+
+class CommitEventInbox:
+    """Queues events for the commit state machine, and exposes its state to other components.
+
+    Fields:
+        events: the unhandled events, in the order in which they were posted.
+        awake: wakes the epoch driver for events, or for pending sends.
+        settled: set while an epoch is open and nothing was posted since it was opened.
+        on_send_rejected: called with the error of a transaction that rejected a send.
+        stopped: set when everything is released; nothing is committed any more.
+        ending: the task that stops an application embedded in another program.
+        commits: the number of committed transactions that had records or sends.
+    """
+
+    def __init__(
+        self,
+        gate: RecordDeliveryGate,
+        fail: Callable[[BaseException | None], None],
+        on_send_rejected: Callable[[BaseException], None],
+    ) -> None:
+        self.events: deque[EpochEvent] = deque()
+        self.awake = asyncio.Event()
+        self.settled = asyncio.Event()
+        self.stopped = asyncio.Event()
+        self.on_send_rejected = on_send_rejected
+        self.commits = 0
+        self.ending: asyncio.Task[None] | None = None
+        self._gate = gate
+        self._fail = fail
+        self._jobs: set[asyncio.Task[Any]] = set()
+        self._machine: CommitStateMachine | None = None
+
+    def start(self, machine: CommitStateMachine) -> None:
+        """Attach the state machine, which marks this process as a running worker."""
+        self._machine = machine
+
+    def post(self, event: EpochEvent) -> None:
+        """Queue an event for the commit protocol."""
+        self.events.append(event)
+        self.settled.clear()
+        self.awake.set()
+
+    def spawn(self, job: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+        """Run a background job. The job must post its own result as an event.
+
+        If the job raises an exception, the worker stops.
+        """
+        task: asyncio.Task[Any] = asyncio.ensure_future(job)
+        self._jobs.add(task)
+        task.add_done_callback(self._on_job_done)
+        return task
+
+    def _on_job_done(self, task: asyncio.Task[Any]) -> None:
+        self._jobs.discard(task)
+        if not task.cancelled() and task.exception() is not None:
+            self._fail(task.exception())
+
+    def halt(self) -> None:
+        """Stop handling events, and cancel all jobs."""
+        self.stopped.set()
+        self.events.clear()
+        for job in self._jobs:
+            job.cancel()
+
+    async def cancel_jobs(self) -> None:
+        """Cancel all jobs. Called after the worker stops and before its Kafka clients close."""
+        # Events that were posted before may begin another job, such as a takeover.
+        while jobs := set(self._jobs):
+            for job in jobs:
+                job.cancel()
+            await asyncio.gather(*jobs, return_exceptions=True)
+        self.awake.set()  # so that the loop of events sees that it is stopped, and ends
+
+    @property
+    def is_running(self) -> bool:
+        """Whether this process runs a worker, as opposed to a client that only sends."""
+        return self._machine is not None
+
+    @property
+    def machine(self) -> CommitStateMachine:
+        """The commit state machine. Only the epoch driver may call its ``handle``."""
+        if self._machine is None:
+            message = "transactions are available only in a running worker; start the worker first"
+            raise RuntimeError(message)
+        return self._machine
+
+    @property
+    def is_open(self) -> bool:
+        return self.machine.state is EpochState.OPEN and not self._gate.closed

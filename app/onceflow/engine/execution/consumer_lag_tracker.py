@@ -1,0 +1,152 @@
+"""Tracks the read position and the consumer lag of this worker's partitions.
+
+Every second or two, the Kafka client's statistics report how many records it has not delivered yet.
+The records that have arrived, and those that the agents have received, are counted here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
+from onceflow.engine.execution.input_partition import InputPartition, InputPartitions
+from onceflow.engine.execution.uncommitted_records import get_watermark_times
+from onceflow.environment import env
+from onceflow.ids import Partition
+from onceflow.kafka.librdkafka_statistics import RESPONSE_AGE_S_MAX, PartitionLagStats
+from onceflow.kafka.librdkafka_statistics import parse_consumer_stats as parse_statistics
+from onceflow.kafka.records import RecordRun
+from onceflow.observe import metric_definitions
+
+if TYPE_CHECKING:
+    from onceflow.engine.execution.commit_event_queue import CommitEventInbox
+    from onceflow.kafka.poll_thread import PollThread
+
+
+class ReadProgress:
+    """Tracks the read position and the lag of each input partition.
+
+    Fields:
+        inputs: the input partitions of this worker.
+        is_at_end: returns whether the client has nothing to fetch of a partition at this moment.
+        has_ended_since: returns whether that was true at any time after a given one (monotonic, s).
+    """
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        inbox: CommitEventInbox,
+        inputs: InputPartitions,
+        poll_thread: Callable[[], PollThread | None],
+    ) -> None:
+        """Create the tracker. ``poll_thread`` returns the current poll thread, or None."""
+        self.inputs = inputs
+        self.is_at_end: Callable[[Partition], bool] = self._was_recently_at_end
+        self.has_ended_since: Callable[[Partition, float], bool] = self._was_at_end_since
+        self._context = context
+        self._inbox = inbox
+        self._poll_thread = poll_thread
+
+    def on_records_delivered(self, at: InputPartition, run: RecordRun) -> None:
+        """Store the last timestamps of the records that are being delivered to the agents."""
+        if self._context.has_event_time:
+            at.event_times.add_run(run)
+        at.timestamp_ms = run.kafka_timestamps[-1]
+        event_ms = get_watermark_times(run)[-1]
+        if event_ms >= 0:
+            at.event_ms = event_ms
+
+    def get_last_event_time_s(self, partition: Partition) -> float | None:
+        """Return the event time of the last delivered record in Unix seconds, or None."""
+        at = self.inputs.get(partition)
+        return None if at is None or at.event_ms is None else at.event_ms / 1000
+
+    @property
+    def fetched_partitions(self) -> frozenset[Partition]:
+        """The partitions that the poll thread is currently fetching."""
+        poll = self._poll_thread()
+        return frozenset() if poll is None else poll.started_partitions
+
+    def is_caught_up(self, at: InputPartition, position: int) -> bool:
+        """Return whether a partition is processed to its end. ``position`` is its next offset.
+
+        A partition is not caught up while it is paused or its records wait in the queue. A
+        partition is also not caught up while its broker does not respond, or while it has an open
+        transaction. In these two cases the client's end offset is out of date.
+        """
+        return self._has_no_records_beyond(at, position) and self.is_at_end(at.partition)
+
+    def has_processed_all_as_of(self, at: InputPartition, position: int, since_s: float) -> bool:
+        """Return whether all records that existed at monotonic time ``since_s`` are processed."""
+        return self._has_no_records_beyond(at, position) and self.has_ended_since(
+            at.partition, since_s
+        )
+
+    def _has_no_records_beyond(self, at: InputPartition, position: int) -> bool:
+        return at.reached <= position and at.partition in self.fetched_partitions
+
+    def _was_at_end_since(self, partition: Partition, since_s: float) -> bool:
+        return since_s < self.inputs[partition].at_end_s
+
+    def _was_recently_at_end(self, partition: Partition) -> bool:
+        return env.monotonic() - self.inputs[partition].at_end_s < RESPONSE_AGE_S_MAX
+
+    def on_statistics(self, document: str) -> None:
+        """Handle a librdkafka statistics report. Runs on the poll thread."""
+        self._context.metrics.statistics.update("consumer", document)
+        poll = self._poll_thread()
+        if poll is not None:
+            behind = parse_statistics(document)
+            poll.post_after_records(self._update_lag, (env.monotonic(), poll.held_back, behind))
+
+    def _update_lag(
+        self, statistics: tuple[float, frozenset[Partition], dict[Partition, PartitionLagStats]]
+    ) -> None:
+        """Record the consumer lag once all records polled before these statistics have arrived."""
+        (measured_s, held_back, behind), mine = statistics, self._inbox.machine.committed_offsets
+        at_ms, update = wall_ms(), self._context.metrics.update
+        for partition, measured in behind.items():
+            # Statistics from before a partition was lost may come after that.
+            if partition not in mine:
+                continue
+            lag = measured.offset_lag
+            if lag < 0 and measured.has_fetched:  # and none was delivered since it was positioned
+                lag = measured.last_stable_offset - mine[partition]
+            if lag < 0:
+                continue
+            at = self.inputs[partition]
+            at.end_offset, at.at_end_s = measured.last_stable_offset, float("-inf")
+            if measured.is_at_end and partition not in held_back:
+                at.at_end_s = min(measured_s, measured.answered_s)
+            behind_s = 0.0
+            if lag > 0 and at.timestamp_ms is not None:
+                behind_s = max(0.0, (at_ms - at.timestamp_ms) / 1000)
+            at.lag = lag, behind_s
+            total_lag = at.lag
+            if lag or at.unfinished:
+                total_lag = compute_lag(at, mine[partition]) or total_lag
+            if total_lag != at.reported_lag:
+                at.reported_lag = total_lag
+                update(metric_definitions.OFFSET_LAG, total_lag[0], *partition)
+                update(metric_definitions.TIME_LAG, total_lag[1], *partition)
+
+
+def compute_lag(at: InputPartition, committed: int | None) -> tuple[int, float] | None:
+    """Return a partition's consumer lag, or None if the lag is unknown.
+
+    The result is the number of unprocessed records and the age of the oldest such record.
+
+    The lag includes records that the Kafka client has not delivered, and those that are queued or
+    in flight.
+    """
+    known, end = at.lag, at.end_offset
+    if known is None or committed is None or end is None:
+        return known
+    lag, behind_s = known
+    handed_over = end - lag
+    in_flight, first_ms = at.unfinished.count_records_before(handed_over)
+    lag = in_flight + max(0, end - max(handed_over, committed))
+    if first_ms is not None:
+        behind_s = max(0.0, (wall_ms() - first_ms) / 1000)
+    return lag, behind_s if lag else 0.0

@@ -1,0 +1,382 @@
+"""The events that agents receive. Each event is a view of one record in a batch.
+
+Records travel through the engine as one `InFlightBatch`. An ordinary agent gets a `RecordEvent` for
+each, whose key, headers and message are made only when they are read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from contextvars import ContextVar
+from typing import Any
+from weakref import ref
+
+import faust.streams
+from faust import Event
+from faust.events import USE_EXISTING_HEADERS, USE_EXISTING_KEY, USE_EXISTING_VALUE
+from faust.types import AppT, ChannelT, Message, RecordMetadata
+
+from onceflow.engine.execution.savepoints import RecordUndoLog
+from onceflow.engine.execution.stream_reader import (
+    InFlightBatch,
+    StreamReader,
+    SuspectedFailureRecords,
+    find_delivered_range,
+)
+from onceflow.engine.execution.timestamp_propagation import EVENT_TIME, InheritedEventTime
+from onceflow.engine.execution.topic_subscription import SubscribedTopic, build_message
+from onceflow.engine.serde.key_codecs import KEY_HEADER
+from onceflow.errors import ConfigError
+
+current_event_ref: ContextVar[ref[Event] | None] = faust.streams._current_event  # pyright: ignore  # noqa: PGH003, SLF001
+"""Faust's own context variable: `faust.current_event()` reads it, so the engine sets it."""
+
+get_current_ref: Callable[[None], ref[Event] | None] = current_event_ref.get
+"""The bound getter of `current_event_ref`, which saves a lookup on the hot path."""
+
+DELIVERY_HEADER = "onceflow-delivery"
+"""The header of a request that was sent outside a transaction.
+
+The reply to such a request is sent outside a transaction too.
+"""
+
+_NOT_INHERITED = (
+    "Faust-Ag-ReplyTo",
+    "Faust-Ag-CorrelationId",
+    DELIVERY_HEADER,
+    KEY_HEADER,
+    EVENT_TIME,
+)
+"""The headers that are not copied from an input record to its output records.
+
+These are the request/reply headers, and the headers that describe the input record's key and event
+time.
+"""
+
+FILTERED = object()
+"""The placeholder for a value that a stream processor filtered out."""
+
+
+class RecordEvent(Event):
+    """One input record with its metadata.
+
+    `Stream.events` yields these objects, and `faust.current_event()` returns the current one.
+
+    Attributes:
+        key: The decoded key.
+        value: The decoded value.
+        headers: The record headers, as a dict.
+        timestamp: The event time, in seconds since the Unix epoch.
+        offset: The record's offset in its partition.
+        message: Faust's message object, with `topic`, `partition` and the encoded key and value.
+
+    Inherited from Faust:
+        forward(channel, key=..., value=..., ...): Sends the record to another topic without
+            encoding it again. The record keeps its event time. Must be awaited.
+        send(channel, key=..., value=..., ...): Like `forward`, but encodes the key and value with
+            the codecs of the destination.
+
+    Internal:
+        ``live`` is true until the agent asks for the next record: only until then can writes and
+        sends be attributed to this one. If the record is skipped or dead-lettered earlier, it is
+        None until then. ``has_effects`` is set by `admit_send_or_write`; see
+        `has_no_sends_or_writes`, and `RecordUndoLog`.
+    """
+
+    __slots__ = (
+        "_key",
+        "_message",
+        "batch",
+        "channel",
+        "has_effects",
+        "index",
+        "live",
+        "sequence",
+    )
+
+    batch: InFlightBatch
+    channel: SubscribedTopic
+    has_effects: bool | RecordUndoLog
+    index: int
+    live: bool | None
+
+    def __init__(
+        self, channel: SubscribedTopic, batch: InFlightBatch, index: int, value: Any
+    ) -> None:
+        # Runs for every record, so all other attributes are derived lazily.
+        self.channel = channel
+        self.batch = batch
+        self.index = index
+        self.value = value
+        self.live = True
+
+    @property
+    def app(self) -> AppT:  # pyright: ignore[reportIncompatibleVariableOverride]
+        """The app whose topic the record was read from."""
+        return self.channel.app
+
+    @property
+    def key(self) -> Any:
+        """Return the decoded key (decoded when first read)."""
+        try:
+            return self._key
+        except AttributeError:
+            self._key = self.channel.key_of(self.batch.run, self.index)
+            return self._key
+
+    @key.setter
+    def key(self, key: Any) -> None:
+        self._key = key
+
+    @property
+    def headers(self) -> dict[str, Any]:
+        """Return the record's headers as a mapping."""
+        headers = self.batch.run.headers
+        return dict(headers[self.index] or ()) if headers is not None else {}
+
+    @property
+    def timestamp(self) -> float:
+        """Return the record's event time in seconds."""
+        return self.batch.run.event_times[self.index] / 1000.0
+
+    @property
+    def known_timestamp(self) -> float | None:
+        """Return the event time in seconds, None where the record has none (Kafka's -1)."""
+        timestamp_ms = self.batch.run.event_times[self.index]
+        return timestamp_ms / 1000.0 if timestamp_ms >= 0 else None
+
+    @property
+    def offset(self) -> int:
+        """Return the record's offset."""
+        return self.batch.run.offsets[self.index]
+
+    @property
+    def message(self) -> Message:  # pyright: ignore[reportIncompatibleVariableOverride]
+        """Return Faust's message object of this record (made when first read)."""
+        try:
+            return self._message
+        except AttributeError:
+            self._message = build_message(self.app, self.batch.run, self.index)
+            return self._message
+
+    @property
+    def acked(self) -> bool:  # pyright: ignore[reportIncompatibleVariableOverride]
+        """Return whether the record is finished."""
+        return self.live is False
+
+    @property
+    def has_no_sends_or_writes(self) -> bool:
+        """Return whether nothing was sent or written for the record."""
+        try:
+            return not self.has_effects
+        except AttributeError:
+            return True
+
+    async def send(  # pyright: ignore[reportIncompatibleMethodOverride] - the rest is passed on
+        self,
+        channel: str | ChannelT,
+        key: Any = USE_EXISTING_KEY,
+        value: Any = USE_EXISTING_VALUE,
+        partition: int | None = None,
+        timestamp: float | None = None,
+        headers: Any = USE_EXISTING_HEADERS,
+        *arguments: Any,
+        **options: Any,
+    ) -> Awaitable[RecordMetadata]:
+        """Send the key and value with the destination's codecs, keeping repeated headers."""
+        if headers is USE_EXISTING_HEADERS:
+            headers = self.message.headers
+        return await super().send(
+            channel, key, value, partition, timestamp, headers, *arguments, **options
+        )
+
+    async def _send(  # noqa: PLR0913, PLR0917 - Faust's signature
+        self,
+        channel: str | ChannelT,
+        key: Any = None,
+        value: Any = None,
+        partition: int | None = None,
+        timestamp: float | None = None,
+        headers: Any = None,
+        schema: Any = None,
+        key_serializer: Any = None,
+        value_serializer: Any = None,
+        callback: Any = None,
+        force: bool = False,  # noqa: FBT001, FBT002
+    ) -> Awaitable[RecordMetadata]:
+        """Send with the record's event time as the default timestamp, for downstream windows."""
+        del force
+        target = self.app.topic(channel) if isinstance(channel, str) else channel
+        return await target.send(
+            key=key,
+            value=value,
+            partition=partition,
+            timestamp=_get_inherited_time(self) if timestamp is None else timestamp,
+            headers=headers,
+            schema=schema,
+            key_serializer=key_serializer,
+            value_serializer=value_serializer,
+            callback=callback,
+        )
+
+    def idempotency_key(self) -> str:
+        """Return a key with which an external service can recognize a repeated call.
+
+        Successive calls for a record return `<topic>-<partition>-<offset>-<n>`, with `n` counting
+        from 0. The same keys are returned again when the record is reprocessed. In
+        `on_window_close` and `on_due`, the key identifies the window or timer instead of a record.
+        """
+        try:
+            self.sequence += 1
+        except AttributeError:
+            self.sequence = 0
+        return f"{self.batch.format_record_id(self.offset)}-{self.sequence}"
+
+    def ack(self) -> bool:
+        """Mark the record as processed, as streams with `noack` require.
+
+        Returns:
+            False if the record was already marked as processed, otherwise True.
+        """
+        if self.live is False:
+            return False
+        self.live = False
+        self.channel.cursor.acknowledge(self.batch, self.index)
+        return True
+
+
+class AheadEvent(RecordEvent):
+    """The event that `faust.current_event()` returns inside an `ahead=` function (async I/O).
+
+    With `batch=`, it is the event of the first record in the list.
+
+    Attributes:
+        offsets: The offsets of all records of the call.
+    """
+
+    __slots__ = ("offsets",)
+
+    given_as = "ahead="
+    """The argument that declares the function, for error messages."""
+
+    def __init__(
+        self, channel: SubscribedTopic, batch: InFlightBatch, index: int, offsets: list[int]
+    ) -> None:
+        super().__init__(channel, batch, index, None)
+        self.live = False
+        self.offsets = offsets
+
+    def idempotency_key(self) -> str:
+        """Return a key as `RecordEvent.idempotency_key` does, with the suffix `-ahead`."""
+        return f"{super().idempotency_key()}-ahead"
+
+    def idempotency_keys(self) -> list[str]:
+        """Return one idempotency key per value of a call with `batch=`.
+
+        The key of a record does not depend on which other records are in the list.
+        """
+        return [f"{self.batch.format_record_id(offset)}-0-ahead" for offset in self.offsets]
+
+
+class TimestampExtractorEvent(AheadEvent):
+    """The event that `faust.current_event()` returns inside a ``time=`` function."""
+
+    __slots__ = ()
+
+    given_as = "time="
+
+
+def check_send_or_write_allowed(event: object, action: str) -> None:
+    """Raise `ConfigError` for a send or table write inside an ``ahead=`` or ``time=`` function."""
+    if isinstance(event, AheadEvent):
+        raise ConfigError(
+            f"The {event.given_as} function {action}, which is not allowed: the function runs "
+            "outside any transaction and runs again after a crash. Nothing was sent or written. "
+            "Return the data from the function, and send or write it in the agent, which receives "
+            "it with the record."
+        )
+
+
+class CurrentRecordWeakRef(ref[Event]):
+    """A weak reference to the record being processed, stored in a context variable.
+
+    A child task inherits the context, and may outlive the record. The reference is then dead, but
+    its class still shows that the task was started for a record. The engine can therefore
+    distinguish the task's sends from a timer's sends.
+    """
+
+    __slots__ = ()
+
+
+class AgentContextMarker(ref[Event]):
+    """Marks the context of an agent that has not received a record yet. The agent's child tasks
+    inherit the marker.
+
+    Fields:
+        task: the agent's own task.
+        reader: the task that began to read a stream in this context, if one did.
+    """
+
+    __slots__ = ("reader", "task")
+
+    task: asyncio.Task[Any] | None
+    reader: asyncio.Task[Any] | None
+
+
+def mark_agent_task() -> None:
+    """Mark the running task as an agent that has not received a record yet."""
+    nothing = Event.__new__(Event)
+    reference = AgentContextMarker(nothing)
+    del nothing
+    reference.task = asyncio.current_task()
+    reference.reader = None
+    current_event_ref.set(reference)
+
+
+def track_unacknowledged(event: RecordEvent) -> None:
+    """Remember a record that a ``noack()`` stream has moved past without acknowledging it."""
+    if event.live:
+        event.channel.cursor.unacknowledged[event.batch.partition, event.offset] = event.batch
+    else:
+        event.ack()  # its reader never finishes a skipped or dead-lettered record
+
+
+def _get_inherited_time(event: RecordEvent) -> InheritedEventTime | None:
+    at_ms = event.batch.run.event_times[event.index]
+    return InheritedEventTime(at_ms / 1000) if at_ms >= 0 else None
+
+
+def get_inherited_send_args(event: RecordEvent) -> dict[str, Any]:
+    """Return the key, timestamp and headers that an output inherits from its input record."""
+    run, index = event.batch.run, event.index
+    headers = run.headers[index] if run.headers is not None else None
+    return {
+        "key": run.keys[index],
+        "timestamp": _get_inherited_time(event),
+        "headers": filter_inherited_headers(headers) or None,
+    }
+
+
+def filter_inherited_headers(headers: Iterable[Any] | None) -> list[Any]:
+    """Return the headers that output records inherit from their input record."""
+    return [each for each in headers or () if each[0] not in _NOT_INHERITED]
+
+
+def identify_failure_suspects(
+    record: RecordEvent, *readers: StreamReader
+) -> SuspectedFailureRecords:
+    """Return the agent that is processing a record, and the records that were delivered with it.
+
+    ``readers`` are checked in addition to the current readers of the record's cursor.
+    """
+    cursor = record.channel.cursor
+    culprits = find_delivered_range([*readers, *cursor.readers], record.batch, record.offset)
+    return SuspectedFailureRecords(cursor.owner, record.batch.attempt_id, culprits)
+
+
+def current_record() -> RecordEvent | None:
+    """Return the record that the running task is processing, or None outside of one."""
+    reference = current_event_ref.get(None)
+    event = reference() if reference is not None else None
+    return event if type(event) is RecordEvent else None

@@ -1,0 +1,114 @@
+"""The one entry point for the effects of a record: `admit_send_or_write`.
+
+Sends, table writes, timers, aggregates, sink rows, late records and dead letters all call it before
+they change the open epoch. It rejects an effect that would land in another transaction than the
+offset of its record, and it marks the record so that a later failure aborts the epoch.
+
+`tests/codebase/test_effects.py` lists the code that may change an epoch, so a new kind of effect
+cannot bypass this function.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from threading import get_ident
+from typing import TYPE_CHECKING, Any, Final
+
+from onceflow.engine.execution.worker_event_loop import WrongThreadError
+from onceflow.errors import OnceflowError, OutsideRecord, StaleAttempt
+
+if TYPE_CHECKING:
+    from onceflow.engine.execution.processing_gate import RecordDeliveryGate
+    from onceflow.engine.execution.record_event import RecordEvent
+    from onceflow.engine.execution.savepoints import Savepoint
+
+SEND: Final = "A send to topic"
+TABLE_WRITE: Final = "A write to table"
+AGGREGATE_UPDATE: Final = "An update of aggregate"
+SINK_ROWS: Final = "A yield to sink"
+LATE_RECORD: Final = "A late record of table"
+CHANNEL_PUT: Final = "A value for an in-memory channel of"
+"""The kinds of effect, worded as the subject of an error message."""
+
+
+def admit_send_or_write(
+    gate: RecordDeliveryGate,
+    record: RecordEvent | None,
+    kind: str,
+    name: str,
+    target: Any = None,
+    savepoint_of: Callable[[Any], Savepoint | None] | None = None,
+) -> None:
+    """Check that a send or write may join the open epoch, and mark its record as having effects.
+
+    By default only an abort can take the effect back. There are two exceptions: an effect with a
+    savepoint (see `savepoints`), and rows for two-phase sinks, which stay in memory until the
+    commit and are dropped if their record is in `RecordDeliveryGate.excluded_records`.
+
+    Args:
+        gate: the gate of the application that owns the topic, table or sink.
+        record: the record being processed. None for an effect that the engine causes on behalf of a
+            record that no agent is processing, such as its dead letter.
+        kind: one of the constants above.
+        name: the name of the topic, table or sink.
+        target: the producer or table partition that is about to change.
+        savepoint_of: returns a savepoint of ``target``, or None if it has none.
+
+    Raises:
+        OutsideRecord: the record is finished, or belongs to another application.
+        StaleAttempt: the record will be processed again, so the effect is dropped.
+        WrongThreadError: the caller is not on the worker's event loop.
+    """
+    # A send has been moved to the worker's loop before it gets here.
+    if kind is not SEND and get_ident() != gate.loop.thread_id and gate.loop.is_other_thread:
+        raise WrongThreadError(f"{kind} {name}", gate.loop)
+    if gate.is_committing or (
+        record is not None and not (record.live and record.batch.attempt_id is gate.attempt_id)
+    ):
+        raise _build_rejection_error(gate, record, f"{kind} {name}")
+    if record is not None and kind is not SINK_ROWS:
+        undo = gate.undo
+        record.has_effects = (
+            undo is None
+            or savepoint_of is None
+            or undo.take_savepoint_before_write(record, target, savepoint_of)
+        )
+
+
+def _build_rejection_error(
+    gate: RecordDeliveryGate, record: RecordEvent | None, effect: str
+) -> OnceflowError:
+    """Return the error for an effect that `admit_send_or_write` rejects."""
+    if record is not None and not record.live:
+        return OutsideRecord(
+            f"{effect} happened after its input record had finished processing, for example in a "
+            "task that the agent did not await. It was rejected, because the record may already be "
+            "committed. Await the work before the agent takes the next record."
+        )
+    if record is not None and record.batch.attempt_id is not gate.attempt_id:
+        return StaleAttempt(
+            f"{effect} belongs to a transaction that was aborted. It was discarded, and the record "
+            "will be reprocessed. No action is needed."
+        )
+    return reject_write_outside_transaction(gate, effect)
+
+
+def reject_write_outside_transaction(gate: RecordDeliveryGate, effect: str) -> StaleAttempt:
+    """Return the error for a send or write that happened while no transaction was open.
+
+    The current attempt can no longer commit.
+    """
+    error = StaleAttempt(
+        f"{effect} happened while no transaction was open. It was discarded, and the record will "
+        "be reprocessed. No action is needed."
+    )
+    mark_attempt_uncommittable(gate, error)
+    return error
+
+
+def mark_attempt_uncommittable(gate: RecordDeliveryGate, error: BaseException) -> None:
+    """Prevent the current attempt from committing, because a send or write was lost.
+
+    This takes effect even if the agent catches the error.
+    """
+    gate.rejected = gate.rejected or error

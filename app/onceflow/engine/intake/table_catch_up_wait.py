@@ -1,0 +1,199 @@
+"""Decides how long records wait for the tables that their agents read: ``after=[prices]``.
+
+The records wait in the queues of `RecordIntake`, and `decisions.table_catch_up_wait` decides when
+they are delivered. The agent itself cannot wait: its epoch would stay open, and the table changes
+that it needs could not arrive.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from onceflow.decisions.event_time.watermarks import summarize_timestamps
+from onceflow.decisions.table_catch_up_wait import (
+    TableReadProgress,
+    check_circular_waits,
+    count_deliverable_records,
+)
+from onceflow.engine.clients.component_registry import get_component_registry
+from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
+from onceflow.engine.execution.input_partition import ArrivalTime, InputPartitions
+from onceflow.environment import env
+from onceflow.errors import TopologyError
+from onceflow.ids import Partition
+from onceflow.kafka.records import RecordRun
+from onceflow.observe import metric_definitions
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
+
+if TYPE_CHECKING:
+    from faust.types import AppT
+
+    from onceflow.engine.execution.consumer_lag_tracker import ReadProgress
+    from onceflow.engine.execution.processing_gate import SubscriptionCursor
+
+log = EventLogger(__name__)
+
+
+def _monotonic_ms() -> int:
+    return int(env.monotonic() * 1000)
+
+
+class TableWaitRule(NamedTuple):
+    """The tables that the records of a topic wait for.
+
+    Fields:
+        materializers: per source topic, the agents that materialize it into tables.
+        wait_ms: how long a record waits at most; may be infinite.
+    """
+
+    materializers: Mapping[str, frozenset[str]]
+    wait_ms: float
+
+
+class TableWaitTracker:
+    """Delays records until the tables named in ``after=`` have caught up.
+
+    It tracks which tables each topic waits for, and how far those tables have read.
+
+    Fields:
+        waits: the tables that records wait for, by the records' topic.
+        process_ms: returns the monotonic time in milliseconds.
+    """
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        progress: ReadProgress,
+        cursors: Callable[[Partition], list[SubscriptionCursor]],
+        changed: Callable[[], None],
+    ) -> None:
+        """Create the tracker. ``cursors`` returns the cursors of a partition, and ``changed`` is
+        called when a table makes progress.
+        """
+        self.waits: dict[str, TableWaitRule] = {}
+        self.process_ms: Callable[[], int] = _monotonic_ms
+        self._context = context
+        self._progress = progress
+        self._cursors = cursors
+        self._on_progress = changed
+        self._inputs: InputPartitions = progress.inputs
+        self._warned_topics: set[str] = set()
+
+    def add_wait_rule(
+        self, topic: str, materializers: Mapping[str, frozenset[str]], wait_ms: float
+    ) -> None:
+        """Make a topic's records wait for these tables.
+
+        The rule is merged with those of the topic's other agents.
+        """
+        known = self.waits.get(topic)
+        if known is not None:
+            names = {*known.materializers, *materializers}
+            none = frozenset[str]()
+            materializers = {
+                each: known.materializers.get(each, none) | materializers.get(each, none)
+                for each in names
+            }
+            wait_ms = max(wait_ms, known.wait_ms)
+        self.waits[topic] = TableWaitRule(materializers, wait_ms)
+        check_circular_waits({name: each.materializers.keys() for name, each in self.waits.items()})
+
+    def check_copartitioning(self, partition_counts: Mapping[str, int]) -> None:
+        """Raise `TopologyError` unless topics are co-partitioned with the tables they wait for."""
+        for topic, wait in self.waits.items():
+            for other in wait.materializers.keys() & partition_counts.keys():
+                here, there = partition_counts.get(topic), partition_counts[other]
+                if here is not None and here != there:
+                    raise TopologyError(
+                        f"{topic} is joined with a table materialized from {other}, but the topics "
+                        f"are not co-partitioned (partition counts {here} and {there}), so a key's "
+                        "entry could be on another worker. No records were processed. Repartition "
+                        "the records first with group_by(..., topic=...), through a topic whose "
+                        f"partition count is {there}. See app/docs/joins.md."
+                    )
+
+    def get_arrival_time(self) -> ArrivalTime:
+        """Return the arrival time for records that arrive now."""
+        return ArrivalTime(self.process_ms(), env.monotonic())
+
+    def on_table_updated(self, partition: Partition, times_ms: Sequence[int]) -> None:
+        """Record that a table has applied a partition's changes with these event times."""
+        limit_ms = wall_ms() + self._context.settings.clock_ahead_ms
+        latest_ms = summarize_timestamps(times_ms, limit_ms).latest_ms
+        if latest_ms is not None:
+            at = self._inputs[partition]
+            known_ms = at.materialized_ms
+            at.materialized_ms = latest_ms if known_ms is None else max(latest_ms, known_ms)
+        self._on_progress()
+
+    def get_awaited_partitions(self, partition: Partition) -> list[Partition]:
+        """Return the table source partitions that must catch up before a partition is read."""
+        topics = self.waits[partition.topic].materializers
+        return [Partition(topic, partition.number) for topic in topics]
+
+    def on_abort(self) -> None:
+        """Forget how far the tables have read: they lost the changes of the aborted attempt."""
+        for at in self._inputs.values():
+            at.materialized_ms = None
+
+    def count_deliverable(self, run: RecordRun, arrival: ArrivalTime) -> int:
+        """Count the records at the start of ``run`` that no longer have to wait for a table."""
+        wait = self.waits.get(run.topic)
+        if wait is None:
+            return len(run)
+        tables = [
+            self._get_table_progress(Partition(topic, run.number), agent, arrival.monotonic_s)
+            for topic, agents in wait.materializers.items()
+            if self._context.upgrade.should_consume_topic(topic)  # else a standby copies the table
+            for agent in agents
+        ]
+        count = count_deliverable_records(run.event_times, tables, has_waited=False)
+        if count == len(run) or self.process_ms() - arrival.process_ms < wait.wait_ms:
+            return count
+        late = count_deliverable_records(run.event_times, tables, has_waited=True) - count
+        if late and wait.wait_ms:
+            self._report_timeout(run.topic, wait, late)
+        return count + late
+
+    def _report_timeout(self, topic: str, wait: TableWaitRule, records: int) -> None:
+        """Count records whose wait timed out, and log the first timeout of each topic."""
+        self._context.metrics.update(metric_definitions.TABLE_WAITS_EXPIRED, records, topic)
+        if topic in self._warned_topics:
+            return
+        self._warned_topics.add(topic)
+        log.warning(
+            LogEvent.TABLE_WAIT_OVER,
+            topic=topic,
+            waited_for=sorted(wait.materializers),
+            waited_s=wait.wait_ms / 1000,
+            meaning="the wait timed out, so records are processed although the tables in after= "
+            "may lack updates up to the records' event time",
+            action="find out what delays the tables' source topics, or increase wait=; "
+            "onceflow_waits_given_up_total counts the affected records",
+        )
+
+    def _get_table_progress(
+        self, partition: Partition, agent: str, since_s: float
+    ) -> TableReadProgress:
+        position = next(
+            (c.get_position(partition) for c in self._cursors(partition) if c.owner == agent), None
+        )
+        if position is None:
+            return TableReadProgress(has_all=False, has_start=False, latest_ms=None)
+        at = self._inputs[partition]
+        if at.first_end is None:
+            at.first_end = at.end_offset
+        # The client may have passed control records, or records of an open transaction.
+        has_passed = at.lag is not None and at.lag[0] == 0 and at.reached <= position
+        return TableReadProgress(
+            has_all=self._progress.has_processed_all_as_of(at, position, since_s),
+            has_start=has_passed or (at.first_end is not None and position >= at.first_end),
+            latest_ms=at.materialized_ms,
+        )
+
+
+def get_table_wait_tracker(app: AppT) -> TableWaitTracker:
+    """Return the `TableWaitTracker` of an app whose broker is ``onceflow://``."""
+    return get_component_registry(app)[TableWaitTracker]

@@ -1,0 +1,508 @@
+"""Creates the components of the engine and connects them.
+
+This happens with the app's transport, possibly at import time and without an event loop. Clients,
+threads and stores are created when the worker starts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+
+from faust.types import AppT
+
+from onceflow.decisions.commit.state_machine_effects import BeginPartitionTakeover
+from onceflow.decisions.error_policy import FailurePolicy
+from onceflow.engine.clients.component_registry import ComponentRegistry
+from onceflow.engine.clients.concurrent_requests import run_concurrently
+from onceflow.engine.clients.json_key_quoting import KeyQuotingResolver
+from onceflow.engine.clients.kafka_clients import KafkaClients, transactional_ids
+from onceflow.engine.clients.offset_backup import OffsetBackup
+from onceflow.engine.clients.topic_creation import TopicCreator
+from onceflow.engine.clients.worker_context import WorkerContext
+from onceflow.engine.commit.blocking_transaction_calls import KafkaTransactionRunner
+from onceflow.engine.commit.epoch_driver import EpochDriver
+from onceflow.engine.commit.group_membership import GroupMembership
+from onceflow.engine.commit.open_epoch_effects import OpenEpoch
+from onceflow.engine.commit.partition_takeover import PartitionTakeoverDriver
+from onceflow.engine.commit.replay_checkpointer import ReplayCheckpointer
+from onceflow.engine.commit.sends_without_assignment import UnassignedSendCommitter
+from onceflow.engine.commit.upgrade_listener import StandbyEpochListener
+from onceflow.engine.delivery.coordinator_reports import CoordinatorEpochReporter
+from onceflow.engine.delivery.outbox_sinks import OutboxSinks
+from onceflow.engine.delivery.prepared_txn_resolution import InDoubtTransactionResolver
+from onceflow.engine.delivery.two_phase_commit import TwoPhaseCommitter
+from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkSet
+from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
+from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochListener
+from onceflow.engine.execution.processing_gate import RecordDeliveryGate
+from onceflow.engine.execution.tracing import RecordTracerHolder
+from onceflow.engine.failures.dead_letters import DeadLetterWriter
+from onceflow.engine.failures.failure_handler import FailureHandler, resolve_failure_options
+from onceflow.engine.failures.rejected_sends import RejectedSendTracker
+from onceflow.engine.failures.txn_error_attribution import TransactionErrorHandler
+from onceflow.engine.intake.async_io import AsyncCallManager
+from onceflow.engine.intake.record_intake import RecordIntake
+from onceflow.engine.intake.topic_registry import TopicRegistry
+from onceflow.engine.output.sender import OutputRecordSender
+from onceflow.engine.runtime.app_id_conflict import AppIdConflictDetector
+from onceflow.engine.runtime.fatal_error_handler import exit_on_fatal_error
+from onceflow.engine.runtime.other_version_progress import PeerVersionTracker
+from onceflow.engine.runtime.strong_read_probe_partition import ProbePartitionSelector
+from onceflow.engine.runtime.topic_watcher import TopicChangeWatcher
+from onceflow.engine.runtime.upgrade_planner import StandbyPlanner
+from onceflow.engine.runtime.upgrade_role_watcher import UpgradeRoleWatcher
+from onceflow.engine.stores.global_table_replica import GlobalReplicaManager
+from onceflow.engine.stores.store_manager import StoreManager
+from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
+from onceflow.engine.tasks.task_manager import TaskManager
+from onceflow.engine.tasks.upgrade_table_copier import UpgradeTableCopier
+from onceflow.engine.topology.dataflow_graph import DataflowGraph
+from onceflow.environment import env
+from onceflow.ids import AttemptId, new_worker_instance_id
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger, replace_logged_incarnation_id
+from onceflow.settings import Settings
+
+log = EventLogger(__name__)
+
+
+class EngineComponents:
+    """The connected components of one app's engine in this process."""
+
+    def __init__(
+        self,
+        app: AppT,
+        bootstrap_servers: str,
+        settings: Settings,
+        replication_factor: Callable[[int | None], int],
+    ) -> None:
+        """Create the components; ``replication_factor`` resolves a topic's declared factor."""
+        self.app = app
+        self.state_registry = StatefulOperatorRegistry(app)
+        self.topic_registry = TopicRegistry()
+        self.context = WorkerContext(
+            app=app,
+            settings=settings,
+            incarnation=new_worker_instance_id(env.token_bytes),
+            changelog_topics=self.state_registry.list_changelog_topics,
+            schema_topics=self.topic_registry.schema_topics,
+            exit_with_error=lambda error, code: exit_on_fatal_error(
+                self.context, self.sender, self.inbox, error, code
+            ),
+        )
+        self.produced: set[str] = set()
+        # The driver is created at worker startup; the callbacks that use it run only later.
+        self.epochs: EpochDriver
+        self._create_clients(bootstrap_servers, replication_factor)
+        self._create_processing_components()
+        self._create_input_components()
+        self._create_tasks()
+        self._create_sinks()
+        self._create_upgrade_watcher()
+        self._create_watchers()
+        self.components = ComponentRegistry()
+        self.components.register(
+            self.context,
+            self.state_registry.aggregates,
+            self.state_registry.table_joins,
+            self.topic_registry,
+            self.key_quoting,
+            self.gate,
+            self.sender,
+            self.graph,
+            self.stores,
+            self.replicas,
+            self.intake.waits,
+        )
+
+    def _create_clients(
+        self, bootstrap_servers: str, replication_factor: Callable[[int | None], int]
+    ) -> None:
+        """Create the Kafka clients, and the components that manage topics and offsets."""
+        context = self.context
+        clients = self.clients = KafkaClients(context=context, bootstrap_servers=bootstrap_servers)
+        context.health.authentication_failure = lambda: (  # noqa: PLW0108 - a forked worker has its own state
+            clients.config.authentication.describe_failure()
+        )
+        self.topic_creator = TopicCreator(
+            app=self.app, clients=clients, replication_factor=replication_factor
+        )
+        self.offset_backup = OffsetBackup(
+            app_id=self.app.conf.id, clients=clients, topic_creator=self.topic_creator
+        )
+        self.key_quoting = KeyQuotingResolver(
+            context=context, clients=clients, offset_backup=self.offset_backup
+        )
+        # These callbacks lead to components that themselves need the clients.
+        clients.recover_offsets = self.offset_backup.recover_offsets
+        clients.hanging_txns.written_topics = self._list_written_topics
+
+    def _create_processing_components(self) -> None:
+        """Create the components that agents use: the gate, the sender and the stores."""
+        context, clients = self.context, self.clients
+        self.gate = RecordDeliveryGate(AttemptId(0, 0))
+        self.tracing = RecordTracerHolder(app=self.app, gate=self.gate)
+        self.inbox = CommitEventInbox(
+            gate=self.gate,
+            fail=context.fail,
+            on_send_rejected=lambda error: self.epochs.on_send_rejected(error),  # noqa: PLW0108
+        )
+        self.sender = OutputRecordSender(
+            gate=self.gate,
+            plain=clients.get_plain_producer,
+            topic_creator=self.topic_creator,
+            read=context.partition_counts,
+        )
+        self.graph = DataflowGraph(
+            context=context,
+            state=self.state_registry,
+            caused=self.sender.timestamps.inheriting_topics,
+        )
+        self.stores = StoreManager(
+            context=context,
+            clients=clients,
+            topic_creator=self.topic_creator,
+            sources=self.state_registry.list_state_sources,
+        )
+        self.replicas = GlobalReplicaManager(stores=self.stores, clients=clients, fail=context.fail)
+
+    def _create_input_components(self) -> None:
+        """Create the components that queue polled records and handle failed records."""
+        context = self.context
+        sends, policy = (
+            RejectedSendTracker(),
+            FailurePolicy({}, resolve_failure_options(context.settings)),
+        )
+        dead_letters = DeadLetterWriter(
+            context=context,
+            clients=self.clients,
+            inbox=self.inbox,
+            sender=self.sender,
+            rejected_sends=sends,
+            tracing=self.tracing,
+        )
+        self.intake = RecordIntake(
+            context=context,
+            topic_registry=self.topic_registry,
+            graph=self.graph,
+            gate=self.gate,
+            inbox=self.inbox,
+            policy=policy,
+            dead_letters=dead_letters,
+            held_bytes=lambda: self.epochs.work.estimate_memory_bytes(),  # noqa: PLW0108
+        )
+        self.failures = FailureHandler(
+            context=context,
+            gate=self.gate,
+            inbox=self.inbox,
+            policy=policy,
+            dead_letters=dead_letters,
+            isolation=self.intake.isolation,
+            back_off_partition=lambda partition: self.epochs.back_off_partition(partition),  # noqa: PLW0108
+            waits_for_kafka=self.waits_for_kafka,
+        )
+        self.intake.calls = AsyncCallManager(
+            context=context,
+            tracing=self.tracing,
+            failures=self.failures,
+            inputs=self.intake.inputs,
+            cursors=self.intake.get_cursors,
+            on_progress=self.intake.deliver_queued,
+        )
+        self.txn_errors = TransactionErrorHandler(
+            context=context,
+            graph=self.graph,
+            clients=self.clients,
+            inbox=self.inbox,
+            sender=self.sender,
+            failures=self.failures,
+            sends=sends,
+        )
+
+    def _create_tasks(self) -> None:
+        """Create the tasks, the components that work on their state, and the group membership."""
+        context, state_registry, clients = self.context, self.state_registry, self.clients
+        self.tasks = TaskManager(
+            context=context,
+            state_registry=state_registry,
+            topic_registry=self.topic_registry,
+            graph=self.graph,
+            clients=clients,
+            stores=self.stores,
+            replicas=self.replicas,
+            progress=self.intake.progress,
+        )
+        self.punctuator = DueCallbackPunctuator(
+            context=context,
+            state=state_registry,
+            gate=self.gate,
+            sender=self.sender,
+            failures=self.failures,
+            graph=self.graph,
+            watermarks=self.tasks.watermarks,
+            cursors=self.intake.get_cursors,
+        )
+        self.membership = GroupMembership(
+            context=context,
+            clients=clients,
+            inbox=self.inbox,
+            intake=self.intake,
+            failures=self.failures,
+            tasks=self.tasks,
+        )
+        self.replay_checkpointer = ReplayCheckpointer(
+            context=context,
+            state_registry=state_registry,
+            clients=clients,
+            topic_creator=self.topic_creator,
+            offset_backup=self.offset_backup,
+            tasks=self.tasks,
+        )
+        self.copies = UpgradeTableCopier(
+            context=context,
+            state_registry=state_registry,
+            clients=clients,
+            inbox=self.inbox,
+            offset_backup=self.offset_backup,
+            stores=self.stores,
+            tasks=self.tasks.open,
+            wake=self.gate.progress.set,
+        )
+
+    def _create_sinks(self) -> None:
+        """Create the components that deliver rows to two-phase sinks and outbox sinks."""
+        context, clients = self.context, self.clients
+        self.coordinator_reports = CoordinatorEpochReporter(context=context)
+        self.participants = TwoPhaseSinkSet(
+            context=context, clients=clients, gate=self.gate, reports=self.coordinator_reports
+        )
+        self.outbox_sinks = OutboxSinks(
+            context=context, clients=clients, inbox=self.inbox, sender=self.sender
+        )
+        self.branches = InDoubtTransactionResolver(
+            context=context,
+            clients=clients,
+            inbox=self.inbox,
+            participants=self.participants,
+            reports=self.coordinator_reports,
+        )
+
+    def _create_upgrade_watcher(self) -> None:
+        """Create the component that follows this version's role in a blue/green upgrade."""
+        planner = StandbyPlanner(
+            context=self.context,
+            state_registry=self.state_registry,
+            graph=self.graph,
+            topic_creator=self.topic_creator,
+        )
+        peer = PeerVersionTracker(
+            context=self.context,
+            state_registry=self.state_registry,
+            clients=self.clients,
+            topic_creator=self.topic_creator,
+            offset_backup=self.offset_backup,
+            replicas=self.replicas,
+            intake=self.intake,
+            tasks=self.tasks,
+            copies=self.copies,
+            planner=planner,
+        )
+        self.upgrade_watcher = UpgradeRoleWatcher(
+            context=self.context,
+            state_registry=self.state_registry,
+            graph=self.graph,
+            clients=self.clients,
+            topic_creator=self.topic_creator,
+            offset_backup=self.offset_backup,
+            key_quoting=self.key_quoting,
+            gate=self.gate,
+            inbox=self.inbox,
+            sender=self.sender,
+            intake=self.intake,
+            outbox_sinks=self.outbox_sinks,
+            get_epochs=self.get_epochs,
+            planner=planner,
+            peer=peer,
+        )
+
+    def _create_watchers(self) -> None:
+        """Create the components that watch topics and the consumer group. Also collect the checks
+        that run before partitions are taken over.
+        """
+        context, state_registry, clients = self.context, self.state_registry, self.clients
+        witnesses = ProbePartitionSelector(
+            clients=clients, offset_backup=self.offset_backup, membership=self.membership
+        )
+        clients.choose_witness = witnesses.choose_probe_partition
+        self.conflict_detector = AppIdConflictDetector(
+            context=context,
+            state_registry=state_registry,
+            clients=clients,
+            offset_backup=self.offset_backup,
+            membership=self.membership,
+        )
+        self.topic_watcher = TopicChangeWatcher(
+            context=context,
+            state_registry=state_registry,
+            clients=clients,
+            offset_backup=self.offset_backup,
+            stores=self.stores,
+            conflict_detector=self.conflict_detector,
+            witnesses=witnesses,
+            key_quoting=self.key_quoting,
+            pause=self.intake.set_paused_agents,
+            on_changelog_configs=self.replay_checkpointer.check_compaction_lags,
+        )
+        self.claim_checks: list[Callable[[], Awaitable[None]]] = [
+            lambda: run_concurrently(
+                self.topic_watcher.check_all(), self.conflict_detector.wait_until_no_conflict()
+            ),
+            self.replay_checkpointer.enable_history,
+            self.upgrade_watcher.prepare_partition_takeover,
+        ]
+
+    def get_epochs(self) -> EpochDriver:
+        """Return the driver of the commit protocol, which exists only once a worker has started."""
+        return self.epochs
+
+    def waits_for_kafka(self) -> bool:
+        """Return whether a slow record may be waiting for Kafka."""
+        return (
+            self.topic_creator.is_ensuring_topic
+            or self.key_quoting.is_resolving_format
+            or self.clients.admin.unresponsive_s > self.context.settings.record_bound_s / 2
+        )
+
+    def _list_written_topics(self) -> set[str]:
+        """Return the topics that this worker's transactions may have written to."""
+        outputs = self.topic_creator.existing - self.context.partition_counts.keys()
+        return {*outputs, *self.context.own_topics, *self.produced, *self.sender.produced}
+
+    def create_epoch_driver(self, *others: EpochListener) -> EpochDriver:
+        """Create the driver of the commit protocol; the two-phase sinks must be known.
+
+        ``others`` are further epoch listeners, which are called after the built-in ones.
+        """
+        context, state_registry, clients = self.context, self.state_registry, self.clients
+        standby = StandbyEpochListener(
+            context=context,
+            state_registry=state_registry,
+            offset_backup=self.offset_backup,
+            sender=self.sender,
+            participants=self.participants,
+            intake=self.intake,
+            tasks=self.tasks,
+            copier=self.copies,
+        )
+        transactions = KafkaTransactionRunner(
+            context=context,
+            state_registry=state_registry,
+            clients=clients,
+            inbox=self.inbox,
+            membership=self.membership,
+            offset_backup=self.offset_backup,
+            checkpointer=self.replay_checkpointer,
+            txn_errors=self.txn_errors,
+        )
+        two_phase = TwoPhaseCommitter(
+            context=context,
+            state_registry=state_registry,
+            inbox=self.inbox,
+            participants=self.participants,
+            reports=self.coordinator_reports,
+            failures=self.failures,
+            inputs=self.intake.inputs,
+            phases=transactions.phases,
+        )
+        unassigned = UnassignedSendCommitter(
+            context=context,
+            clients=clients,
+            inbox=self.inbox,
+            sender=self.sender,
+            txn_errors=self.txn_errors,
+        )
+        self.epochs = EpochDriver(
+            context=context,
+            state_registry=state_registry,
+            work=self._create_open_epoch(standby, others),
+            upgrade_listener=standby,
+            transactions=transactions,
+            two_phase=two_phase,
+            unassigned=unassigned,
+            failures=self.failures,
+            take_over=self._create_takeover,
+            replace_incarnation=self._replace_incarnation,
+        )
+        return self.epochs
+
+    def _create_open_epoch(
+        self, standby: StandbyEpochListener, others: Iterable[EpochListener]
+    ) -> OpenEpoch:
+        """Create the open epoch with its listeners, in the order in which they are called."""
+        listeners = (
+            self.replay_checkpointer,  # before the watermarks lose their previous values
+            self.tasks.watermarks,
+            self.tasks.backfill,
+            self.punctuator.skipped,
+            self.participants.rows,
+            self.sender,
+            self.intake,
+            self.failures.dead_letters,
+            self.failures,
+            self.intake.calls,
+            self.txn_errors,
+            self.coordinator_reports,
+            standby,
+            *others,
+        )
+        return OpenEpoch(
+            context=self.context,
+            state_registry=self.state_registry,
+            clients=self.clients,
+            sender=self.sender,
+            intake=self.intake,
+            tasks=self.tasks,
+            membership=self.membership,
+            participants=self.participants,
+            punctuator=self.punctuator,
+            standby=standby,
+            listeners=listeners,
+        )
+
+    def _create_takeover(self, effect: BeginPartitionTakeover) -> PartitionTakeoverDriver:
+        """Create the driver of one takeover."""
+        return PartitionTakeoverDriver(
+            context=self.context,
+            state_registry=self.state_registry,
+            topic_registry=self.topic_registry,
+            clients=self.clients,
+            membership=self.membership,
+            tasks=self.tasks,
+            offset_backup=self.offset_backup,
+            branch_resolver=self.branches,
+            checks=self.claim_checks,
+            effect=effect,
+        )
+
+    async def _replace_incarnation(self) -> None:
+        """Give the worker a new instance id (incarnation). Replace the producers and other
+        resources that are named after the old id.
+        """
+        context = self.context
+        previous, context.incarnation = context.incarnation, new_worker_instance_id(env.token_bytes)
+        context.former_incarnations |= {previous}
+        replace_logged_incarnation_id(previous, context.incarnation)
+        log.warning(
+            LogEvent.INCARNATION_REPLACED,
+            previous=previous,
+            meaning="this worker lost partitions without releasing them, so its sinks fence it; it "
+            "continues as a new instance, and no data is lost or duplicated",
+        )
+        context.status_board.rename_incarnation(context.incarnation)
+        self.stores.liveness_files.unregister()
+        context.upgrade.force_new_report()
+        if self.coordinator_reports.reporter is not None:
+            self.coordinator_reports.reporter.switch_incarnation(context.incarnation)
+        for _ in transactional_ids(self.app.conf.id, context.incarnation):
+            self.clients.alternate_producer()
+            await self.clients.replace_producer()

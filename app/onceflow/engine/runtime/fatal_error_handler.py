@@ -1,0 +1,79 @@
+"""Handles a fatal error: the process exits if it was started as a worker.
+
+Any other process belongs to a host program, such as a web server or a notebook. There only the
+application ends: it processes and commits nothing more, and leaves the group so that other workers
+get its partitions. Later calls to it raise an error.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable
+from functools import partial
+from types import TracebackType
+from typing import TYPE_CHECKING, Never, cast
+
+from onceflow.engine.clients.faust_internals import mark_app_crashed
+from onceflow.environment import env
+from onceflow.errors import ApplicationEnded, InvariantViolation, OnceflowError
+from onceflow.text_sanitizing import format_error_message
+
+if TYPE_CHECKING:
+    from faust.types import AppT
+
+    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.execution.commit_event_queue import CommitEventInbox
+    from onceflow.engine.output.sender import OutputRecordSender
+
+
+class RaisingCrashEvent(asyncio.Event):
+    """Replaces an application's crash event, so that waiting for it raises the crash's error."""
+
+    def __init__(self, app: AppT) -> None:
+        super().__init__()
+        self._app = app
+
+    async def wait(self) -> Never:
+        """Wait for the crash, and raise its error."""
+        await super().wait()
+        raise cast("BaseException", self._app.crash_reason)
+
+
+def exit_on_fatal_error(
+    context: WorkerContext,
+    sender: OutputRecordSender,
+    inbox: CommitEventInbox,
+    error: BaseException,
+    exit_code: int,
+) -> None:
+    """Exit the process, or stop only the application if it is embedded in a host."""
+    if not context.is_embedded:
+        env.exit(exit_code)
+    app = context.app
+    context.ended = ApplicationEnded(
+        f"The application {app.conf.id} has stopped in this process: {format_error_message(error)} "
+        "It no longer sends records, processes input or serves queries. Fix the cause, then "
+        "restart the process."
+    )
+    sender.gate.close(())
+    sender.shut_down(context.ended)
+    inbox.halt()
+    mark_app_crashed(app, error)
+    for agent in app.agents.values():
+        for actor in agent.get_live_actors():
+            actor.actor_task.cancel()
+    inbox.ending = asyncio.ensure_future(app.stop())
+    sys.excepthook = partial(_excepthook_with_exit_code, sys.excepthook)
+
+
+def _excepthook_with_exit_code(
+    show: Callable[[type[BaseException], BaseException, TracebackType | None], object],
+    kind: type[BaseException],
+    error: BaseException,
+    trace: TracebackType | None,
+) -> None:
+    """Print an unhandled error; for an onceflow error, exit with its exit code."""
+    show(kind, error, trace)
+    if isinstance(error, (OnceflowError, InvariantViolation)):
+        sys.exit(error.exit_code)

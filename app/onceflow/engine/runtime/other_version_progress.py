@@ -1,0 +1,202 @@
+"""Reads how far the other application version has progressed during an upgrade.
+
+A version needs this information while it is draining or is a standby.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
+
+from onceflow.decisions.commit.commit_marker import parse_marker
+from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
+from onceflow.decisions.upgrade.table_manifest import ActiveVersionPosition
+from onceflow.engine.clients.offset_backup import OffsetBackup
+from onceflow.engine.clients.upgrade_role import (
+    find_version_info,
+    find_worker_reports,
+    map_renamed_tables_and_agents,
+    merge_closed_windows,
+)
+from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.engine.runtime.upgrade_dead_letter_reader import StandbySkippedRecordTracker
+from onceflow.ids import Offset, Partition, TaskId
+from onceflow.kafka.offsets import CommittedOffsetReader, OffsetAndMetadata, OffsetReadConsistency
+from onceflow.limits import OFFSETS_S_MAX
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.topic_creation import TopicCreator
+    from onceflow.engine.clients.upgrade_metadata import MetadataRecords
+    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.intake.record_intake import RecordIntake
+    from onceflow.engine.runtime.upgrade_planner import StandbyPlanner
+    from onceflow.engine.stores.global_table_replica import GlobalReplicaManager
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
+    from onceflow.engine.tasks.task_manager import TaskManager
+    from onceflow.engine.tasks.upgrade_table_copier import UpgradeTableCopier
+
+
+class _PendingReadLimits(NamedTuple):
+    """New offset limits for a standby's agents. They take effect once the active version's
+    changelogs are copied up to ``ends``.
+    """
+
+    limits: Mapping[Partition, int]
+    ends: Mapping[Partition, int]
+
+
+@dataclass(eq=False, kw_only=True)
+class PeerVersionTracker:
+    """Updates `UpgradeState` from the other version's metadata records and committed offsets."""
+
+    context: WorkerContext
+    state_registry: StatefulOperatorRegistry
+    clients: KafkaClients
+    topic_creator: TopicCreator
+    offset_backup: OffsetBackup
+    replicas: GlobalReplicaManager
+    intake: RecordIntake
+    tasks: TaskManager
+    copies: UpgradeTableCopier
+    planner: StandbyPlanner
+
+    def __post_init__(self) -> None:
+        self._upgrade = self.context.upgrade
+        self._skipped_records = StandbySkippedRecordTracker(self.clients, self.context.upgrade)
+        self._offset_backup: OffsetBackup | None = None
+        self._offsets: CommittedOffsetReader | None = None
+        self._pending: _PendingReadLimits | None = None
+
+    def get_offset_backup(self, other: str) -> OffsetBackup:
+        """Return the reader of a version's offset backup topic."""
+        if self._offset_backup is None or self._offset_backup.topic != offset_backup_topic_name(
+            other
+        ):
+            self._offset_backup = OffsetBackup(other, self.clients, self.topic_creator)
+        return self._offset_backup
+
+    def load_renames(self, other_metadata: MetadataRecords) -> None:
+        """Find out which tables and agents have another name in the other version."""
+        own_id, upgrade = str(self.context.app.conf.id), self._upgrade
+        upgrade.names = map_renamed_tables_and_agents(
+            find_version_info(other_metadata), own_id, upgrade.version_info
+        )
+
+    def reset_read_limits(self) -> None:
+        """Stop the standby from reading input after its tasks have changed. Reading resumes once
+        the copied tables have been checked again.
+        """
+        self._pending = None
+        self._upgrade.limits = dict.fromkeys(self._upgrade.limits, 0)
+
+    async def refresh(self, role: UpgradeRole, other_metadata: MetadataRecords) -> None:
+        """Update the plan, positions and read limits for a role before it takes effect.
+
+        ``other_metadata`` must be read before this call, which reads the other version's offsets.
+        Every window that the metadata reports as closed was then closed by a record before those
+        offsets.
+
+        Raises:
+            ConfigError: this version cannot have correct state.
+            Unreachable: Kafka does not answer.
+        """
+        upgrade = self._upgrade
+        self.load_renames(other_metadata)
+        if reports := find_worker_reports(other_metadata):
+            upgrade.closed = merge_closed_windows(reports.values(), upgrade.names)
+        committed = await self._fetch_committed_offsets(role.other)
+        if role.stage is UpgradeStage.SHADOW:
+            await self._skipped_records.refresh(role.other, other_metadata)
+        topics = {partition.topic for partition in committed}
+        starts = await self._fetch_log_starts()
+        self.planner.update_plan(role, self.offset_backup.cached_records, other_metadata, topics)
+        upgrade.active_positions = starts | {
+            partition: _build_active_version_position(at, other_metadata, partition)
+            for partition, at in committed.items()
+            if at.offset is not None
+        }
+        limits = {partition: at.offset or 0 for partition, at in committed.items()}
+        if role.stage is UpgradeStage.SHADOW and upgrade.plan.shared_reads:
+            upgrade.limits = dict.fromkeys(limits, 0) | {**upgrade.limits}
+            await self._advance_read_limits(limits)
+        else:
+            self._pending, upgrade.limits = None, limits
+
+    async def _fetch_committed_offsets(self, other: str) -> dict[Partition, OffsetAndMetadata]:
+        """Return the other version's offsets in all partitions of the topics that both read."""
+        names = self.context.partition_counts.keys() - self.context.repartition_topics
+        requested = [
+            partition
+            for partition in self.context.subscribed_partitions
+            if partition.topic in names
+        ]
+        if self._offsets is None:
+            self._offsets = self.clients.factories.offsets(self.clients.config)
+        found = await self._offsets.fetch_committed(
+            other, sorted(requested), OffsetReadConsistency.LATEST, OFFSETS_S_MAX
+        )
+        read = {partition.topic for partition, at in found.items() if at.offset is not None}
+        return {each: at for each, at in found.items() if each.topic in read or not read}
+
+    async def _fetch_log_starts(self) -> dict[Partition, ActiveVersionPosition]:
+        """Return the log start offsets of deferred topics, which retention may advance."""
+        plan = self._upgrade.plan
+        topics = plan.expendable_topics - plan.skipped
+        waiting = [each for each in self.intake.suspended if each.topic in topics]
+        starts = await self.clients.admin.fetch_start_offsets(sorted(waiting)) if waiting else {}
+        return {
+            partition: ActiveVersionPosition(Offset(start)) for partition, start in starts.items()
+        }
+
+    async def _advance_read_limits(self, limits: Mapping[Partition, int]) -> None:
+        """Let a standby read more input once its copied tables have caught up.
+
+        An agent then sees every entry that the active version had when it processed the same
+        record.
+        """
+        if self._pending is None:
+            if limits == self._upgrade.limits or not self._upgrade.is_role_verified:
+                return
+            sources = self._list_shared_changelogs()
+            ends = await self.clients.admin.fetch_end_offsets(sources) if sources else {}
+            self._pending = _PendingReadLimits(limits, ends)
+        pending = self._pending
+        if self.copies.has_reached_offsets(pending.ends):
+            await self.replicas.wait_until_caught_up()
+            if self._pending is pending:
+                self._pending, self._upgrade.limits = None, pending.limits
+
+    def _list_shared_changelogs(self) -> list[Partition]:
+        """Return the changelog partitions that must be copied before this standby reads on.
+
+        They are the active version's changelogs of the copied tables that the standby's agents
+        read.
+        """
+        plan, tasks = self._upgrade.plan, self.tasks.open
+        global_tables = {
+            table.name for table in self.state_registry.list_tables() if table.is_global
+        }
+        return [
+            Partition(table.source_changelog, number)
+            for name, table in plan.carried.items()
+            if name in plan.shared_reads
+            for number in range(table.definition.partitions)
+            if name in global_tables or TaskId(table.definition.partitions, number) in tasks
+        ]
+
+    def close(self) -> None:
+        """Close the offset reader."""
+        if self._offsets is not None:
+            self._offsets.close()
+
+
+def _build_active_version_position(
+    at: OffsetAndMetadata, metadata: MetadataRecords, partition: Partition
+) -> ActiveVersionPosition:
+    marker, backup = parse_marker(at.metadata), metadata.get(partition)
+    watermark_ms = None if marker is None or marker.clock is None else marker.clock.clock_ms
+    return ActiveVersionPosition(
+        Offset(at.offset or 0), watermark_ms, None if backup is None else backup.delay_ms
+    )

@@ -1,0 +1,112 @@
+"""Keeps the names of repartition topics stable, whatever flags a worker starts with.
+
+The topics of `Stream.group_by` are named when agents start, according to the role stored in Kafka.
+Those of `App.group_by` are named at import, and joins and their changelogs are named after them.
+They have one of two forms: the *long* form, which repeats the application id, if the application
+was first started with ``after=`` or ``--into``, and otherwise the *short* form.
+
+The existing topics determine the form. If the import chose the other form, the CLI restarts its
+process with `FORM_VARIABLE` set. An application that is started in any other way raises an error.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Collection, Sequence
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING, Final
+
+from onceflow.engine.runtime.topology_description import get_group_by_topics
+from onceflow.errors import ConfigError, Unreachable
+from onceflow.kafka.admin import KafkaAdmin
+from onceflow.kafka.blocking_admin_requests import describe_topics
+from onceflow.kafka.errors import check_local_broker_listens
+from onceflow.limits import ADMIN_ATTEMPT_S
+from onceflow.output_name_suffix import has_name_suffix
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.runtime.component_wiring import EngineComponents
+
+FORM_VARIABLE: Final = "ONCEFLOW_GROUP_BY_NAMES"
+"""The environment variable ("long" or "short") that overrides the form of the names."""
+
+
+def _uses_long_names(context: WorkerContext) -> bool:
+    if form := os.environ.get(FORM_VARIABLE):
+        return form == "long"
+    return has_name_suffix() or bool(context.settings.after)
+
+
+def get_group_by_topic_prefixes(context: WorkerContext) -> tuple[str, str]:
+    """Return the two possible name prefixes of `App.group_by` topics. The prefix in use comes
+    first.
+    """
+    short = str(context.app.conf.id)
+    return (f"{short}-{short}", short) if _uses_long_names(context) else (short, f"{short}-{short}")
+
+
+def _find_required_name_form(context: WorkerContext, existing: Collection[str]) -> str:
+    """Return the naming scheme to which the repartition topics must switch, or "".
+
+    The result is "long" or "short" if the topics already exist in Kafka under that scheme. It is ""
+    if the current scheme fits.
+    """
+    names = context.other_names
+    others = {*names.values()} - context.repartition_topics
+    if any(each in existing for each in names) or not others.intersection(existing):
+        return ""
+    return "short" if _uses_long_names(context) else "long"
+
+
+async def check_repartition_names(context: WorkerContext, clients: KafkaClients) -> None:
+    """Raise a ConfigError if the repartition topics already exist under the other names."""
+    names, existing = context.other_names, dict[str, object]()
+    if names:
+        with suppress(ConfigError):  # ACLs that hide the other names prove that they are not used.
+            existing |= await clients.admin.describe_topics([*names, *names.values()])
+    if form := _find_required_name_form(context, existing):
+        flag, topics = "with" if form == "long" else "without", ", ".join(sorted(existing))
+        raise ConfigError(
+            f"{context.app.conf.id} has the repartition topics {topics}, which "
+            f"got their names when it ran {flag} after= (--after). With the current settings it "
+            "would use other topics, and leave their records unread. No records were processed. "
+            f"Set the environment variable {FORM_VARIABLE}={form}. See app/docs/blue-green.md."
+        )
+
+
+def adopt_repartition_names(components: EngineComponents, command: Sequence[str] = ()) -> None:
+    """Make a CLI process use the repartition topics that exist in Kafka. Blocks.
+
+    If the application has to be imported again, the process is replaced by ``command``, or by its
+    own command line. If Kafka does not answer, the names stay as they are: a command reports that
+    itself, and a worker calls `check_repartition_names`.
+    """
+    own, names = f"{components.app.conf.id}-", components.context.other_names
+    agents = () if components.context.has_other_version else components.app.agents.values()
+    of_streams = [own + name for agent in agents for name in get_group_by_topics(components, agent)]
+    wanted, existing = sorted({*names, *names.values(), *of_streams}), set[str]()
+    if not wanted or has_name_suffix():
+        return
+    config = components.clients.config
+    with suppress(ConfigError, Unreachable), closing(KafkaAdmin(config)) as admin:
+        check_local_broker_listens(config.bootstrap_servers)
+        existing |= admin.client.run_request(
+            "describe topics", lambda c, s: describe_topics(c, wanted, s), ADMIN_ATTEMPT_S
+        ).keys()
+    components.context.has_predecessor = bool(existing.intersection(of_streams))
+    if (
+        form := _find_required_name_form(components.context, existing)
+    ) and FORM_VARIABLE not in os.environ:
+        sys.stdout.flush()
+        environ = {**os.environ, FORM_VARIABLE: form}
+        os.execve(sys.executable, [*(command or sys.orig_argv)], environ)  # noqa: S606 - our own
+
+
+def may_need_other_repartition_names(context: WorkerContext) -> bool:
+    """Return whether the repartition topics may exist under other names. Only then is it worth
+    connecting to Kafka to check.
+    """
+    return context.app.conf.version > 1 and not context.settings.predecessor

@@ -1,0 +1,79 @@
+"""Prevents a retired application version from starting again.
+
+A version is retired once `onceflow upgrade finish` has removed it.
+
+Without its topics and offsets, it would look like a new application, and would repeat the output
+of the whole input next to the active version.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from onceflow.engine.clients.offset_backup import OffsetBackup
+from onceflow.engine.clients.upgrade_metadata import MetadataRecords
+from onceflow.engine.clients.upgrade_version_history import find_retired_versions
+from onceflow.errors import ConfigError
+from onceflow.ids import POSITIONS_SUFFIX
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.topic_creation import TopicCreator
+    from onceflow.engine.clients.worker_context import WorkerContext
+
+
+def strip_version_suffix(app_id: str) -> str:
+    """Return an application id without the suffix that ``version=`` adds."""
+    return re.sub(r"-v[0-9]+$", "", app_id)
+
+
+def check_not_retired(app_id: str, metadata: MetadataRecords) -> None:
+    """Raise a ConfigError if these metadata records list the application id as retired."""
+    if active := find_retired_versions(metadata).get(app_id):
+        raise ConfigError(
+            f"{app_id} was removed by 'onceflow upgrade finish' when {active} was the active "
+            "version, and its application id cannot be used again: its state is gone, and it "
+            "would repeat earlier output. No records were processed. Remove this deployment, or "
+            "give a new version a higher version= number. See app/docs/blue-green.md."
+        )
+
+
+async def find_sibling_versions(context: WorkerContext, clients: KafkaClients) -> list[str]:
+    """Return the ids of this application's other versions that the ACLs make visible."""
+    own, topics = str(context.app.conf.id), set[str]()
+    with suppress(ConfigError):
+        topics = {each.topic for each in await clients.admin.list_partitions()}
+    ids = {
+        each.removesuffix(POSITIONS_SUFFIX) for each in topics if each.endswith(POSITIONS_SUFFIX)
+    }
+    return sorted(
+        each for each in ids - {own} if strip_version_suffix(each) == strip_version_suffix(own)
+    )
+
+
+async def read_version_metadata(
+    clients: KafkaClients, topic_creator: TopicCreator, version: str
+) -> MetadataRecords:
+    """Return a version's metadata records, if any, without waiting for open transactions."""
+    backup = OffsetBackup(version, clients, topic_creator)
+    exists = await clients.admin.describe_topics([backup.topic])
+    return await backup.read_stable_metadata() if exists else {}
+
+
+async def check_new_id_not_retired(
+    context: WorkerContext, clients: KafkaClients, topic_creator: TopicCreator
+) -> None:
+    """Check that no other version lists this apparently new application id as retired.
+
+    Raises:
+        ConfigError: the id is retired; exit 2.
+    """
+    for version in sorted(
+        {*await find_sibling_versions(context, clients), context.settings.predecessor} - {""}
+    ):
+        metadata: MetadataRecords = {}
+        with suppress(ConfigError):  # The ACLs need not cover other applications.
+            metadata = await read_version_metadata(clients, topic_creator, version)
+        check_not_retired(str(context.app.conf.id), metadata)

@@ -1,0 +1,478 @@
+"""Ends a worker once all its input is read: bounded runs, as for backfills and tests.
+
+`decisions.event_time.end_of_input` decides when that is. A record counts as read when any worker
+has committed it, and when its rows are in the sinks. Then all windows, sessions and timers that are
+left are closed.
+
+Their results may go to topics that the application reads. Usually the agents there only forward
+them, for example to sinks, and then everything can close at once. But a table that counts these
+results, and closes windows as well, has to wait for them. `DownstreamWindowFinder` finds such
+tables, and `DownstreamWatermarkLimiter` keeps their watermarks behind those of the tables that they
+wait for.
+
+A single worker closes everything. Several would have to agree on each step, because windows close
+in the order of event time over all partitions. So the other workers exit once all input is read,
+and the first worker restores their state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from faust.types import AgentT, TopicT
+
+from onceflow.decisions.event_time.end_of_input import (
+    EACH_SECOND,
+    BoundedRunTracker,
+    WindowClosingSchedule,
+    WindowClosingTargetWatermark,
+    WorkerExitCondition,
+)
+from onceflow.decisions.event_time.grace_period import WindowsWithGracePeriod
+from onceflow.decisions.event_time.watermarks import FeedingTopics
+from onceflow.engine.clients.end_offsets import EndOffsetTracker
+from onceflow.engine.event_time.session_table import SessionTablePartition
+from onceflow.engine.runtime.final_window_close_order import DownstreamWatermarkLimiter
+from onceflow.engine.tables.stream_join_table import StreamJoinBufferTable
+from onceflow.engine.tables.versioned_table import VersionedTable
+from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
+from onceflow.engine.topology.agent_inspection import get_topic_names
+from onceflow.engine.topology.dataflow_graph import is_onceflow_function
+from onceflow.environment import env
+from onceflow.errors import OnceflowError, StandsStill
+from onceflow.ids import Partition
+from onceflow.kafka.offsets import OffsetReadConsistency
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.delivery.outbox_sinks import OutboxSinks
+    from onceflow.engine.execution.commit_event_queue import CommitEventInbox
+    from onceflow.engine.execution.processing_gate import RecordDeliveryGate
+    from onceflow.engine.stores.store_manager import StoreManager
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
+    from onceflow.engine.tasks.task_manager import TaskManager
+    from onceflow.engine.topology.dataflow_graph import DataflowGraph
+
+log = EventLogger(__name__)
+
+POLL_S = 0.1
+LOG_INTERVAL_S = 5.0
+STALL_TIMEOUT_S = 300.0
+"""How long a bounded run waits without any progress. A restart of brokers takes less."""
+
+_WATERMARK_WAIT_S = 10.0
+"""How long to wait for the watermarks of internal topics to catch up.
+
+The watermark of each internal topic lags a few seconds behind its sources. Without this wait,
+closing the windows takes longer but gives the same results.
+"""
+
+
+@dataclass(eq=False, kw_only=True)
+class DownstreamWindowFinder:
+    """Finds the windows, sessions and timers that the records of each topic can reach."""
+
+    context: WorkerContext
+    state_registry: StatefulOperatorRegistry
+    graph: DataflowGraph
+    gate: RecordDeliveryGate
+
+    def __post_init__(self) -> None:
+        self._agents: Mapping[str, Any] = self.context.app.agents
+        self._readers: dict[str, set[str]] = {}
+
+    def find_closing_schedules(
+        self, topics: Iterable[str]
+    ) -> dict[str, frozenset[WindowClosingSchedule]]:
+        """Return when the windows downstream of each topic may close; omit topics without any."""
+        self._readers = defaultdict(set)
+        for cursor in self.gate.cursors:
+            for partition in cursor.done:
+                self._readers[partition.topic].add(cursor.owner)
+        found = {topic: self._collect_schedules(topic) for topic in topics}
+        return {topic: closings for topic, closings in found.items() if closings}
+
+    def _collect_schedules(self, topic: str) -> frozenset[WindowClosingSchedule]:
+        found: set[WindowClosingSchedule] = set()
+        waiting, seen = [topic], set[str]()
+        while waiting:
+            name = waiting.pop()
+            if name in seen:
+                continue
+            seen.add(name)
+            origins = self.graph.origins
+            derived = [each for each, sources in origins.items() if name in sources]
+            waiting += derived
+            for owner in self._readers[name]:
+                reached = self.graph.reachable_by_agent.get(owner)
+                if reached is None or (
+                    # It does not yet read the repartition topic that it sends records to.
+                    self._agents[owner].referenced_objects.has_derived_streams
+                    and not (derived or name in origins)
+                ):
+                    return frozenset({EACH_SECOND})
+                for each in reached:
+                    waiting += _get_output_topics(each)
+                    if not isinstance(each, TopicT | AgentT) and not self._is_used_by_single_agent(
+                        each, owner
+                    ):
+                        found.add(_get_closing_schedule(each))
+        return frozenset(found)
+
+    def _is_used_by_single_agent(self, table: Any, owner: str) -> bool:
+        """Return whether a table is used only by one agent that reads a single topic."""
+        if (
+            table in self.state_registry.aggregates
+            or table.follows_clock
+            or table.closes_windows()
+            or table.materialized_topics
+            or any(table in (join.left, join.right) for join in self.state_registry.table_joins)
+        ):
+            return False
+        others = [
+            self.graph.reachable_by_agent[name]
+            for name, agent in self._agents.items()
+            if name != owner and not is_onceflow_function(agent.fun)
+        ]
+        topics = [topic for topic, owners in self._readers.items() if owner in owners]
+        return len(topics) == 1 and not any(
+            reached is None or any(each is table for each in reached)
+            for reached in (self.graph.reachable_by_callbacks, *others)
+        )
+
+
+def _get_output_topics(reached: Any) -> list[str]:
+    """Return the topics that a topic, agent or table sends records to."""
+    if isinstance(reached, TopicT | AgentT):
+        return get_topic_names(reached.channel if isinstance(reached, AgentT) else reached)
+    outputs = reached.outputs.values() if isinstance(reached, WindowedAggregate) else ()
+    return [*[each.topic_name for each in outputs], *filter(None, [reached.late])]
+
+
+def _get_closing_schedule(table: Any) -> WindowClosingSchedule:
+    """Return the times at which a table's windows may close, however old their records are."""
+    if isinstance(table, WindowedAggregate):
+        spec = table.spec
+        is_fixed = spec.gap_ms is None and table.follows_clock
+        return (
+            WindowClosingSchedule(spec.compute_window_close_time_ms(0), spec.step_ms)
+            if is_fixed
+            else EACH_SECOND
+        )
+    if not isinstance(table.grace, WindowsWithGracePeriod):
+        return EACH_SECOND
+    return WindowClosingSchedule(table.grace.due_ms(0.0), int(table.grace.windows.step_s) * 1000)
+
+
+@dataclass(eq=False, kw_only=True)
+class BoundedRunDriver:
+    """Runs one worker until all its input is processed and all windows are closed.
+
+    Fields:
+        produced: the topics written to lately; `StatusCollector` adds to this shared set.
+    """
+
+    context: WorkerContext
+    state_registry: StatefulOperatorRegistry
+    graph: DataflowGraph
+    clients: KafkaClients
+    gate: RecordDeliveryGate
+    inbox: CommitEventInbox
+    stores: StoreManager
+    tasks: TaskManager
+    outbox_sinks: OutboxSinks
+    produced: set[str]
+
+    def __post_init__(self) -> None:
+        self.until = WorkerExitCondition.STOPPED
+        self.is_over = False
+        self._ends = EndOffsetTracker(self.clients)
+        self._last_progress: object = None
+        self._open_windows = 0
+        self._progressed_s = self._logged_s = env.monotonic()
+
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether this is a bounded run that has not finished yet."""
+        return self.until is not WorkerExitCondition.STOPPED and not self.is_over
+
+    async def run_to_end(self) -> None:
+        """Wait until all input is processed, windows are closed and sinks are written."""
+        self.context.is_bounded = True
+        await self._wait_until_input_is_read()
+        # A standby must not advance its stream time: the records after the cutover would be late.
+        may_close = self.context.has_event_time and not self.context.upgrade.is_shadow
+        if self.until is WorkerExitCondition.CLOSED and may_close:
+            await self._close_all_windows()
+        while left := await self._find_pending_sinks():
+            await self._wait_for_progress(left)
+        self.is_over, self.context.is_bounded = True, False
+        log.info(LogEvent.RUN_OVER)
+
+    async def _wait_until_input_is_read(self, topics: Collection[str] | None = None) -> None:
+        """Wait until all records and their results are read, optionally only in ``topics``."""
+        reading = BoundedRunTracker()
+        while True:
+            ends = await self._fetch_end_offsets(topics)
+            if reading.is_complete(ends, self.produced):
+                return
+            while left := await self._count_unread_records(ends):
+                await self._wait_for_progress(left)
+
+    async def _fetch_end_offsets(
+        self, topics: Collection[str] | None = None
+    ) -> Mapping[Partition, int]:
+        while True:
+            try:
+                partitions = self.context.subscribed_partitions
+                if topics is not None:
+                    partitions = frozenset([each for each in partitions if each.topic in topics])
+                if partitions:
+                    return await self.clients.admin.fetch_end_offsets(partitions)
+            except OnceflowError as error:
+                self.context.transient_errors.record_or_raise(error)
+            await self._wait_for_progress({"worker startup": 1})
+
+    async def _count_unread_records(self, ends: Mapping[Partition, int]) -> dict[str, int]:
+        """Return the number of unread records, by partition or join name."""
+        clients = self.clients
+        try:
+            committed = await clients.read_offsets(ends, OffsetReadConsistency.LATEST)
+            offsets = {p: at.offset for p, at in committed.items() if at.offset is not None}
+            # For this worker's partitions, count only offsets already applied to the stores.
+            offsets |= self.inbox.machine.committed_offsets
+            await self._ends.fetch_end_offsets(offsets)
+            left = {
+                f"{partition.topic}[{partition.number}]": end - at
+                for partition, end in ends.items()
+                if (
+                    at := self._ends.skip_offsets_without_records(
+                        partition, offsets.get(partition, 0)
+                    )
+                )
+                < end
+            }
+            busy = [
+                each.name for each in self.state_registry.table_joins if each.has_pending_output()
+            ]
+            return left | {f"join {name}": 1 for name in busy}
+        except OnceflowError as error:
+            self.context.transient_errors.record_or_raise(error)
+            return {"Kafka is unavailable": 1}
+
+    async def _find_pending_sinks(self) -> dict[str, int]:
+        """Return the sinks that still have rows to write.
+
+        The earlier steps of a bounded run do not wait for sinks.
+        """
+        appliers = self.outbox_sinks.appliers.items()
+        try:
+            left = {f"sink {name}": 1 for name, each in appliers if not await each.is_drained()}
+        except OnceflowError as error:
+            self.context.transient_errors.record_or_raise(error)
+            return {"Kafka is unavailable": 1}
+        if self.inbox.machine.branch.is_pending:
+            left["prepared transactions in two-phase-commit sinks"] = 1
+        return left
+
+    async def _close_all_windows(self) -> None:
+        """Close all windows. Repeat if this worker no longer owns every partition afterwards."""
+        is_whole = False
+        while not is_whole:
+            await self._wait_for_all_partitions()
+            await self._wait_until_input_is_read()  # records that came while other workers left
+            await self._close_local_windows()
+            is_whole = not self._find_unowned_partitions()
+
+    async def _wait_for_all_partitions(self) -> None:
+        while unowned := self._find_unowned_partitions():
+            await self._wait_for_progress(
+                {f"{p.topic}[{p.number}] owned by another worker": 1 for p in unowned}
+            )
+
+    def _find_unowned_partitions(self) -> frozenset[Partition]:
+        """Return the subscribed partitions that this worker has not taken over yet."""
+        return self.context.subscribed_partitions - self.inbox.machine.committed_offsets.keys()
+
+    async def _close_local_windows(self) -> None:
+        """Close all stored windows, then the windows that their results opened, and so on.
+
+        This terminates because results go only into later windows. The exception is a timer that
+        reschedules itself; it fires only a few more times.
+        """
+        watermarks = self.tasks.watermarks
+        # Windows that the input has passed close together; stepwise would take much longer.
+        until_s, was_behind = env.monotonic() + _WATERMARK_WAIT_S, False
+        while (
+            watermarks.due_time_range(*watermarks.tasks_with_watermarks())
+            and watermarks.is_propagation_pending()
+            and env.monotonic() < until_s
+        ):
+            was_behind = True
+            await self._wait_for_progress({"watermarks of internal topics": 1})
+        if was_behind:
+            await self._wait_until_input_is_read()
+        has_feedback = self._may_have_chained_tables() or self._has_feedback_topic()
+        downstream = DownstreamWindowFinder(
+            context=self.context,
+            state_registry=self.state_registry,
+            graph=self.graph,
+            gate=self.gate,
+        )
+        is_read = False
+        for _ in range(
+            2 * (1 + len(self.context.partition_counts) + len(self.state_registry.list_tables()))
+        ):
+            last = watermarks.due_time_range(*watermarks.tasks_with_watermarks())
+            if last is None:
+                if is_read:
+                    return
+                await self._wait_until_input_is_read()
+            is_read = last is None
+            last_ms = max(last.last_ms, self._last_session_end_ms()) if last else 0
+            await self._wait_for_all_partitions()
+            chained = DownstreamWatermarkLimiter(self.context, self.tasks.watermarks, self.graph)
+            while (
+                last
+                and (due_range := watermarks.due_time_range(*watermarks.tasks_with_watermarks()))
+                and due_range.first_ms <= last_ms
+            ):
+                own = self.context.partition_counts.keys()
+                awaited = downstream.find_closing_schedules(
+                    own if has_feedback else own - self.graph.origins.keys()
+                )
+                closing = WindowClosingTargetWatermark(
+                    due_range.last_ms,
+                    awaited,
+                    await self._drain_and_get_watermark_limits(chained, awaited),
+                )
+                self.produced.clear()
+                _limit_closing_to_first_results(closing, chained)
+                watermarks.closing = closing
+                while any(
+                    at_ms <= closing.get_watermark_limit_ms(f)
+                    for _, f, at_ms in chained.iter_first_due_times()
+                ):
+                    await self._wait_for_progress(self._count_open_windows(due_range.last_ms))
+                has_feedback = has_feedback or self._has_feedback_topic()
+                if self.produced & awaited.keys():
+                    await self._wait_until_input_is_read(awaited)
+        await self._wait_until_input_is_read()
+
+    async def _drain_and_get_watermark_limits(
+        self, chained: DownstreamWatermarkLimiter, awaited: Collection[str]
+    ) -> dict[FeedingTopics, int]:
+        """Process in-flight results, then return the watermark limits of downstream tables.
+
+        Windows may still be closing while the results are read, and each result may open a window
+        in the next table of a chain. So the limits from before the last read apply as well.
+        """
+        if not chained.has_downstream_tables or not awaited:
+            return {}
+        before = dict[FeedingTopics, int]()
+        for _ in self.context.partition_counts:  # No chain has more topics.
+            before = chained.compute_watermark_limits_ms()
+            self.produced.clear()
+            await self._wait_until_input_is_read(awaited)
+            await self._wait_for_all_partitions()  # A missing upstream task would set no limit.
+            if self.produced.isdisjoint(awaited):
+                break
+        after = chained.compute_watermark_limits_ms()
+        return before | {each: min(at_ms, before.get(each, at_ms)) for each, at_ms in after.items()}
+
+    def _last_session_end_ms(self) -> int:
+        """Return the time at which all sessions of the records that were read are over.
+
+        A key may have many sessions, but only its first one is in the timer index.
+        """
+        delays_ms = [
+            part.close_delay_ms
+            for table in self.state_registry.list_tables()
+            for part in table.parts.values()
+            if isinstance(part, SessionTablePartition)
+        ]
+        tasks = self.tasks.watermarks.tasks_with_watermarks()
+        watermarks_ms = [
+            at.watermark_ms or 0 for task in tasks for at in task.watermarks.inputs.values()
+        ]
+        return max(watermarks_ms, default=0) + max(delays_ms, default=0)
+
+    def _count_open_windows(self, last_ms: int) -> dict[str, int]:
+        """Return the number of entries left to close, recounted once per log interval."""
+        if not self._open_windows or env.monotonic() - self._logged_s > LOG_INTERVAL_S:
+            self._open_windows = sum(
+                sum(1 for _ in part.store.scan_keys(table.name, None, part.horizon_key(last_ms)))
+                for table in self.state_registry.list_state_sources()
+                if table.follows_clock and table.closes_windows()
+                for part in table.parts.values()
+            )
+        return {"open windows, sessions and timers": self._open_windows}
+
+    def _may_have_chained_tables(self) -> bool:
+        """Return whether one table's results may feed another, which must then close later.
+
+        This cannot be known until results arrive, and the first windows may have none.
+        """
+        tables = [
+            each
+            for each in self.state_registry.list_state_sources()
+            if each.follows_clock and not isinstance(each, VersionedTable)
+        ]
+        of_joins = {
+            id(each.unmatched_timers) for each in tables if isinstance(each, StreamJoinBufferTable)
+        }
+        return len([each for each in tables if id(each) not in of_joins]) > 1
+
+    def _has_feedback_topic(self) -> bool:
+        """Return whether the app has sent records to one of its own input topics. Repartition
+        topics do not count.
+        """
+        return bool(
+            self.produced & self.context.partition_counts.keys() - self.graph.origins.keys()
+        )
+
+    async def _wait_for_progress(self, left: Mapping[str, int]) -> None:
+        """Sleep briefly and periodically log the remaining work; raise if the run has stalled."""
+        now_s = env.monotonic()
+        offsets = sum(self.inbox.machine.committed_offsets.values())
+        progress = dict(left), offsets, self.stores.restored, self.inbox.commits
+        if progress != self._last_progress:
+            self._last_progress, self._progressed_s = progress, now_s
+        summary = ", ".join(f"{name}: {count}" for name, count in sorted(left.items())[:5])
+        if now_s - self._logged_s > LOG_INTERVAL_S:
+            self._logged_s = now_s
+            log.info(LogEvent.RUN_GOES_ON, left=sum(left.values()), of=summary)
+        if now_s - self._progressed_s > STALL_TIMEOUT_S:
+            cause = self.context.transient_errors.get_recent_error()
+            raise StandsStill(
+                f"The bounded run cannot finish: it has made no progress for {STALL_TIMEOUT_S:.0f} "
+                f"s. Waiting for: {summary}. Last error: {cause or 'none'}. The work done so far "
+                "is committed. Check that all partitions have a leader and that no other worker of "
+                "the application is running, then restart the run; it resumes where it stopped. "
+                "See app/docs/backfills.md."
+            )
+        await asyncio.sleep(POLL_S)
+
+
+def _limit_closing_to_first_results(
+    closing: WindowClosingTargetWatermark, chained: DownstreamWatermarkLimiter
+) -> None:
+    """Stop the watermark at the first aggregate result that a downstream window needs.
+
+    The limit must be set in advance. An aggregate sends all its results when the epoch ends, and by
+    then the watermark has already advanced.
+    """
+    for table, feeds, first_ms in chained.iter_first_due_times():
+        if isinstance(table, WindowedAggregate) and first_ms <= closing.get_watermark_limit_ms(
+            feeds
+        ):
+            closing.limit_after_callback(
+                first_ms, [e for e in closing.awaited if table.sends_results_to({e})]
+            )

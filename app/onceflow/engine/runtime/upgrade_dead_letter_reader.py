@@ -1,0 +1,227 @@
+"""Reads the dead letters of all versions of an application during an upgrade.
+
+`clients.upgrade_version_history` has the rules.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import closing
+from functools import partial
+from itertools import chain
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+
+from onceflow.decisions.commit.commit_marker import OffsetBackupRecord
+from onceflow.engine.clients.offset_backup import apply_backup_records
+from onceflow.engine.clients.upgrade_metadata import MetadataRecords, find_manifest
+from onceflow.engine.clients.upgrade_role import UpgradeState, find_version_info
+from onceflow.engine.clients.upgrade_version_history import (
+    AgentNames,
+    DeadLetterLocation,
+    ObsoleteDeadLetters,
+    find_former_versions,
+    iter_retired_dead_letters,
+    select_records_kept_after_retirement,
+)
+from onceflow.engine.clients.worker_context import (
+    WorkerContext,
+    dead_letter_topic_name,
+    offset_backup_topic_name,
+)
+from onceflow.engine.failures.dead_letters import iter_agent_dead_letters
+from onceflow.ids import Partition
+from onceflow.kafka.changelog_reader import LOG_START, poll_until_end
+from onceflow.kafka.records import RecordRun
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+
+MetadataReader: TypeAlias = Callable[[str], Awaitable[MetadataRecords]]
+"""A function that reads a version's metadata records; empty if its topic is missing."""
+
+
+class AppVersionHistoryEntry(NamedTuple):
+    """An application version that is or was active. ``metadata`` is empty if the version's topics
+    were deleted.
+    """
+
+    agents: AgentNames
+    metadata: MetadataRecords
+
+
+async def _read_version_metadata(clients: KafkaClients, version: str) -> MetadataRecords:
+    topic, metadata = offset_backup_topic_name(version), dict[Partition, OffsetBackupRecord]()
+    if topic in await clients.admin.describe_topics([topic]):
+        start = {Partition(topic, 0): LOG_START}
+        await asyncio.to_thread(
+            _read_to_end, clients, start, lambda run: apply_backup_records(metadata, run)
+        )
+    return metadata
+
+
+def _read_to_end(
+    clients: KafkaClients, starts: Mapping[Partition, int], take: Callable[[RecordRun], None]
+) -> dict[Partition, int]:
+    """Read partitions to their ends, and return the positions there. Blocks."""
+    with closing(clients.open_reader(starts)) as reader:
+        for run in chain.from_iterable(poll_until_end(reader)):
+            take(run)
+        return {each: reader.position(each) for each in starts}
+
+
+def get_previously_active_versions(metadata: MetadataRecords) -> dict[str, AgentNames]:
+    """Return the formerly active versions according to a version's metadata records."""
+    info, former = find_version_info(metadata), find_former_versions(metadata)
+    if info.after:  # Release c43723ae records only the direct predecessor.
+        former.setdefault(info.after, {old: new for new, old in info.renamed.items()})
+    return former
+
+
+def load_version_history(context: WorkerContext, metadata: MetadataRecords) -> None:
+    """Load the list of formerly active versions from this version's metadata records. Call it
+    before the role in those records takes effect.
+    """
+    app, lineage = context.app, context.upgrade.lineage
+    lineage.set_identity(str(app.conf.id), app.agents, metadata)
+    lineage.add_former_versions(get_previously_active_versions(metadata) | lineage.former)
+
+
+async def read_version_history(
+    read: MetadataReader, version: str, metadata: MetadataRecords, renamed: AgentNames
+) -> dict[str, AppVersionHistoryEntry]:
+    """Return an application version and all versions that were active before it.
+
+    The most recent version comes first. ``renamed`` maps the agent names of ``version`` to the
+    caller's agent names, for the agents that were renamed.
+    """
+    found = {version: AppVersionHistoryEntry(_add_unrenamed_agents(renamed, metadata), metadata)}
+    waiting = [version]
+    while waiting:
+        later = found[waiting.pop(0)]
+        info, former = (
+            find_version_info(later.metadata),
+            get_previously_active_versions(later.metadata),
+        )
+        for name in [each for each in former if each not in found]:
+            agents = {old: later.agents.get(new, new) for old, new in former[name].items()}
+            if not agents.keys() - info.renamed.values():  # Its other agents are unknown.
+                agents = {old: new for old, new in later.agents.items() if old != new} | agents
+            found[name] = AppVersionHistoryEntry(agents, await read(name))
+            waiting.append(name)
+    return found
+
+
+def _add_unrenamed_agents(renamed: AgentNames, metadata: MetadataRecords) -> AgentNames:
+    manifest = find_manifest(metadata)
+    agents = () if manifest is None else manifest.agents
+    return {**{name: name for name in agents}, **renamed}
+
+
+class DeadLetterReader:
+    """Reads the dead-letter queue of one version incrementally."""
+
+    def __init__(self, clients: KafkaClients, version: str) -> None:
+        self.version = version
+        self._clients = clients
+        self._queue_id = ""
+        self._positions: Mapping[Partition, int] = {}
+
+    async def read_new_dead_letters(self) -> list[DeadLetterLocation]:
+        """Return the new dead letters of agents; none if the queue does not exist."""
+        admin, name = self._clients.admin, dead_letter_topic_name(self.version)
+        topic = (await admin.describe_topics([name])).get(name)
+        if topic is None:
+            return []
+        known = self._positions if topic.topic_id == self._queue_id else {}
+        partitions = [Partition(name, number) for number in range(topic.partition_count)]
+        starts = {each: known.get(each, LOG_START) for each in partitions}
+        found: list[DeadLetterLocation] = []
+
+        def collect_dead_letters(run: RecordRun) -> None:
+            found.extend(iter_agent_dead_letters(self.version, topic.topic_id, run))
+
+        if await admin.fetch_end_offsets(starts) != starts:
+            self._positions = await asyncio.to_thread(
+                _read_to_end, self._clients, starts, collect_dead_letters
+            )
+            self._queue_id = topic.topic_id
+        return sorted(found, key=lambda each: each.place)
+
+
+class StandbySkippedRecordTracker:
+    """Tracks the records that a standby version must skip during an upgrade.
+
+    These are the records that an active version dead-lettered. They are stored in
+    `UpgradeState.left_out`.
+    """
+
+    def __init__(self, clients: KafkaClients, upgrade: UpgradeState) -> None:
+        self._clients = clients
+        self._upgrade = upgrade
+        self._active: DeadLetterReader | None = None
+        self._loaded: object = None
+        """The version history that the active version had published when it was last read."""
+        self._failures: list[DeadLetterLocation] = []
+        self._inherited: MetadataRecords = {}
+        """The permanent metadata records of the inactive versions; these do not change."""
+        self._permanent_records: MetadataRecords | None = None
+        """The metadata records from which `UpgradeState.left_out` was last computed. Only records
+        that outlive their version are included.
+        """
+
+    async def refresh(self, other: str, other_metadata: MetadataRecords) -> None:
+        """Read the new dead letters of the active version.
+
+        The first call also reads the dead letters of that version's predecessors.
+
+        Call this method after reading the active version's offsets, and after setting
+        `UpgradeState.names`.
+
+        Raises:
+            Unreachable: Kafka does not answer; the next call repeats the work.
+        """
+        agents = _add_unrenamed_agents(self._upgrade.names, other_metadata)
+        loaded = other, agents, get_previously_active_versions(other_metadata)
+        if self._active is None or loaded != self._loaded:
+            self._active, self._loaded = (
+                await self._read_inactive_version_dead_letters(other, other_metadata),
+                loaded,
+            )
+        new = await self._active.read_new_dead_letters()
+        self._failures += new
+        permanent = {**self._inherited, **select_records_kept_after_retirement(other_metadata)}
+        if permanent != self._permanent_records:
+            self._permanent_records, self._upgrade.left_out = permanent, {}
+            new = [*self._failures, *iter_retired_dead_letters(permanent)]
+        if new:
+            self._mark_records_to_skip(new, ObsoleteDeadLetters(permanent))
+
+    async def _read_inactive_version_dead_letters(
+        self, other: str, other_metadata: MetadataRecords
+    ) -> DeadLetterReader:
+        """Read the dead letters of all inactive versions. Return a reader for the active version's
+        dead-letter queue.
+        """
+        clients, upgrade = self._clients, self._upgrade
+        read = partial(_read_version_metadata, clients)
+        relatives = await read_version_history(read, other, other_metadata, upgrade.names)
+        failures: list[DeadLetterLocation] = []
+        inherited: dict[Partition, OffsetBackupRecord] = {}
+        for name in [each for each in relatives if each != other]:
+            failures += await DeadLetterReader(clients, name).read_new_dead_letters()
+            inherited |= select_records_kept_after_retirement(relatives[name].metadata)
+        if len(relatives) > 1:  # One of them may have been retired since its metadata was read.
+            inherited |= select_records_kept_after_retirement(await read(other))
+        upgrade.lineage.add_former_versions({name: each.agents for name, each in relatives.items()})
+        self._failures, self._inherited, self._permanent_records = failures, inherited, None
+        return DeadLetterReader(clients, other)
+
+    def _mark_records_to_skip(
+        self, failures: Iterable[DeadLetterLocation], obsolete: ObsoleteDeadLetters
+    ) -> None:
+        left_out, lineage = self._upgrade.left_out, self._upgrade.lineage
+        for each in failures:
+            if not each.is_shadow and each not in obsolete:
+                agents = left_out.setdefault(each.source, {}).setdefault(each.offset, set())
+                agents |= lineage.find_successor_agents(each.version, each.agents)

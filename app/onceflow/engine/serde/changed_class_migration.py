@@ -1,0 +1,68 @@
+"""Restores stored objects whose class has since been changed or renamed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable, Iterator
+from typing import Any
+
+from onceflow.engine.serde.dict_style_access import AttributeDict
+from onceflow.engine.serde.object_attribute_access import (
+    ATTRIBUTE,
+    EXTRA,
+    InstanceStateAccessor,
+    declares_fields,
+    get_instance_state_accessor,
+)
+from onceflow.engine.serde.stored_class_names import collect_subclasses
+
+
+def restore_with_changed_class(
+    layout: InstanceStateAccessor,
+    known_names: Container[str],
+    stored: dict[str, Any],
+    detail: Any,
+    restore_field: Callable[[str, Any], Any],
+) -> Any:
+    """Create an object from data that was stored for another version of its class."""
+    unset = {name for at, name in enumerate(stored) if (detail or 0) >> at & 1}
+    state: dict[str, Any] = {}
+    for name, field in layout.fields.items():
+        aliases = (each for each in field.aliases if each not in layout.fields)
+        names = (name, ATTRIBUTE + name, EXTRA + name, *aliases)
+        found = next((each for each in names if each in stored), None)
+        if found is not None:
+            member = stored[found]
+            state[name] = member if found == name else restore_field(name, member)
+        elif field.default is not None:
+            state[name] = field.default(state)
+            unset.add(name)
+        elif field.is_required:
+            return AttributeDict(stored)
+    state |= _iter_extra_members(layout, known_names, stored)
+    if stored and not state:
+        return AttributeDict(stored)
+    detail = sum(1 << at for at, name in enumerate(state) if name in unset)
+    return layout.create_instance(state, detail)
+
+
+def _iter_extra_members(
+    layout: InstanceStateAccessor, known_names: Container[str], stored: dict[str, Any]
+) -> Iterator[tuple[str, Any]]:
+    """Yield the stored attributes that are not declared fields. Fields that were removed from the
+    class are dropped.
+    """
+    for name, member in stored.items():
+        if name.startswith((ATTRIBUTE, EXTRA)):
+            if name[1:] not in layout.fields:
+                yield name, member
+        elif layout.has_extras and name not in known_names and not name.startswith("_"):
+            yield EXTRA + name, member
+
+
+def find_classes_with_fields(stored: Iterable[str], declared: Iterable[Any]) -> list[Any]:
+    """Return the declared classes and their subclasses that have exactly the stored fields."""
+    names = {name for name in stored if not name.startswith((ATTRIBUTE, EXTRA))}
+    candidates = collect_subclasses([cls for cls in declared if declares_fields(cls)])
+    fitting = [cls for cls in candidates if get_instance_state_accessor(cls).fields.keys() == names]
+    # The prototype of a struct has a class of its own.
+    return [cls for cls in fitting if cls.__module__ != get_instance_state_accessor.__module__]

@@ -1,0 +1,126 @@
+"""Lets programs read the objects in a table as dicts, and the dicts as objects.
+
+Stock Faust returns an entry whose `value_type` is a dataclass or a pydantic model as a dict once it
+has restored the table, so its programs write ``row["cents"]`` and ``Sum(**row)``. Here the entry is
+an instance of the class. The class receives the few methods that such code needs, unless it has
+them. A subclass or a proxy would fail ``type(row) is Sum`` and the equality of several libraries.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from onceflow.engine.serde.object_attribute_access import (
+    ATTRIBUTE,
+    EXTRA,
+    get_instance_state_accessor,
+)
+
+
+class AttributeDict(dict[str, Any]):
+    """A dict whose items can also be accessed as attributes.
+
+    A table returns it in place of an entry that does not fit the declared class.
+    """
+
+    __slots__ = ()
+
+    def __getattr__(self, name: str) -> Any:
+        if name in self:
+            return self[name]
+        message = f"the stored entry does not fit its declared class, and has no field {name!r}"
+        raise AttributeError(message)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        self[name] = value
+
+
+class _InstanceOnlyMethod:
+    """A method that is visible on instances but not on their class.
+
+    Hiding the method on the class keeps it from being mistaken for a field's default. The method is
+    hidden on instances too if the class defines a method named in ``rivals``. It would otherwise
+    change the behaviour of that method.
+    """
+
+    def __init__(self, name: str, function: Callable[..., Any], *rivals: str) -> None:
+        self._name = name
+        self._function = function
+        self._rivals = rivals
+
+    def __get__(self, row: Any, owner: Any = None) -> Any:
+        if (
+            row is None
+            or self._name in _get_attribute_values(row)
+            or _defines_any_method(row, *self._rivals)
+        ):
+            raise AttributeError(self._name)
+        return self._function.__get__(row)
+
+
+def _defines_any_method(row: Any, *names: str) -> bool:
+    """Return whether an object's class has any of these methods. Pydantic's own do not count."""
+    owners = (cls for cls in row.__class__.__mro__ if not cls.__module__.startswith("pydantic."))
+    return any(vars(cls).get(name) is not None for cls in owners for name in names)
+
+
+def _get_attribute_values(row: Any) -> dict[str, Any]:
+    state = get_instance_state_accessor(type(row)).get_state(row)
+    return {name.lstrip(ATTRIBUTE + EXTRA): each for name, each in state.items()}
+
+
+def _resolve_field_alias(row: Any, key: Any) -> Any:
+    """Return the attribute name for a key, which may be a field's alias."""
+    fields = get_instance_state_accessor(type(row)).fields
+    return next((name for name in fields if key not in fields and key in fields[name].aliases), key)
+
+
+def _list_field_names(row: Any) -> list[str]:
+    layout = get_instance_state_accessor(type(row))
+    names = (name.lstrip(EXTRA) for name in layout.get_state(row))
+    return [name for name in names if not name.startswith((ATTRIBUTE, "_"))]
+
+
+def _get_field_by_key(row: Any, key: Any) -> Any:
+    return _get_attribute_values(row)[_resolve_field_alias(row, key)]
+
+
+def _set_field_by_key(row: Any, key: Any, value: Any) -> None:
+    setattr(row, _resolve_field_alias(row, key), value)
+
+
+def _has_field(row: Any, key: Any) -> bool:
+    if _defines_any_method(row, "__iter__"):
+        return key in iter(row)
+    return _resolve_field_alias(row, key) in _get_attribute_values(row)
+
+
+def _get_field_or_default(row: Any, key: Any, default: Any = None) -> Any:
+    return _get_attribute_values(row).get(_resolve_field_alias(row, key), default)
+
+
+def _list_field_items(row: Any) -> list[tuple[str, Any]]:
+    state = _get_attribute_values(row)
+    return [(name, state[name]) for name in _list_field_names(row)]
+
+
+def add_dict_style_access(cls: Any) -> None:
+    """Add dict-style field access to a class, unless it already supports subscripts."""
+    if hasattr(cls, "__getitem__"):
+        return
+    methods: dict[str, Any] = {
+        "__getitem__": _get_field_by_key,
+        "__setitem__": _set_field_by_key,
+        "__contains__": _has_field,
+        # Python would otherwise iterate by calling `__getitem__` with 0, 1, 2 and so on.
+        "__iter__": None,
+        "keys": _InstanceOnlyMethod("keys", _list_field_names, "__getattr__", "__iter__"),
+        "get": _InstanceOnlyMethod("get", _get_field_or_default, "__getattr__"),
+        "items": _InstanceOnlyMethod("items", _list_field_items, "__getattr__"),
+    }
+    taken = {name for base in cls.__mro__ for name in vars(base)} | get_instance_state_accessor(
+        cls
+    ).fields.keys()
+    for name in methods.keys() - taken:
+        setattr(cls, name, methods[name])

@@ -1,0 +1,321 @@
+"""Keeps a local replica of each GlobalTable by reading the table's changelog.
+
+One read_committed consumer reads all partitions of these changelogs. Each table has a store with
+one column family per partition, so each partition has its own offset. A store is reused after the
+same checks as for a task's store: application, cluster, topic id, age and offset.
+
+The replica also covers this worker's own partitions. The worker writes each committed epoch to both
+the task's store and the replica. A partition that moves to another worker therefore never appears
+to go back in time. Reads of the replica skip the partitions that are open on this worker.
+
+INV-STATE-1 holds because the replica receives only committed records and committed epochs. Polling
+blocks, so it runs on a thread. The stores are used only on the event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left
+from collections.abc import Callable, Container, Iterator
+from concurrent.futures import Executor
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from onceflow.engine.clients.component_registry import get_component_registry
+from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.environment import env
+from onceflow.errors import invariant
+from onceflow.ids import Partition
+from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader
+from onceflow.kafka.records import RecordRun
+from onceflow.limits import (
+    REPLICA_POLL_RECORDS,
+    REPLICA_POLL_S,
+    REPLICA_ROWS_CACHED_MAX,
+    STORE_HEARTBEAT_S,
+)
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
+from onceflow.state.restore import RestoreLoader, StoreKeyLayout
+from onceflow.state.task_store import StoreIdentity, TableChanges, TaskStore
+
+if TYPE_CHECKING:
+    from faust.types import AppT
+
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.stores.store_manager import StoreManager
+
+log = EventLogger(__name__)
+
+
+class ReplicaSpec(NamedTuple):
+    """A global table's name, changelog topic and key layout."""
+
+    name: str
+    topic: str
+    partition_count: int
+    layout: StoreKeyLayout
+
+
+class GlobalTableReplica:
+    """The replica of one GlobalTable: a column family and a loader per partition."""
+
+    def __init__(self, spec: ReplicaSpec, store: TaskStore) -> None:
+        self.spec = spec
+        self.store = store
+        self.numbers = range(spec.partition_count)
+        self.loaders = {n: RestoreLoader(store, str(n), spec.layout) for n in self.numbers}
+        self._read_cache: dict[bytes, tuple[int, bytes] | None] = {}
+
+    def log_rebuilt_partitions(self) -> None:
+        """Log which partitions start empty, and why."""
+        for number, reason in self.store.rebuild_reasons.items():
+            log.warning(
+                LogEvent.STORE_REBUILT,
+                table=self.spec.name,
+                partition=number,
+                reason=str(reason),
+                meaning="the local replica is discarded, and the table is restored from its "
+                "changelog",
+            )
+
+    def position(self, number: int) -> int:
+        """Return the next changelog offset of a partition."""
+        return self.store.changelog_position(str(number)) or 0
+
+    def get(self, store_key: bytes, skipped: Container[int]) -> bytes | None:
+        """Return a key's row from the first partition that has it, ignoring ``skipped``."""
+        try:
+            known = self._read_cache[store_key]
+        except KeyError:
+            known = self._find_in_store(store_key, skipped)
+            if len(self._read_cache) >= REPLICA_ROWS_CACHED_MAX:
+                self._read_cache.clear()
+            self._read_cache[store_key] = known
+        if known is None:
+            return None
+        number, row = known
+        return row if number not in skipped else None
+
+    def _find_in_store(self, store_key: bytes, skipped: Container[int]) -> tuple[int, bytes] | None:
+        for number in self.numbers:
+            if number not in skipped:
+                row = self.store.get(str(number), store_key)
+                if row is not None:
+                    return number, row
+        return None
+
+    def scan(self, skipped: Container[int]) -> Iterator[tuple[bytes, bytes]]:
+        """Iterate over the rows of all partitions except those ``skipped``."""
+        for number in self.numbers:
+            if number not in skipped:
+                yield from self.store.scan(str(number))
+
+    def scan_keys(self, start: bytes, stop: bytes, skipped: Container[int]) -> Iterator[bytes]:
+        """Iterate over the keys of a range in all partitions except those ``skipped``."""
+        for number in self.numbers:
+            if number not in skipped:
+                yield from self.store.scan_keys(str(number), start, stop)
+
+    def first_key(self, start: bytes, stop: bytes, skipped: Container[int]) -> bytes | None:
+        """Return the lowest store key in a range, outside of the ``skipped`` partitions."""
+        families = (str(number) for number in self.numbers if number not in skipped)
+        found = (next(self.store.scan_keys(each, start, stop), None) for each in families)
+        return min(filter(None, found), default=None)
+
+    def load_changelog_records(self, run: RecordRun, now_ms: int) -> Iterator[int]:
+        """Write polled changelog records to the store, yielding after each chunk. Records that the
+        store already has are skipped.
+        """
+        loader = self.loaders[run.number]
+        # Looked up for each piece: an epoch of this worker may be fed in between.
+        while (start := bisect_left(run.offsets, self.position(run.number))) < len(run.offsets):
+            pieces = loader.write_changelog_in_chunks(
+                run.keys[start:], run.values[start:], run.offsets[start:], now_ms=now_ms
+            )
+            position = next(pieces)
+            self.clear_read_cache()
+            yield position
+
+    def apply_local_commit(
+        self, number: int, before: int, change: TableChanges, now_ms: int
+    ) -> None:
+        """Apply the changes that this worker committed to one of its own partitions.
+
+        ``before`` is the changelog offset of the task's store before the commit. If the replica has
+        not reached that offset, nothing is written. The changelog reader will deliver the same
+        changes later.
+        """
+        position = change.position
+        invariant(
+            position is not None,
+            "INV-STATE-2: the changes of an epoch must have a changelog offset",
+        )
+        if before <= self.position(number) <= (position or 0):
+            self.store.replay(str(number), change, now_ms=now_ms)
+            self.clear_read_cache()
+
+    def clear_read_cache(self) -> None:
+        """Clear cached reads, after rows changed or local partitions were opened or closed."""
+        self._read_cache.clear()
+
+
+class GlobalReplicaManager:
+    """All replicas of a worker, by table name, and the reader that they share."""
+
+    def __init__(
+        self,
+        stores: StoreManager,
+        clients: KafkaClients,
+        fail: Callable[[BaseException | None], None],
+    ) -> None:
+        """Create the manager. ``fail`` is called to end the worker if the tailing task stops."""
+        self._stores = stores
+        self._clients = clients
+        self._fail = fail
+        self.by_table: dict[str, GlobalTableReplica] = {}
+        self._by_topic: dict[str, GlobalTableReplica] = {}
+        self._reader: ChangelogReader | None = None
+        self._thread: Executor | None = None
+        self._tail_task: asyncio.Task[None] | None = None
+        self._progress = asyncio.Event()
+        self._stored_to: dict[Partition, int] = {}
+        """Offsets up to which the stores are written; the reader may be ahead."""
+        self._heartbeat_s = 0.0
+        self.complete_ms: int | None = None
+        """When the replicas were last fully caught up; None if they never were."""
+
+    @property
+    def partitions(self) -> list[Partition]:
+        """The changelog partitions that are followed."""
+        return [
+            Partition(topic, number)
+            for topic, replica in self._by_topic.items()
+            for number in replica.numbers
+        ]
+
+    async def start(self, specs: list[ReplicaSpec]) -> None:
+        """Open the stores and start tailing the changelogs. Idempotent."""
+        if self._tail_task is not None or not specs:
+            return
+        identity = await self._stores.fetch_cluster_and_topic_ids()
+        for spec in specs:
+            replica = GlobalTableReplica(spec, self._open_store(spec, identity))
+            self.by_table[spec.name] = self._by_topic[spec.topic] = replica
+            replica.log_rebuilt_partitions()
+        offset_ranges = await self._clients.admin.fetch_watermarks(self.partitions)
+        positions: dict[Partition, int] = {}
+        for partition, mark in offset_ranges.items():
+            replica, number = self._by_topic[partition.topic], str(partition.number)
+            if not replica.store.validate_changelog_offset_or_clear(number, mark.high):
+                replica.log_rebuilt_partitions()
+            position = replica.store.changelog_position(number)
+            positions[partition] = LOG_START if position is None else position
+        self._thread = env.executor(1, "onceflow-replicas")
+        reader: ChangelogReader = await self._run_on_thread(self._clients.open_reader, positions)
+        self._reader = reader
+        self._tail_task = asyncio.ensure_future(self._tail_changelogs(reader))
+        self._tail_task.add_done_callback(self._on_tail_done)
+
+    def _open_store(self, spec: ReplicaSpec, identity: StoreIdentity) -> TaskStore:
+        topic_id = identity.changelog_topic_ids[spec.name]
+        numbers = [str(number) for number in range(spec.partition_count)]
+        return self._stores.open_store(
+            f"global-{spec.name}",
+            identity._replace(changelog_topic_ids=dict.fromkeys(numbers, topic_id)),
+            numbers,
+        )
+
+    async def _run_on_thread(self, call: Any, *args: Any) -> Any:
+        return await asyncio.get_running_loop().run_in_executor(self._thread, call, *args)
+
+    async def _tail_changelogs(self, reader: ChangelogReader) -> None:
+        """Copy changelog records into the stores forever, retrying while brokers are down."""
+        poll = partial(self._run_on_thread, reader.poll, REPLICA_POLL_RECORDS, REPLICA_POLL_S)
+        while True:
+            for run in await self._clients.retry_transient_errors(poll):
+                for _ in self._by_topic[run.topic].load_changelog_records(run, wall_ms()):
+                    await asyncio.sleep(0)
+            self._stored_to = {each: reader.position(each) for each in self.partitions}
+            self._record_caught_up(reader)
+            self._progress.set()
+
+    def _on_tail_done(self, tail: asyncio.Task[None]) -> None:
+        """Fail the worker if the task that reads the changelogs ends unexpectedly.
+
+        Otherwise newly assigned partitions would wait forever for the replicas to catch up.
+        """
+        if not tail.cancelled():
+            self._fail(tail.exception())
+
+    def _record_caught_up(self, reader: ChangelogReader) -> None:
+        """Mark the stores as caught up with their changelogs, about once an hour.
+
+        A store without a recent mark is discarded when it is next opened.
+        """
+        if reader.count_remaining():
+            return
+        now_ms = self.complete_ms = wall_ms()
+        if env.monotonic() - self._heartbeat_s < STORE_HEARTBEAT_S:
+            return
+        self._heartbeat_s = env.monotonic()
+        for replica in self.by_table.values():
+            for loader in replica.loaders.values():
+                loader.mark_caught_up(now_ms=now_ms)
+
+    async def wait_until_caught_up(self) -> None:
+        """Wait until the replicas contain everything that is currently in the changelogs.
+
+        The target is the high watermark of each partition. An open transaction therefore delays the
+        wait, at most until that transaction times out.
+        """
+        if self._reader is None:
+            return
+        for replica in self.by_table.values():
+            replica.clear_read_cache()
+        ends = await self._clients.admin.fetch_end_offsets(self.partitions)
+        logged_s = env.monotonic()
+        while left := sum(max(0, end - self._stored_to.get(p, 0)) for p, end in ends.items()):
+            if env.monotonic() - logged_s > _PROGRESS_S:
+                logged_s = env.monotonic()
+                log.info(LogEvent.REPLICA_FOLLOWING, remaining=left)
+            self._progress.clear()
+            await self._progress.wait()
+            self._stores.restored += 1
+
+    def apply_local_commit(
+        self, table: str, number: int, before: int, change: TableChanges
+    ) -> None:
+        """Apply this worker's committed changes to the replica, if ``table`` is a global table."""
+        replica = self.by_table.get(table)
+        if replica is not None:
+            replica.apply_local_commit(number, before, change, wall_ms())
+
+    def on_partitions_changed(self) -> None:
+        """Clear cached reads, because partitions were opened or closed here."""
+        for replica in self.by_table.values():
+            replica.clear_read_cache()
+
+    async def stop(self) -> None:
+        """Stop the reader and close the stores."""
+        if self._tail_task is not None:
+            self._tail_task.cancel()
+            await asyncio.gather(self._tail_task, return_exceptions=True)
+            self._tail_task = None
+        if self._thread is not None:
+            if self._reader is not None:
+                await self._run_on_thread(self._reader.close)
+            self._thread.shutdown()
+        for replica in self.by_table.values():
+            replica.store.close()
+        self.by_table.clear()
+        self._by_topic.clear()
+
+
+def get_replica_manager(app: AppT) -> GlobalReplicaManager:
+    """Return the replica manager of an app whose broker is ``onceflow://``."""
+    return get_component_registry(app)[GlobalReplicaManager]
+
+
+_PROGRESS_S = 1.0
+"""The interval between progress logs while replicas catch up."""

@@ -1,0 +1,317 @@
+"""Warns if reads and writes of a table use different keys or partitions, so that values seem lost.
+
+- Records of several partitions write one key, such as ``totals["all"]``: each partition has a value
+  of its own, which counts only a part of the records (`MultiPartitionKeyDetector`).
+- A record looks up a key whose row is in another partition, which it does not see
+  (`MisroutedReadDetector`).
+- An agent iterates over a table and sees only some of its entries (`MisroutedReadDetector`).
+- The producer of a topic partitions keys differently from Java's partitioner and ours, so related
+  records end up in two partitions (`warn_if_keys_in_wrong_partition`).
+- The application's keys differ in type from the stored keys: a topic's keys are bytes without a
+  ``key_type``, and strings or numbers with one (`warn_if_key_type_changed`).
+
+Only the first such key or scan is logged per table. Lookups are not slowed down: a missed key
+leaves a cell behind, and the most recent of these cells are checked after the epoch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import islice
+from typing import Any, Final
+
+from onceflow.engine.stores.cache_entry import ABSENT
+from onceflow.engine.stores.changelog_flush import PartitionRowChanges
+from onceflow.engine.stores.table_partition import TablePartition
+from onceflow.kafka.partitioner import partition_for, partitions_for
+from onceflow.kafka.records import RecordRun
+from onceflow.limits import WATCHED_KEYS_MAX
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
+from onceflow.schemas.registered_schema import strip_schema_prefix
+from onceflow.state.key_encoding import GRACE_KEY, to_changelog_key, to_record_key
+from onceflow.state.set_table_codec import BYTES_REPR_PREFIXES
+
+log = EventLogger(__name__)
+
+_PER_PARTITION_KEY = to_changelog_key(GRACE_KEY)
+
+
+class MultiPartitionKeyDetector:
+    """Warns once per table if several partitions write the same key."""
+
+    def __init__(self, table: str) -> None:
+        self._table = table
+        self._writers: dict[bytes, int] | None = {}
+
+    def warn_if_partitions_share_key(
+        self, sealed: Mapping[int, PartitionRowChanges], text_of: Callable[[bytes], bytes] = bytes
+    ) -> None:
+        """Warn if the changed rows show that several partitions write the same key."""
+        writers = self._writers
+        if writers is None:
+            return
+        if len(writers) > WATCHED_KEYS_MAX:
+            writers.clear()
+        for number, rows in sealed.items():
+            for key, value in zip(rows.changelog_keys, rows.get_changelog_values(), strict=True):
+                if value is None:
+                    writers.pop(key, None)
+                elif writers.setdefault(key, number) != number and key != _PER_PARTITION_KEY:
+                    self._warn_split_key(text_of(key), writers[key], number)
+                    return
+
+    def _warn_split_key(self, key: bytes, first: int, second: int) -> None:
+        self._writers = None
+        log.warning(
+            LogEvent.TABLE_KEY_SPLIT,
+            table=self._table,
+            key=key.decode(errors="backslashreplace"),
+            partitions=[first, second],
+            meaning="records from several partitions write this key, and each partition keeps its "
+            "own value, so no partition has the total over all records",
+            action="route all records for a key to one partition: repartition the stream with "
+            "group_by() on the table's key, or use a source topic with one partition. Then give "
+            "the table a new name, because the existing values are not merged. See "
+            "app/docs/repartitioning.md",
+        )
+
+
+PARTITIONER_ADVICE: Final = (
+    "configure the topic's producer with partitioner=murmur2_random, which is not the default in "
+    "librdkafka (Python, Go, C#, Node)"
+)
+
+_REPARTITION_ADVICE: Final = (
+    ". If the producer chooses partitions itself, or partitions were added after these records "
+    "were written, repartition the stream with group_by()"
+)
+
+PLACEMENT_SAMPLE_SIZE: Final = 64
+"""The number of record keys sampled to detect a producer with another partitioner. With two
+partitions, the check misses such a producer once in 10^19 topics.
+"""
+
+
+def iter_misplaced_records(
+    run: RecordRun, count: int, first: int | None = None
+) -> Iterator[tuple[int, int]]:
+    """Yield the polled records whose keys hash to a partition other than their own.
+
+    A key with a Schema Registry prefix may be hashed with or without the prefix, because producers
+    differ.
+
+    Yields:
+        the record's index in ``run``, and the partition that its key hashes to.
+    """
+    keyed = [(index, key) for index, key in enumerate(run.keys[:first]) if key is not None]
+    chosen = partitions_for([key for _, key in keyed], count)
+    for (index, key), number in zip(keyed, chosen, strict=True):
+        if number != run.number and partition_for(strip_schema_prefix(key), count) != run.number:
+            yield index, number
+
+
+def find_misplaced_key(run: RecordRun, count: int) -> tuple[str, int] | None:
+    """Search a sample of records for a key that hashes to a different partition.
+
+    Return the key and the partition that it hashes to, or None.
+    """
+    for index, chosen in iter_misplaced_records(run, count, PLACEMENT_SAMPLE_SIZE):
+        return (run.keys[index] or b"").decode(errors="backslashreplace"), chosen
+    return None
+
+
+def warn_if_keys_in_wrong_partition(run: RecordRun, count: int) -> None:
+    """Warn if the first records of a topic are not in the partitions that their keys hash to."""
+    found = find_misplaced_key(run, count)
+    if found is not None:
+        key, belongs_to = found
+        log.warning(
+            LogEvent.RECORD_KEY_ELSEWHERE,
+            topic=run.topic,
+            key=key,
+            partition=run.number,
+            belongs_to=belongs_to,
+            meaning="joins, tables that follow a topic and records sent by onceflow place this "
+            "key in the partition belongs_to, so they will not match these records",
+            action=PARTITIONER_ADVICE + _REPARTITION_ADVICE,
+        )
+
+
+_SEARCHES_MAX: Final = 64
+"""The maximum number of store reads spent on diagnosing failed lookups.
+
+The limit applies per table and epoch. Each read takes a few microseconds.
+"""
+
+_CELLS_MAX: Final = 8
+"""How many recent lookups are checked for missing keys, per partition and epoch."""
+
+_ROWS_COMPARED: Final = 16
+"""The number of rows sampled to check that a table is partitioned by its keys. The check passes by
+chance for at most 1 in 65,000 tables.
+"""
+
+_LOOKUP_ADVICE: Final = (
+    "use app.GlobalTable, which replicates all entries to every worker, or repartition the stream "
+    "with group_by() on the key that is looked up"
+)
+
+
+class MisroutedReadDetector:
+    """Warns once per table about reads that miss entries held by other partitions."""
+
+    def __init__(self) -> None:
+        self._has_warned_lookup = self._has_warned_scan = False
+        self._is_keyed_by_records = True
+        """Whether entries are in the partitions that their keys hash to, as far as is known."""
+        self._seen: dict[int, int] = {}
+        """The number of cache entries that each partition had at the last check."""
+
+    def warn_partial_scan(self, part: TablePartition, count: int) -> None:
+        """Warn once that an agent iterates over only one of ``count`` partitions."""
+        if self._has_warned_scan or count == 1:
+            return
+        self._has_warned_scan = True
+        log.warning(
+            LogEvent.TABLE_ROWS_ELSEWHERE,
+            table=part.codec.name,
+            partition=part.number,
+            partitions=count,
+            meaning="an agent that iterates over a table sees only the entries in the partition "
+            "of its current record, so a ranking, total or length omits the other partitions",
+            action="none if you want a result per partition. To see all entries, use "
+            "app.GlobalTable or a table with one partition. An @app.timer or a web view sees all "
+            "partitions that the worker owns",
+        )
+
+    def check_missed_keys(
+        self,
+        parts: Mapping[int, TablePartition],
+        count: int,
+        missed: Callable[[Any], Iterable[bytes]] | None = None,
+    ) -> None:
+        """Warn if a key that a lookup did not find is stored in another partition.
+
+        The lookups of the epoch that has just committed are checked.
+
+        Args:
+            parts: the table's partitions on this worker, before their changes are marked as
+                committed.
+            count: the table's partition count.
+            missed: returns the store keys that were looked up and not found in a partition. With
+                None, these keys are taken from the partition's cache.
+        """
+        if self._has_warned_lookup:
+            return
+        of_part = missed or self._iter_recent_misses
+        keys = ((part, key) for part in parts.values() for key in of_part(part))
+        unfound: tuple[TablePartition, bytes] | None = None
+        for part, store_key in islice(keys, _SEARCHES_MAX // max(1, len(parts)) + 1):
+            for number, other in parts.items():
+                if other is not part and other.store.get(part.codec.name, store_key) is not None:
+                    self._warn_misrouted_read(
+                        count, part, _extract_record_key(part, store_key), number
+                    )
+                    return
+            unfound = part, store_key
+        if unfound is not None and self._is_keyed_by_records:
+            self._warn_if_key_on_other_worker(parts, count, *unfound)
+
+    def _iter_recent_misses(self, part: TablePartition) -> Iterator[bytes]:
+        """Yield the most recent keys that were looked up and not found since the last check."""
+        count, seen = len(part.by_store_key), self._seen.get(part.number, 0)
+        self._seen[part.number] = count
+        new = count - seen if count >= seen else count
+        for cell in islice(reversed(part.by_store_key.values()), min(new, _CELLS_MAX)):
+            if cell.fresh and cell.value is ABSENT and not cell.dirty:
+                yield cell.store_key
+
+    def _warn_if_key_on_other_worker(
+        self,
+        parts: Mapping[int, TablePartition],
+        count: int,
+        part: TablePartition,
+        store_key: bytes,
+    ) -> None:
+        """Warn if a missed key hashes to a partition on another worker."""
+        key = _extract_record_key(part, store_key)
+        chosen = partition_for(key, count)
+        if chosen is None or chosen in parts:
+            return
+        rows = list(islice(part.store.scan(part.codec.name, part.rows_from), _ROWS_COMPARED))
+        if len(rows) < _ROWS_COMPARED:
+            return
+        places = {partition_for(_extract_record_key(part, each), count) for each, _ in rows}
+        self._is_keyed_by_records = places == {part.number}
+        if self._is_keyed_by_records:
+            self._warn_misrouted_read(count, part, key, chosen)
+
+    def _warn_misrouted_read(
+        self, count: int, part: TablePartition, key: bytes, found: int
+    ) -> None:
+        self._has_warned_lookup = True
+        is_chosen = partition_for(key, count) == part.number
+        log.warning(
+            LogEvent.TABLE_KEY_ELSEWHERE,
+            table=part.codec.name,
+            key=key.decode(errors="backslashreplace"),
+            partition=part.number,
+            row_in_partition=found,
+            meaning="an agent sees only the entries in the partition of its current record, so "
+            "the lookup did not find this key",
+            action=PARTITIONER_ADVICE if is_chosen else _LOOKUP_ADVICE,
+        )
+
+
+def _extract_record_key(part: TablePartition, store_key: bytes) -> bytes:
+    """Convert a store key to the corresponding record key."""
+    return to_record_key(store_key[len(part.rows_from or b"") :])
+
+
+_TEXT, _BEHIND_TEXT = b'"', b"#"
+"""The key range of JSON strings: the opening quote, and the byte after it."""
+
+_COMPOSITE_PREFIXES: Final = (b"[", b"{", b"null")
+"""The prefixes of composite keys and metadata keys, which cannot be record keys."""
+
+
+def warn_if_key_type_changed(
+    part: TablePartition, rows: PartitionRowChanges, bounds_bytes: int
+) -> bool:
+    """Warn if the first keys written to a partition have a different type than the stored keys.
+
+    Returns:
+        whether it has warned.
+    """
+    table, store = part.codec.name, part.store
+    before_metadata = GRACE_KEY[:-1] if bounds_bytes else None
+    found = [store.first_key(table), store.last_key(table, before_metadata)]
+    if not bounds_bytes:
+        found += islice(store.scan_keys(table, _TEXT, _BEHIND_TEXT), 1)
+    stored = _sample_keys_by_type([each[bounds_bytes:] for each in found if each is not None])
+    pairs = zip(rows.store_keys, rows.values, strict=True)
+    written = _sample_keys_by_type([key[bounds_bytes:] for key, row in pairs if row is not None])
+    if len(stored) != 1 or len(written) != 1 or stored.keys() == written.keys():
+        return False
+    [before], [now] = stored.values(), written.values()
+    log.warning(
+        LogEvent.TABLE_KEYS_CHANGED,
+        table=table,
+        stored=before.decode(errors="backslashreplace"),
+        written=now.decode(errors="backslashreplace"),
+        meaning="the stored keys have a different type than the keys that the application now "
+        "writes, so existing values are not found and new entries are created",
+        action="restore the topic's previous key_type, or convert the key before using it, as in "
+        "totals[key.encode()]. To start with an empty table, give it a new name",
+    )
+    return True
+
+
+def _sample_keys_by_type(keys: list[bytes]) -> dict[bool, bytes]:
+    """Return at most one string key and one other key, indexed by whether the key is a string."""
+    return {
+        key.startswith(_TEXT) and not key.startswith(BYTES_REPR_PREFIXES): key
+        for key in keys
+        if not key.startswith(_COMPOSITE_PREFIXES)
+    }

@@ -1,0 +1,728 @@
+"""The base class of all tables: partitions whose writes belong to commit epochs.
+
+A write needs a current record, which determines the partition and shows whether the attempt was
+aborted. Outside of records, tables show committed state only. Changelog names, keys and values are
+Faust's, so that programs can move from Faust to onceflow and back with their state.
+
+A table's `TableKindBehavior` defines the stored data and when it is due. Each kind is a module of
+its own, which imports this one; `table.Table` has the methods by which users choose one.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, ItemsView, Iterator, KeysView, ValuesView
+from copy import copy
+from dataclasses import replace
+from functools import cached_property, update_wrapper
+from inspect import isasyncgenfunction, isgeneratorfunction
+from threading import get_ident
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast
+
+from faust import Table as FaustTable
+from faust.types import AppT, TopicT
+from mode.utils.times import want_seconds
+
+from onceflow.engine.clients.worker_context import WorkerContext, get_context
+from onceflow.engine.execution.processing_gate import get_delivery_gate
+from onceflow.engine.execution.record_event import (
+    AheadEvent,
+    RecordEvent,
+    check_send_or_write_allowed,
+    get_current_ref,
+)
+from onceflow.engine.execution.side_effect_guard import TABLE_WRITE, admit_send_or_write
+from onceflow.engine.execution.worker_event_loop import WrongThreadError, callable_from_any_thread
+from onceflow.engine.output.sender import get_sender
+from onceflow.engine.serde.json_codec import is_json_serializer
+from onceflow.engine.serde.schema_codec import get_schema_aware_codec
+from onceflow.engine.serde.topic_codecs import TopicCodecs
+from onceflow.engine.stores.async_io_table_reads import AsyncCallTableReadGuard
+from onceflow.engine.stores.cache_entry import ABSENT
+from onceflow.engine.stores.changelog_flush import PartitionRowChanges
+from onceflow.engine.stores.key_mismatch_warnings import (
+    MisroutedReadDetector,
+    MultiPartitionKeyDetector,
+    warn_if_key_type_changed,
+    warn_if_keys_in_wrong_partition,
+)
+from onceflow.engine.stores.store_manager import get_store_manager
+from onceflow.engine.stores.table_codec import UnwindowedTableCodec
+from onceflow.engine.stores.table_kind_check import is_written_by_other_table_kind
+from onceflow.engine.stores.table_partition import TablePartition, create_savepoint
+from onceflow.engine.stores.window_expiry import ExpiryTimeSource
+from onceflow.engine.stores.window_type import WindowType
+from onceflow.engine.topology.agent_inspection import ObjectsUsedByCode, find_objects_used_by
+from onceflow.environment import env
+from onceflow.errors import ConfigError, OutsideRecord, TopologyError
+from onceflow.state.key_encoding import BOUNDS_BYTES
+from onceflow.state.restore import StoreKeyLayout
+
+if TYPE_CHECKING:
+    from onceflow.columns.record_batch import RecordBatch
+    from onceflow.decisions.event_time.fixed_windows import HoppingWindows
+
+
+class TableMapping(FaustTable):
+    """The mapping interface of a table, implemented over its partitions."""
+
+    parts: dict[int, TablePartition]
+
+    @abstractmethod
+    def part_for_write(self) -> TablePartition:
+        """Return the partition that the current record may write, or raise."""
+
+    @abstractmethod
+    def part_for_read(self) -> TablePartition | None:
+        """Return the current record's partition, or None outside of records."""
+
+    def found(self, key: Any) -> Any:
+        """Return the value of ``key``, including uncommitted writes; ABSENT if it is missing."""
+        try:
+            part = self.part_for_read()
+        except WrongThreadError as wrong:
+            return wrong.loop.call(self.found, key)
+        return part.get_value(key) if part is not None else self.committed(key)
+
+    def __getitem__(self, key: Any) -> Any:
+        value = self.found(key)
+        return self.__missing__(key) if value is ABSENT else value
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        try:
+            part = self.part_for_write()
+        except WrongThreadError as wrong:
+            wrong.loop.call(self.__setitem__, key, value)
+            return
+        part.write(part.cell_to_write(key), value)
+
+    @callable_from_any_thread
+    def __delitem__(self, key: Any) -> None:
+        part = self.part_for_write()
+        cell = part.cell_to_write(key)
+        value = cell.value if cell.fresh else part.decode_cell(cell)
+        if value is ABSENT:
+            raise KeyError(key)
+        part.delete(cell)
+
+    def __contains__(self, key: object) -> bool:
+        return self.found(key) is not ABSENT
+
+    def committed(self, key: Any) -> Any:
+        """Return the committed value of ``key`` in this worker's partitions, or ABSENT."""
+        found = (part.read_committed(key) for part in self.parts.values())
+        return next((value for value in found if value is not ABSENT), ABSENT)
+
+    def _iter_items(self) -> Iterator[tuple[Any, Any]]:
+        part = self.part_for_read()
+        if part is not None:
+            yield from part.items()
+            return
+        for part in list(self.parts.values()):
+            yield from part.iter_pairs(part.iter_committed_rows())
+
+    def _iter_items_any_thread(self) -> Iterator[tuple[Any, Any]]:
+        try:
+            self.part_for_read()
+        except WrongThreadError as wrong:
+            return iter(wrong.loop.call(lambda: list(self._iter_items())))
+        return self._iter_items()
+
+    def __iter__(self) -> Iterator[Any]:
+        return (key for key, _ in self._iter_items_any_thread())
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self._iter_items_any_thread())
+
+    def get(self, key: Any, default: Any = ABSENT) -> Any:
+        """Return the value of a key, or a default if the key is missing.
+
+        Args:
+            key: The key to read.
+            default: The result for a missing key. If it is omitted, the result is the table's own
+                default, or None if the table has none.
+        """
+        value = self.found(key)
+        if value is not ABSENT:
+            return value
+        if default is not ABSENT:
+            return default
+        return None if self.default is None else self.default()
+
+    @callable_from_any_thread
+    def pop(self, key: Any, *default: Any) -> Any:
+        """Delete a key and return its value.
+
+        Args:
+            key: The key to delete.
+            *default: The result for a missing key. Without it, a missing key raises `KeyError`.
+        """
+        part = self.part_for_write()
+        cell = part.cell_to_write(key)
+        value = cell.value if cell.fresh else part.decode_cell(cell)
+        if value is ABSENT:
+            if default:
+                return default[0]
+            raise KeyError(key)
+        part.delete(cell)
+        return value
+
+    def setdefault(self, key: Any, default: Any = None) -> Any:
+        """Return the value of a key, after storing a default if the key is missing.
+
+        Args:
+            key: The key to read.
+            default: The value to store for a missing key.
+        """
+        if key in self:
+            return self[key]
+        self[key] = default
+        return default
+
+    def update(self, *args: Any, **kwargs: Any) -> None:
+        """Set several keys, as `dict.update` does.
+
+        Args:
+            *args: A dict, or an iterable of `(key, value)` pairs.
+            **kwargs: Further entries with string keys.
+        """
+        for key, value in dict(*args, **kwargs).items():
+            self[key] = value
+
+    @callable_from_any_thread
+    def clear(self) -> None:
+        """Delete all keys in the partition of the current record."""
+        part = self.part_for_write()
+        for key, _ in list(part.items()):
+            part.delete(part.cell_to_write(key))
+
+    def keys(self) -> KeysView[Any]:
+        """Return an unordered list of keys. Like `items`, this scans the state store."""
+        return cast("KeysView[Any]", [key for key, _ in self._iter_items_any_thread()])
+
+    def values(self) -> ValuesView[Any]:
+        """Return an unordered list of values. Like `items`, this scans the state store."""
+        return cast("ValuesView[Any]", [value for _, value in self._iter_items_any_thread()])
+
+    def items(self) -> ItemsView[Any, Any]:
+        """Return an unordered list of `(key, value)` pairs by scanning the state store.
+
+        In an agent, the list covers the partition of the current record. Elsewhere it covers the
+        committed entries of this worker's partitions. A global table lists all partitions.
+        """
+        return cast("ItemsView[Any, Any]", list(self._iter_items_any_thread()))
+
+    def copy(self) -> dict[Any, Any]:
+        """Return the entries of `items` as a dict."""
+        return dict(self._iter_items_any_thread())
+
+
+def parse_duration_ms(table: str, **argument: Any) -> int:
+    """Convert a duration, passed as a single keyword argument, to milliseconds."""
+    [(name, value)] = argument.items()
+    try:
+        return round(want_seconds(value) * 1000)
+    except (TypeError, ValueError, OverflowError) as error:
+        raise ConfigError(
+            f"Table {table}: {name}={value!r} is not a valid duration. No records were processed. "
+            "Pass seconds or a timedelta."
+        ) from error
+
+
+def check_merge_is_callable(table: str, merge: Any) -> None:
+    """Raise `ConfigError` unless ``merge=`` is callable."""
+    if not callable(merge):
+        raise ConfigError(
+            f"Table {table}: merge={merge!r} is not a function. No records were processed. Pass a "
+            "function that combines two values into one, such as operator.add."
+        )
+
+
+def resolve_late_topic(app: AppT, late: Any, table: str) -> str:
+    """Return the name of the topic that was given as ``late=``."""
+    try:
+        return (app.topic(late) if isinstance(late, str) else late).get_topic_name()
+    except (AttributeError, NotImplementedError, ValueError) as error:
+        raise ConfigError(
+            f"Table {table}: late={late!r} is not a single topic. No records were processed. Pass "
+            "a topic name, or app.topic(...) with one name."
+        ) from error
+
+
+def check_topic_subscribed_at_start(context: WorkerContext, name: str, topic: str) -> None:
+    """Raise `ConfigError` if the worker subscribed to a topic only after processing began."""
+    if topic in context.joined_topics:
+        raise ConfigError(
+            f"{name} has a grace period and is written for records of {topic}, but the worker "
+            "subscribed to that topic after it had started reading others. This happens with a "
+            "stream in @app.task, or with a group_by() in an agent that loads data first. After "
+            "each start, the topic's older records would be treated as late. The current "
+            "transaction was not committed. Read the topic with an agent that loads its data "
+            "before the worker starts or on its first record, or use expires= instead of grace=."
+        )
+
+
+_KEYS_FROM = {StoreKeyLayout.PLAIN: 0, StoreKeyLayout.WINDOWED: BOUNDS_BYTES}
+"""Maps each key layout to the byte offset of the record key within a store key."""
+
+
+class WindowClosingPolicy(Protocol):
+    """A rule for when entries close permanently; see `decisions.event_time.grace_period`."""
+
+    @property
+    def grace_ms(self) -> int:
+        """How long after its end, in event time, a window still accepts records."""
+        ...
+
+
+class TableKindBehavior(NamedTuple):
+    """The behaviour that differs between kinds of table. The defaults describe a plain table.
+
+    Fields:
+        part: creates a partition from the table's codec, a partition number and a store.
+        codec: creates the table's row codec from the plain codec.
+        layout: the mapping from changelog keys to store keys.
+        time_source: the time source by which rows become due; None if they never do.
+        grace: decides which windows are closed at a watermark; None if none ever close.
+        due: the `DueEntryCollector` subclass that finds a partition's due rows.
+        text_of: extracts the user's key from a changelog key, for log messages.
+        window_type: describes the windows to queries and operational tools.
+    """
+
+    part: Callable[[Any, int, Any], TablePartition] = TablePartition
+    codec: Callable[[UnwindowedTableCodec], Any] | None = None
+    layout: StoreKeyLayout = StoreKeyLayout.PLAIN
+    time_source: ExpiryTimeSource | None = None
+    grace: WindowClosingPolicy | None = None
+    due: Callable[[Any, Any, int], Any] | None = None
+    text_of: Callable[[bytes], bytes] = bytes
+    window_type: WindowType = WindowType()
+
+
+class StoredTable(TableMapping):
+    """A Faust table whose writes belong to epochs.
+
+    Attributes:
+        kind: the kind of table, which defines its data and when that is due.
+        windows: the windows in which a record counts; None if the table has none.
+        key_index_table: the key index of a windowed table with ``key_index=True``.
+        test_partition: the partition that records without an offset write, under
+            `agent.test_context`.
+        split_keys: warns of keys that several partitions write; None if they may do so.
+        misrouted_reads: warns of lookups that miss an entry held by another partition.
+        late: the topic of records that are late for windows; None if they are only counted.
+        callback: name of the callback for windows or timers.
+        alike: topics that are created with as many partitions as the table has.
+        rows: the topic of the rows that the callback yields for sinks; None if it has no sinks.
+        firing_rank: among entries with the same due time, tables with a lower rank fire first.
+        materialized_topics: the topics from which the table is materialized.
+        follower: the name of the agent that materializes the table; no other agent may write it.
+        get_source_codecs: returns the codecs of the materialized topics.
+        apply_changes: writes a batch of changes into a partition.
+        materialized_key_type: the key type of the materialized topics; None if it is unknown.
+        is_foreign_key_target: whether a foreign-key join expects entries in the partitions that
+            their keys hash to.
+        fed_by: the topics whose records change the table, overriding code analysis; or None.
+        unmatched_join: the join whose unmatched records these timers emit.
+    """
+
+    kind = TableKindBehavior()
+    test_partition: TablePartition | None = None
+    callback = "on_window_close"
+    alike: frozenset[str] = frozenset()
+    rows: TopicT | None = None
+    firing_rank = 0
+    materialized_topics: frozenset[str] = frozenset()
+    get_source_codecs: Callable[[], TopicCodecs]
+    apply_changes: Callable[[Any, RecordBatch], None]
+    materialized_key_type: Any = None
+    is_foreign_key_target = False
+    follower: str | None = None
+    fed_by: frozenset[str] | None = None
+    unmatched_join: StoredTable | None = None
+
+    def __init__(self, app: AppT, *, late: Any = None, **options: Any) -> None:
+        name = options.get("name")
+        if options.get("use_partitioner"):
+            raise ConfigError(
+                f"Table {name}: use_partitioner=True is not supported, because it writes to "
+                "partitions that another worker may own, which breaks exactly-once processing. No "
+                "records were processed. Repartition the stream with group_by() on the table's key "
+                "instead. See app/docs/repartitioning.md."
+            )
+        if options.get("on_changelog_event") is not None:
+            raise ConfigError(
+                f"Table {name}: on_changelog_event is not supported, because onceflow restores "
+                "state in bulk rather than record by record. No records were processed. Use "
+                "on_recover, or read the changelog topic with a separate application. See "
+                "app/docs/faust.md."
+            )
+        super().__init__(app, **options)
+        self.parts = {}
+        self.context, self.gate = get_context(app), get_delivery_gate(app)
+        self.sender, self._stores = get_sender(app), get_store_manager(app)
+        self._verified_topics: set[str] = set()
+        self._unchecked_partitions: set[int] = set()
+        """The partitions whose keys were not yet compared with those that are stored."""
+        self.windows: HoppingWindows | None = None
+        self.key_index_table: StoredTable | None = None
+        self.split_keys: MultiPartitionKeyDetector | None = MultiPartitionKeyDetector(self.name)
+        self.misrouted_reads = MisroutedReadDetector()
+        self._async_read_guard = AsyncCallTableReadGuard(self.name)
+        self.late: str | None = None if late is None else resolve_late_topic(app, late, str(name))
+
+    def set_kind(self, kind: TableKindBehavior) -> None:
+        """Change the table's kind."""
+        self.kind = kind
+        self.context.has_event_time |= self.follows_clock
+
+    def validate_declaration(self) -> None:
+        """Validate the options that can be checked only after the whole application is declared."""
+        callback = self.callback_function
+        if self.rows is None and (isgeneratorfunction(callback) or isasyncgenfunction(callback)):
+            raise ConfigError(
+                f"Table {self.name}: {self.callback} yields values, but the table has no sink. No "
+                "records were processed. Set sink=, or send the values from the callback."
+            )
+        described = self if self.schema is None else self.schema
+        serializers = described.key_serializer, described.value_serializer, self.value_serializer
+        if any(map(get_schema_aware_codec, serializers)):
+            raise ConfigError(
+                f"Table {self.name}: its schema= or its value class specifies a Schema Registry "
+                "serializer. Tables do not support these serializers, because a new schema must "
+                "not change the stored keys. No records were processed. Set the serializer on "
+                "topics only. See app/docs/schema-registry.md."
+            )
+        if self.materialized_topics and self.layout is not StoreKeyLayout.PLAIN:
+            raise ConfigError(
+                f"Table {self.name} follows {', '.join(sorted(self.materialized_topics))}, but a "
+                "windowed table or set table cannot be materialized from a topic. No records were "
+                "processed. Follow the topic with a plain table, or write this table from an agent."
+            )
+        if self.late is not None and not self.follows_clock:
+            raise ConfigError(
+                f"Table {self.name}: late= requires windows with a grace period, and this table "
+                "has none. No records were processed. Add windows with grace=, or remove late=."
+            )
+
+    def reset_state(self) -> None:
+        """Delete the local stores of all tables (``faust reset``); the next start restores them.
+
+        Raises:
+            ConfigError: a worker has them open.
+        """
+        self._stores.delete_all_stores()
+
+    # -- life cycle: the engine opens, restores and closes; Faust's own hooks have nothing to do --
+
+    @property
+    def data(self) -> Any:  # pyright: ignore[reportIncompatibleVariableOverride]
+        """The table itself. Unlike a Faust table, it does not wrap a separate dict."""
+        return self
+
+    async def on_start(self) -> None:
+        """Create the changelog topic."""
+        await self.changelog_topic.maybe_declare()
+
+    def _should_expire_keys(self) -> bool:
+        """Disable Faust's wall-clock cleaner, because epochs handle expiry."""
+        return False
+
+    @property
+    def layout(self) -> StoreKeyLayout:
+        """The mapping from changelog keys to store keys."""
+        return self.kind.layout
+
+    @property
+    def partition_count(self) -> int:
+        """Number of partitions of the changelog."""
+        return self.sender.topic_creator.planned_partition_count(str(self.changelog_topic_name))
+
+    def _iter_items(self) -> Iterator[tuple[Any, Any]]:
+        part = self.part_for_read()
+        if part is not None:
+            self.misrouted_reads.warn_partial_scan(part, self.partition_count)
+        return super()._iter_items()
+
+    def create_codec(self) -> Any:
+        """Return the codec of this table's keys and values."""
+        if self.kind.codec is None:
+            return UnwindowedTableCodec(self)
+        if not is_json_serializer(self.key_serializer):
+            raise ConfigError(
+                f"Table {self.name}: windowed keys are stored as JSON in Faust's changelog format, "
+                f"but the key serializer is {self.key_serializer!r}. No records were processed. "
+                "Use a key type that is encoded as JSON, such as str."
+            )
+        return self.kind.codec(UnwindowedTableCodec(self))
+
+    def _new_changelog_topic(self, **options: Any) -> TopicT:
+        """Describe the changelog topic: compacted only, with broker (log append) timestamps.
+
+        Windows are deleted by tombstones. Deletion by time stays off: it could delete live rows,
+        because their event times may be old.
+        """
+        del options
+        return self._declare_changelog_topic({}, compacting=True, deleting=False)
+
+    def _declare_changelog_topic(self, config: dict[str, Any], **cleanup: Any) -> TopicT:
+        """Declare the changelog topic. The user's topic settings override ``config``."""
+        return self.app.topic(
+            self._changelog_topic_name(),
+            # Settings of the changelog are written into the schema, which a topic may share.
+            schema=copy(self.schema),
+            key_type=self.key_type,
+            value_type=self.value_type,
+            key_serializer=self.key_serializer,
+            value_serializer=self.value_serializer,
+            partitions=self.partitions,
+            acks=False,
+            internal=True,
+            config={
+                "message.timestamp.type": "LogAppendTime",
+                **config,
+                **self.extra_topic_configs,
+            },
+            allow_empty=True,
+            **cleanup,
+        )
+
+    # -- partition selection --
+
+    def part_for_write(self) -> TablePartition:
+        """Return the partition that the current record may write."""
+        reference = get_current_ref(None)
+        record: Any = reference() if reference is not None else None
+        if record.__class__ is not RecordEvent:
+            check_send_or_write_allowed(record, f"writes table {self.name}")
+            if record is not None and self.test_partition is not None:
+                return self.test_partition
+            raise OutsideRecord(
+                f"Table {self.name} was written outside of a record's processing. A write must be "
+                "committed together with an input record, so nothing was written. From an "
+                "@app.timer, @app.task or web view, send a record to a topic, and write the table "
+                "in the agent that reads that topic."
+            )
+        batch, gate = record.batch, self.gate
+        if batch.attempt_id is not gate.attempt_id and record.app is not self.app:
+            raise OutsideRecord(
+                f"Table {self.name} belongs to the application {self.app.conf.id}, but was written "
+                f"while processing a record of {record.app.conf.id}, whose transactions do not "
+                "include it. Nothing was written. Send a record to a topic of the table's "
+                "application, and write the table in an agent there."
+            )
+        if (
+            batch.partition.topic not in self._verified_topics
+            and batch.attempt_id is gate.attempt_id
+        ):
+            self._check_topic_may_write(record)
+        # The partition is missing only if it was revoked, and then the write is rejected.
+        part = cast("TablePartition", self.parts.get(batch.number))
+        admit_send_or_write(gate, record, TABLE_WRITE, self.name, part, create_savepoint)
+        return part
+
+    def _check_topic_may_write(self, record: RecordEvent) -> None:
+        """Check that a record's topic may write this table.
+
+        The topic must be co-partitioned with the table. A materialized table accepts writes only
+        from its own agent.
+        """
+        context, topic = self.context, record.batch.partition.topic
+        source_count = context.partition_counts[topic]
+        if source_count != self.partition_count:
+            raise TopologyError(
+                f"The source topic {topic!r} for table {self.name!r} has {source_count} "
+                f"partitions, but the changelog topic {self.changelog_topic_name!r} has "
+                f"{self.partition_count}, so a key's state and its records would be on different "
+                "workers. The current transaction was not committed. Repartition the stream with "
+                f"group_by(..., partitions={self.partition_count}), or start with an empty table "
+                f"by giving it a new name and partitions={source_count}. See "
+                "app/docs/repartitioning.md."
+            )
+        self._async_read_guard.check_write(topic)
+        if topic not in context.placement_checked:
+            context.placement_checked.add(topic)
+            if topic not in context.repartition_topics:  # there we choose the partitions
+                warn_if_keys_in_wrong_partition(record.batch.run, source_count)
+        if self.follows_clock:
+            check_topic_subscribed_at_start(context, self.name, topic)
+        if not self.materialized_topics:
+            self._verified_topics.add(topic)
+        elif not record.channel.is_read or record.channel.cursor.owner != self.follower:
+            raise ConfigError(
+                f"Table {self.name} follows {', '.join(sorted(self.materialized_topics))} and is "
+                "read-only for other code, but it was written while processing a record of "
+                f"{topic}. The current transaction was not committed. Send the change to the topic "
+                "that the table follows, or store it in another table."
+            )
+
+    def part_for_read(self) -> TablePartition | None:
+        """Return the current record's partition, or None outside of records.
+
+        Raises:
+            ConfigError: an ``ahead=`` or ``time=`` function would get a wrong result.
+            WrongThreadError: another thread reads it for a record.
+        """
+        reference = get_current_ref(None)
+        record: Any = reference() if reference is not None else None
+        if record.__class__ is RecordEvent:
+            loop = self.gate.loop
+            if get_ident() != loop.thread_id and loop.is_other_thread:
+                raise WrongThreadError(f"A read of table {self.name}", loop)
+            return self.parts.get(record.batch.number)
+        if isinstance(record, AheadEvent):
+            self._async_read_guard.check_read(record)
+        return self.test_partition
+
+    def found(self, key: Any) -> Any:
+        """Return the value of ``key``, including uncommitted writes; ABSENT if it is missing."""
+        # Fast path: tables have many attributes, so Python finds methods slowly.
+        reference = get_current_ref(None)
+        record: Any = reference() if reference is not None else None
+        if key.__class__ is str and record.__class__ is RecordEvent:
+            part: Any = self.parts.get(record.batch.number)
+            if part.__class__ is TablePartition and get_ident() == self.gate.loop.thread_id:
+                cell = part.cells.get(key) or part.cell_to_read(key)
+                return cell.value if cell.fresh else part.decode_cell(cell)
+        return super().found(key)
+
+    def __getitem__(self, key: Any) -> Any:
+        # Fast path that skips `found`, for a cached number or string.
+        reference = get_current_ref(None)
+        record: Any = reference() if reference is not None else None
+        if record.__class__ is RecordEvent and key.__class__ is str:
+            part: Any = self.parts.get(record.batch.number)
+            cell = part.cells.get(key) if part.__class__ is TablePartition else None
+            if cell is not None and cell.fresh and cell.value is not ABSENT:
+                return cell.value
+        value = self.found(key)
+        return self.__missing__(key) if value is ABSENT else value
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        # Fast path for a cached row when the checks in `part_for_write` would pass.
+        reference = get_current_ref(None)
+        record: Any = reference() if reference is not None else None
+        if record.__class__ is RecordEvent and key.__class__ is str:
+            batch, gate = record.batch, self.gate
+            if (
+                batch.attempt_id is gate.attempt_id
+                and batch.partition.topic in self._verified_topics
+            ):
+                part = self.parts[batch.number]
+                cell = part.cells.get(key) if part.__class__ is TablePartition else None
+                if cell is not None:
+                    try:
+                        admit_send_or_write(
+                            gate, record, TABLE_WRITE, self.name, part, create_savepoint
+                        )
+                    except WrongThreadError as wrong:
+                        wrong.loop.call(self.__setitem__, key, value)
+                    else:
+                        part.write(cell, value)
+                    return
+        super().__setitem__(key, value)
+
+    def _relative_event(self, event: Any = None) -> float:
+        if event is None:
+            reference = get_current_ref(None)
+            event = reference() if reference is not None else None
+        if event.__class__ is RecordEvent:
+            return cast("RecordEvent", event).timestamp
+        return super()._relative_event(event)
+
+    def _relative_now(self, event: Any = None) -> float:
+        """Return the current wall-clock time."""
+        del event
+        return env.time()
+
+    def _windowed_now(self, key: Any) -> Any:
+        return self._windowed_timestamp(key, self._relative_now())
+
+    def open_part(self, number: int, store: Any) -> TablePartition:
+        """Open a partition after its task was opened and restored."""
+        part = self.kind.part(self.create_codec(), number, store)
+        if is_written_by_other_table_kind(part, self.layout):
+            raise ConfigError(
+                f"Table {self.name} has incompatible stored state, written by a different kind of "
+                "table: plain, windowed, session and versioned tables and timers are not "
+                "interchangeable. No records were processed. Give the table a new name, or deploy "
+                "the previous code again. See app/docs/deploying-changes.md."
+            )
+        self.parts[number] = part
+        self._unchecked_partitions.add(number)
+        return part
+
+    def close_part(self, number: int) -> None:
+        """Stop serving a partition."""
+        self.parts.pop(number, None)
+
+    @property
+    def expires(self) -> float:
+        """The event-time retention of a window after its end, in seconds; 0 means forever."""
+        return 0.0 if self.windows is None else self.windows.expires_s
+
+    @property
+    def grace(self) -> WindowClosingPolicy | None:
+        """The rule for closing windows permanently; None if nothing expires by event time."""
+        return self.kind.grace
+
+    @property
+    def callback_delay_ms(self) -> int:
+        """The event-time delay between an entry's time and its callback."""
+        return 0 if self.grace is None else self.grace.grace_ms
+
+    @property
+    def follows_clock(self) -> bool:
+        """Whether the table's entries expire or fire when the task's watermark advances."""
+        return self.kind.time_source is ExpiryTimeSource.TASK
+
+    @cached_property
+    def callback_references(self) -> ObjectsUsedByCode:
+        """The objects that the callback's code references."""
+        callback = self._on_window_close
+        found = ObjectsUsedByCode() if callback is None else find_objects_used_by(callback)
+        return found if self.rows is None else replace(found, objects=[*found.objects, self.rows])
+
+    def route_callback_rows(self, rows: TopicT, send: Any) -> None:
+        """Make the callback's result rows go to the topic ``rows``, by installing ``send``."""
+        self.rows = rows
+        update_wrapper(send, self.callback_function)
+        self._on_window_close = send
+
+    @property
+    def callback_function(self) -> Any:
+        """The function called when a window closes or a timer fires; None if there is none."""
+        return self._on_window_close
+
+    def closes_windows(self) -> bool:
+        """Return whether the table has an ``on_window_close`` callback."""
+        return self._on_window_close is not None
+
+    def seal(self) -> dict[int, PartitionRowChanges]:
+        """Return the changed rows of the epoch per partition."""
+        changed = {n: part for n, part in self.parts.items() if part.has_rows}
+        sealed = {number: part.seal() for number, part in changed.items()}
+        if self._unchecked_partitions and self.split_keys is not None and self.layout in _KEYS_FROM:
+            new, start = self._unchecked_partitions & sealed.keys(), _KEYS_FROM[self.layout]
+            self._unchecked_partitions -= new
+            if any(warn_if_key_type_changed(self.parts[each], sealed[each], start) for each in new):
+                self._unchecked_partitions.clear()
+        if self.split_keys is not None:
+            self.split_keys.warn_if_partitions_share_key(sealed, self.kind.text_of)
+        return sealed
+
+    def is_dirty(self) -> bool:
+        """Return whether the epoch changed anything."""
+        return any(part.is_dirty for part in self.parts.values())
+
+    def settle(self) -> None:
+        """Mark the epoch's changes as committed."""
+        if self.split_keys is not None and self.layout is StoreKeyLayout.PLAIN:
+            self.misrouted_reads.check_missed_keys(self.parts, self.partition_count)
+        for part in self.parts.values():
+            part.on_commit()
+
+    def drop(self) -> None:
+        """Drop the epoch's changes."""
+        for part in self.parts.values():
+            part.on_abort()

@@ -1,0 +1,288 @@
+"""Finds and deletes the expired rows of tables and columnar aggregates.
+
+At any watermark, all expired rows sort before one store key, called the *horizon*. One store lookup
+therefore shows whether anything has expired, however many keys there are.
+
+Each epoch deletes a limited number of the oldest rows, and later epochs delete the rest. This needs
+only the order of the store, so it also works after a restart or on another worker. The changelog
+gets one tombstone per row. The store gets one range delete, so that the next scan need not step
+over deleted rows.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Mapping
+from enum import Enum
+from functools import cached_property
+from itertools import islice
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+import orjson
+
+from onceflow.decisions.event_time.grace_period import lateness_watermark_ms
+from onceflow.decisions.event_time.watermarks import max_ignoring_none
+from onceflow.environment import env
+from onceflow.limits import EXPIRED_ROWS_PER_EPOCH
+
+if TYPE_CHECKING:
+    from onceflow.decisions.event_time.end_of_input import DueTimeRange
+    from onceflow.engine.stores.changelog_flush import PartitionRowChanges
+    from onceflow.state.task_store import TaskStore
+
+
+class ExpiryTimeSource(Enum):
+    """The time source that decides when a table's entries are due."""
+
+    TASK = "event time of all that the task reads"
+    PARTITION = "the newest record that was written into the partition"
+    WALL = "the time of day"
+
+
+class ExpiringPartition:
+    """A table partition whose entries expire or fire (become *due*) as time advances."""
+
+    __slots__ = ()
+
+    expiry: ExpiryScanner
+
+    @abstractmethod
+    def set_watermark(self, watermark_ms: int | None) -> None:
+        """Set the watermark that decides which records are late; None if it is unknown."""
+
+    @abstractmethod
+    def horizon_key(self, watermark_ms: int | None) -> bytes:
+        """Return the store key below which all rows are due at a watermark."""
+
+    @abstractmethod
+    def has_pending_rows(self, timestamp_ms: int) -> bool:
+        """Return whether a row that starts at or before ``timestamp_ms`` is still stored."""
+
+    @abstractmethod
+    def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
+        """Return the earliest and latest time at which stored rows expire or fire.
+
+        Only rows written by records up to ``timestamp_ms`` count. Return None if there are no such
+        rows.
+        """
+
+    def has_due_rows(self, watermark_ms: int | None) -> bool:
+        """Return whether any stored row is due at a watermark."""
+        return self.expiry.has_rows_before(self.horizon_key(watermark_ms))
+
+    def mark_nothing_due(self, watermark_ms: int | None) -> None:
+        """Record that no row is due at a watermark.
+
+        Later scans then skip the keys that would be due at this watermark.
+        """
+        self.expiry.skip_scans_to(self.horizon_key(watermark_ms))
+
+
+class EventTimeTable(Protocol):
+    """A table or columnar aggregate whose entries may expire or fire by event time."""
+
+    name: str
+
+    @property
+    def partition_count(self) -> int:
+        """Number of partitions of the changelog."""
+        ...
+
+    @property
+    def follows_clock(self) -> bool:
+        """Whether the table's entries expire or fire when the task's watermark advances."""
+        ...
+
+    @property
+    def parts(self) -> Mapping[int, ExpiringPartition]:
+        """The table's partitions that are open on this worker, by partition number."""
+        ...
+
+    def closes_windows(self) -> bool:
+        """Return whether due rows are passed to a callback or an output."""
+        ...
+
+
+_RANGE_ROWS_MIN = 16
+"""The minimum number of rows for a range delete. Fewer rows are deleted one by one, because a range
+delete slows reads a little until it is compacted.
+"""
+
+
+class ExpiredRows:
+    """Store keys that an epoch deletes because their windows expired.
+
+    Fields:
+        keys: the store keys, in ascending order.
+        stop: the end of a key range that holds only these keys, or b"" if there is no such range.
+    """
+
+    __slots__ = ("keys", "stop")
+
+    def __init__(self) -> None:
+        self.keys: list[bytes] = []
+        self.stop = b""
+
+    def clear(self) -> None:
+        """Forget the keys."""
+        self.keys.clear()
+        self.stop = b""
+
+    def add_to(self, rows: PartitionRowChanges, changelog_key: Callable[[bytes], bytes]) -> None:
+        """Add changelog tombstones and store deletes for these keys to an epoch's rows."""
+        produced = rows.get_changelog_values()
+        rows.changelog_values = [*produced, *([None] * len(self.keys))]
+        rows.changelog_keys = [*rows.changelog_keys, *map(changelog_key, self.keys)]
+        if self.stop and len(self.keys) >= _RANGE_ROWS_MIN:
+            rows.deleted_ranges.append((b"", self.stop))
+        else:
+            rows.store_keys = [*rows.store_keys, *self.keys]
+            rows.values = [*rows.values, *([None] * len(self.keys))]
+
+
+class ExpiryScanner:
+    """Finds the expired rows of one table partition.
+
+    Fields:
+        floor: no row is stored before this key, so searches begin here. Advanced by `on_commit`.
+        backlog: whether the last search reached its limit, so that the next epoch must continue.
+    """
+
+    __slots__ = ("_found_up_to", "backlog", "floor", "store", "table")
+
+    def __init__(self, store: TaskStore, table: str) -> None:
+        self.store = store
+        self.table = table
+        self.floor = b""
+        self.backlog = False
+        self._found_up_to = b""
+
+    def scan_expired(self, horizon: bytes) -> list[tuple[bytes, bytes]]:
+        """Return the oldest rows below ``horizon`` for deletion, up to the per-epoch limit.
+
+        Rows that are written below ``floor`` must be deleted in the same epoch.
+        """
+        if horizon <= self.floor:
+            self.backlog = False
+            return []
+        rows_max = env.limit("scanned_rows", EXPIRED_ROWS_PER_EPOCH)
+        rows = list(islice(self.store.scan(self.table, self.floor or None, horizon), rows_max))
+        self.backlog = len(rows) == rows_max
+        self._found_up_to = rows[-1][0] + b"\x00" if self.backlog else horizon
+        return rows
+
+    def has_rows_before(self, horizon: bytes) -> bool:
+        """Return whether a row is stored before ``horizon``."""
+        if horizon <= self.floor:
+            return False
+        return next(self.store.scan(self.table, self.floor or None, horizon), None) is not None
+
+    def skip_scans_to(self, horizon: bytes) -> None:
+        """Start later scans at ``horizon``, because no row is or will be stored below it."""
+        self.floor = max(self.floor, horizon)
+
+    def resume_next_scan_at(self, store_key: bytes) -> None:
+        """Make the next epoch's scan start no later than this key.
+
+        The key may belong to a row that the current epoch wrote. Rows before that key may still be
+        unread.
+
+        Example: an epoch has scanned up to 12:00, and commits the watermark 11:50. The next epoch
+        writes a window that ends at 11:55. If all later scans began at 12:00, that window would
+        never close.
+        """
+        self._found_up_to = min(self._found_up_to, store_key)
+        self.floor = min(self.floor, store_key)
+        self.backlog = True
+
+    def advance_scan_start_on_commit(self, store_key: bytes) -> None:
+        """Make scans start at this key once the epoch commits. The epoch deletes all rows before
+        the key.
+        """
+        self._found_up_to = max(self._found_up_to, store_key)
+
+    def rewind_scan_to(self, store_key: bytes) -> None:
+        """Make the next epoch find a row that was written into a range that is already scanned."""
+        if store_key < max(self.floor, self._found_up_to):
+            self.resume_next_scan_at(store_key)
+
+    def on_commit(self) -> None:
+        """Advance ``floor``, because the rows that were found are deleted."""
+        self.floor = max(self.floor, self._found_up_to)
+
+    def on_abort(self) -> None:
+        """Make the next epoch scan the same range again. After the abort, the expired rows are
+        still stored.
+        """
+        self.backlog = self.backlog or self._found_up_to > self.floor
+        self._found_up_to = b""
+
+
+class _ClosedWindowsRow(NamedTuple):
+    """The stored row that records up to which time a partition's windows are closed.
+
+    This is the last row in the store. The task's watermark alone is not enough: an earlier
+    application version may have closed more windows, because it had a shorter grace period or read
+    other topics.
+
+    Fields:
+        grace_ms: the grace period of the writer. Only earlier onceflow versions need it.
+        closed_ms: windows that end by this time are closed. None if no window is closed.
+    """
+
+    grace_ms: int
+    closed_ms: int | None = None
+
+
+class WindowCloseTimeStore:
+    """Persists the time up to which a partition's windows are closed. They then stay closed even if
+    the grace period changes.
+    """
+
+    def __init__(self, store: TaskStore, table: str, store_key: bytes, grace_ms: int) -> None:
+        self._store = store
+        self._table = table
+        self._key = store_key
+        self._grace_ms = grace_ms
+        self._closed_ms: int | None = None
+        """The time up to which the current epoch closes windows."""
+        self._is_stored = False
+
+    def _read_row(self) -> _ClosedWindowsRow | None:
+        row = self._store.get(self._table, self._key)
+        return None if row is None else _ClosedWindowsRow(*orjson.loads(row))
+
+    @cached_property
+    def _closed_before_ms(self) -> int | None:
+        """The time up to which windows were already closed when the partition was opened."""
+        stored = self._read_row()
+        return None if stored is None else stored.closed_ms
+
+    def lateness_watermark_ms(self, watermark_ms: int | None) -> int | None:
+        """Return the watermark that decides which records are late, given the task's watermark."""
+        return lateness_watermark_ms(self._closed_before_ms, self._grace_ms, watermark_ms)
+
+    def record_closed(self, watermark_ms: int) -> None:
+        """Record that this epoch closes the windows that are due at this watermark."""
+        self._closed_ms = watermark_ms - self._grace_ms
+        self._is_stored = False
+
+    @property
+    def is_new(self) -> bool:
+        """Whether windows were closed up to a time that may not be stored yet."""
+        return self._closed_ms is not None and not self._is_stored
+
+    def on_abort(self) -> None:
+        """Discard the closing progress of the aborted epoch."""
+        self._closed_ms = None
+
+    def add_to(self, rows: PartitionRowChanges, changelog_key: bytes) -> None:
+        """Add the row with the closing time to an epoch's changes, unless it is up to date."""
+        if self._is_stored:
+            return
+        stored = self._read_row()
+        known_ms = None if stored is None else stored.closed_ms
+        row = _ClosedWindowsRow(self._grace_ms, max_ignoring_none(known_ms, self._closed_ms))
+        self._is_stored = stored == row
+        if not self._is_stored:
+            rows.add(self._key, changelog_key, orjson.dumps([*row]))

@@ -1,0 +1,378 @@
+"""The table that buffers the records of a stream-stream join.
+
+Each record first searches the buffer for matches, and is then added to the buffer. Records arrive
+in batches from one partition. `join_buffer` defines how they are stored.
+
+An outer join must emit a record even if it has no match. Such a record also gets a timer (see
+`timers`). The record's first match cancels that timer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, cast
+
+import orjson
+from faust.types import AppT
+from faust.windows import TumblingWindow
+
+from onceflow.decisions.joins.stream_join import JoinInterval, JoinKind, JoinSide
+from onceflow.engine.clients.component_registry import get_component_registry
+from onceflow.engine.event_time.grace_window_table import divert_late_record
+from onceflow.engine.event_time.windowed_table import CLOSING_WINDOWED_KIND, WindowedCodec
+from onceflow.engine.execution.record_event import RecordEvent
+from onceflow.engine.intake.topic_registry import TopicRegistry
+from onceflow.engine.joins.join_buffer import (
+    ExpiredJoinBufferBlocks,
+    JoinBufferPartition,
+    JoinSideLookupPlan,
+    JoinSideSpec,
+    build_join_side_spec,
+    is_row_full,
+)
+from onceflow.engine.stores.changelog_flush import PartitionRowChanges
+from onceflow.engine.tables.table import Table
+from onceflow.kafka.records import RecordRun
+from onceflow.observe import metric_definitions
+from onceflow.schemas.registered_schema import strip_schema_prefix
+from onceflow.state.join_buffer_codec import (
+    BufferedRecord,
+    BufferedRecordBlock,
+    pack_buffered_records,
+    pack_joined_values,
+    unpack_buffered_records,
+)
+
+if TYPE_CHECKING:
+    from onceflow.engine.tables.timers import Timers
+
+_RECORDS_PER_STEP: Final = 2_048
+_PAIRS_PER_STEP: Final = 1_024
+"""The number of matched pairs after which a join yields to the event loop.
+
+``_RECORDS_PER_STEP`` is the same limit for input records. Such a step takes about 10 ms. Larger
+steps cost less per record.
+"""
+
+
+class StreamJoinResults:
+    """The results of a join step as columns: matched pairs and unmatched records.
+
+    Fields:
+        keys: the record keys.
+        lefts, rights: the values of both sides; None where there is no match.
+        times_ms: the timestamp of the later record.
+        offsets: the offsets of the records that produced the results.
+    """
+
+    __slots__ = ("keys", "lefts", "offsets", "rights", "times_ms")
+
+    def __init__(self) -> None:
+        self.keys: list[bytes | None] = []
+        self.lefts: list[bytes | None] = []
+        self.rights: list[bytes | None] = []
+        self.times_ms: list[int] = []
+        self.offsets: list[int] = []
+
+    def get_own_and_other_values(
+        self, side: JoinSide
+    ) -> tuple[list[bytes | None], list[bytes | None]]:
+        """Return two value columns: first for the given join side, then for the opposite side."""
+        return (self.lefts, self.rights) if side is JoinSide.LEFT else (self.rights, self.lefts)
+
+
+def encode_join_key(key: bytes) -> bytes:
+    """Encode a key as JSON. Different bytes always give different JSON."""
+    if key.isalnum():  # ASCII letters and digits, which need no escaping in JSON
+        return b'"%b"' % key
+    try:
+        return orjson.dumps(key.decode())
+    except UnicodeDecodeError:
+        return orjson.dumps({"hex": key.hex()})
+
+
+class StreamJoinBufferTable(Table):
+    """The table that buffers the records of a stream-stream join.
+
+    Args:
+        app: the application.
+        interval: the time range within which records match.
+        sides: for each topic, the sides of the join (left, right or both) that it feeds.
+        unmatched_timers: the timers of records that have no match yet; None for an inner join.
+        kind: the join type.
+        options: further table options.
+
+    Fields:
+        sides: the ``sides`` argument.
+        former_timers: creates the timers left over from when an inner join had another join type.
+            The inner join cancels the timer of each record that finds a match. If the join type is
+            later changed back, these records are not emitted as unmatched.
+    """
+
+    former_timers: Callable[[], Timers]
+
+    def __init__(
+        self,
+        app: AppT,
+        interval: JoinInterval,
+        sides: Mapping[str, Collection[JoinSide]],
+        unmatched_timers: Timers | None,
+        kind: JoinKind,
+        **options: Any,
+    ) -> None:
+        super().__init__(app, value_type=bytes, **options)
+        self.using_window(TumblingWindow(interval.block_ms / 1000))
+        self.split_keys = None  # Each partition has its own records of a key.
+        self.sides = {topic: [*played] for topic, played in sides.items()}
+        self.fed_by = frozenset(sides)
+        if unmatched_timers is not None:
+            unmatched_timers.fed_by, unmatched_timers.unmatched_join = self.fed_by, self
+        part = partial(JoinBufferPartition, self.sides, interval)
+        codec = partial(WindowedCodec, encode=pack_buffered_records, decode=unpack_buffered_records)
+        self.set_kind(
+            CLOSING_WINDOWED_KIND._replace(
+                part=part, codec=codec, grace=interval, due=ExpiredJoinBufferBlocks
+            )
+        )
+        self._roles = {
+            topic: tuple([build_join_side_spec(side, kind, interval) for side in played])
+            for topic, played in sides.items()
+        }
+        self.unmatched_timers = unmatched_timers
+        naming = get_component_registry(app)[TopicRegistry].schema_topics
+        self._registry_keyed_topics = {
+            topic for topic, each in naming.items() if each.keys is not None
+        }
+        self._pair_count = 0
+
+    def join_records(self, event: RecordEvent, stop: int) -> tuple[int, StreamJoinResults]:
+        """Match records against the buffer, and then buffer them for later matches.
+
+        A late record is diverted instead. A tombstone is ignored.
+
+        Returns:
+            The index after the last record processed, and the results.
+
+        Raises:
+            StaleAttempt, TopologyError: as for writes to a table.
+        """
+        part = cast("JoinBufferPartition", self.part_for_write())
+        run, index, results = event.batch.run, event.index, StreamJoinResults()
+        stop = min(stop, index + _RECORDS_PER_STEP)
+        for other in (*_find_unmatchable_records(run, index, stop, part.late.late_before_s), stop):
+            if index < other:
+                index = self._join_record_range(part, run, index, other, results)
+            if index == stop or len(results.keys) >= _PAIRS_PER_STEP:
+                break
+            self._handle_unmatchable_record(part, event, index, results)
+            index += 1
+        return index, results
+
+    def _handle_unmatchable_record(
+        self, part: JoinBufferPartition, event: RecordEvent, index: int, results: StreamJoinResults
+    ) -> None:
+        """Handle a record that cannot match: a tombstone, a late record, or one without a key."""
+        run = event.batch.run
+        value, at_ms, roles = run.values[index], run.event_times[index], self._roles[run.topic]
+        if value is None:
+            return
+        if at_ms / 1000 < part.late.late_before_s:
+            missed = [((at_ms + r.first_ms) / 1000, (at_ms + r.last_ms) / 1000) for r in roles]
+            late = RecordEvent(event.channel, event.batch, index, None)
+            divert_late_record(self, part, late, missed)
+            return
+        # The record has no key. As in SQL, that equals no other key.
+        for role in roles:
+            if role.emits_unmatched:
+                own, matches = results.get_own_and_other_values(role.side)
+                own.append(value)
+                matches.append(None)
+                results.keys.append(None)
+                results.times_ms.append(at_ms)
+                results.offsets.append(run.offsets[index])
+
+    def _join_record_range(
+        self,
+        part: JoinBufferPartition,
+        run: RecordRun,
+        start: int,
+        stop: int,
+        results: StreamJoinResults,
+    ) -> int:
+        """Join a range of records up to the pair limit, and return the next index to process."""
+        roles, index = self._roles[run.topic], start
+        keys = cast("list[bytes]", run.keys[start:stop])
+        if run.topic in self._registry_keyed_topics:
+            keys = [strip_schema_prefix(key) for key in keys]
+        texts = [encode_join_key(key) for key in keys]
+        plans = part.plan_lookups(roles, run.event_times[start:stop])
+        part.prefetch_rows(plans, texts)
+        for plan, count in plans:
+            plan_keys = texts[index - start : index - start + count]
+            index = self._join_in_segments(plan.searches, run, index, plan_keys, results)
+            if len(results.keys) >= _PAIRS_PER_STEP:
+                break
+        values = cast("list[bytes]", run.values[start:index])
+        part.account_for_buffered_records(
+            index - start, (sum(map(len, values)) + index - start) * len(roles)
+        )
+        return index
+
+    def _join_in_segments(
+        self,
+        searches: tuple[JoinSideLookupPlan, ...],
+        run: RecordRun,
+        index: int,
+        texts: list[bytes],
+        results: StreamJoinResults,
+    ) -> int:
+        """Join consecutive records that all search the same time segments of the buffer."""
+        # In a self-join, each record must also match the earlier records of the same run.
+        step = len(texts) if len(searches) == 1 else 1
+        for start in range(0, len(texts), step):
+            step_keys = texts[start : start + step]
+            timer_names = [
+                self._find_matches(search, run, index, step_keys, results) for search in searches
+            ]
+            stop = index + len(timer_names[0])
+            for search, names in zip(searches, timer_names, strict=True):
+                waiting = zip(
+                    run.event_times[index:stop], names, run.values[index:stop], strict=True
+                )
+                search.own.buffer_records(step_keys, cast("Iterable[BufferedRecord]", waiting))
+            index = stop
+            if len(results.keys) >= _PAIRS_PER_STEP:
+                break
+        return index
+
+    def _find_matches(
+        self,
+        search: JoinSideLookupPlan,
+        run: RecordRun,
+        index: int,
+        texts: list[bytes],
+        results: StreamJoinResults,
+    ) -> list[str]:
+        """Match new records against buffered records, and add the pairs to ``results``.
+
+        Stop when the limit on pairs per step is reached.
+
+        Returns:
+            One timer name per processed record. The timer will emit the record as unmatched. The
+            name is "" if the record needs no timer.
+        """
+        role, _, others = search
+        names: list[str] = []
+        found = zip(*[map(segment.rows.get, texts) for segment in others], strict=True)
+        for blocks in found:
+            at, before = index + len(names), len(results.keys)
+            for segment, block in zip(others, blocks, strict=True):
+                if block is not None:
+                    rows = segment.get_rows(texts[len(names)]) if is_row_full(block) else (block,)
+                    self._add_matched_pairs(role, rows, run, at, results)
+            is_unmatched = role.emits_unmatched and len(results.keys) == before
+            names.append(self._set_unmatched_timer(role, run, at) if is_unmatched else "")
+            if len(results.keys) >= _PAIRS_PER_STEP:
+                break
+        return names
+
+    def _add_matched_pairs(
+        self,
+        role: JoinSideSpec,
+        rows: Sequence[BufferedRecordBlock],
+        run: RecordRun,
+        index: int,
+        results: StreamJoinResults,
+    ) -> None:
+        """Pair one record with each matching record in the given buffer rows."""
+        value, at_ms, key = run.values[index], run.event_times[index], run.keys[index]
+        first_ms, last_ms = at_ms + role.first_ms, at_ms + role.last_ms
+        (own, matches), keys, times_ms = (
+            results.get_own_and_other_values(role.side),
+            results.keys,
+            results.times_ms,
+        )
+        before = len(keys)
+        for block in rows:
+            waiting = False
+            for match_ms, name, match_value in block:
+                if first_ms <= match_ms <= last_ms:
+                    own.append(value)
+                    matches.append(match_value)
+                    keys.append(key)
+                    times_ms.append(max(at_ms, match_ms))
+                    waiting = waiting or bool(name)
+            if waiting and self.unmatched_timers is not None:
+                self._cancel_unmatched_timers(self.unmatched_timers, block, first_ms, last_ms)
+        results.offsets += [run.offsets[index]] * (len(keys) - before)
+        self._pair_count += len(keys) - before
+
+    def _cancel_unmatched_timers(
+        self, timers: Timers, block: BufferedRecordBlock, first_ms: int, last_ms: int
+    ) -> None:
+        """Cancel the timers of buffered records that have just found their first match.
+
+        The timers would otherwise emit these records as unmatched.
+        """
+        for place, (at_ms, name, value) in enumerate(block):
+            if name and first_ms <= at_ms <= last_ms:
+                timers.cancel(name)
+                # The row in the store may keep the name: a cancelled timer does not fire.
+                block[place] = (at_ms, "", value)
+
+    def _set_unmatched_timer(self, role: JoinSideSpec, run: RecordRun, index: int) -> str:
+        """Set a timer that emits a record as unmatched once no match can arrive. Return the timer's
+        name.
+        """
+        name = f"{role.side}/{run.topic}/{run.offsets[index]}"
+        at_ms = run.event_times[index]
+        reach_ms = max(at_ms, at_ms + role.last_ms)
+        value = run.values[index]
+        pair = (
+            pack_joined_values(value, None)
+            if role.side is JoinSide.LEFT
+            else pack_joined_values(None, value)
+        )
+        content = pack_joined_values(run.keys[index], pair)
+        cast("Timers", self.unmatched_timers).set_first_timer_of_key(name, reach_ms + 1, content)
+        return name
+
+    def seal(self) -> dict[int, PartitionRowChanges]:
+        sealed = {
+            number: part.seal()
+            for number, part in self.parts.items()
+            if part.is_dirty or (part.closed is not None and part.closed.is_new)
+        }
+        return {number: rows for number, rows in sealed.items() if len(rows)}
+
+    def settle(self) -> None:
+        """Mark the epoch's changes as committed, and count its pairs."""
+        super().settle()
+        if self._pair_count:
+            self.context.metrics.update(
+                metric_definitions.PAIRS_JOINED, self._pair_count, self.name
+            )
+            self._pair_count = 0
+
+    def drop(self) -> None:
+        super().drop()
+        self._pair_count = 0
+
+
+def _find_unmatchable_records(
+    run: RecordRun, start: int, stop: int, late_before_s: float
+) -> list[int]:
+    """Return the indexes of tombstones, late records and records without a key."""
+    keys, values, times_ms = run.keys, run.values, run.event_times
+    if (
+        None not in keys[start:stop]
+        and None not in values[start:stop]
+        and min(times_ms[start:stop]) / 1000 >= late_before_s
+    ):
+        return []
+    return [
+        index
+        for index in range(start, stop)
+        if keys[index] is None or values[index] is None or times_ms[index] / 1000 < late_before_s
+    ]

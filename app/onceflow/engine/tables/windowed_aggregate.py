@@ -1,0 +1,500 @@
+"""Columnar windowed aggregates for batch agents.
+
+`columns.windowed_aggregation` does the arithmetic. This module adds stores, a changelog and an
+output topic; each changed window is produced once per commit.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Container, Mapping
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, cast
+
+from mode.utils.times import want_seconds
+
+from onceflow.columns.aggregate_row_codec import (
+    GRACE_KEY,
+    NUMBERS_KEY,
+    SIZE_KEY,
+    WINDOW_KEYS_END,
+    has_time_prefix,
+)
+from onceflow.columns.aggregate_spec import (
+    RECORD_TIMESTAMP,
+    AggregateSpec,
+    ChangedWindows,
+    format_session_keys,
+    format_window_keys,
+)
+from onceflow.columns.record_batch import RecordBatch
+from onceflow.columns.session_aggregation import INDEX_VALUE_PREFIX, encode_timer_index_value
+from onceflow.columns.windowed_aggregation import ColumnarWindowAggregator
+from onceflow.decisions.event_time.session_windows import SessionWindows
+from onceflow.engine.clients.component_registry import get_component_registry
+from onceflow.engine.clients.worker_context import get_context
+from onceflow.engine.execution.processing_gate import get_delivery_gate
+from onceflow.engine.execution.record_event import current_record, filter_inherited_headers
+from onceflow.engine.execution.side_effect_guard import AGGREGATE_UPDATE, admit_send_or_write
+from onceflow.engine.execution.timestamp_propagation import InheritedEventTime
+from onceflow.engine.execution.worker_event_loop import callable_from_any_thread
+from onceflow.engine.output.sender import get_sender
+from onceflow.engine.stores.changelog_flush import PartitionRowChanges, produce_timestamped_results
+from onceflow.engine.stores.table_base import check_topic_subscribed_at_start, resolve_late_topic
+from onceflow.engine.stores.table_lookup import LookupMixin
+from onceflow.engine.tables.aggregate_partition import (
+    EmitMode,
+    FixedWindowPartition,
+    Output,
+    SessionAggregatePartition,
+)
+from onceflow.errors import (
+    ColumnDecodeError,
+    ConfigError,
+    OutsideRecord,
+    ProcessingError,
+    SerializationError,
+    TopologyError,
+)
+from onceflow.ids import TaskId
+from onceflow.state.restore import StoreKeyLayout
+from onceflow.state.task_store import TaskStore
+
+if TYPE_CHECKING:
+    from onceflow.engine.event_time.task_watermarks import TaskWatermarks
+    from onceflow.kafka.producer import TransactionalProducer
+
+
+@dataclass(frozen=True)
+class Windows:
+    """Tumbling or hopping windows for a `WindowedAggregate`.
+
+    Durations are seconds or `timedelta`s. Without `grace` and `expires`, windows are kept forever.
+
+    Args:
+        size: The length of a window.
+        step: The distance between the starts of two hopping windows, at most `size`. None gives
+            tumbling windows.
+        expires: How long a window is kept after its end, in event time.
+        timestamp: `"record"` for the record's timestamp, or the name of a JSON field with the time
+            in milliseconds since the Unix epoch.
+        grace: The grace period. A window closes permanently when stream time reaches its end plus
+            `grace`. It cannot be combined with `expires` or `timestamp`; use `time=` of `App.topic`
+            to extract the event time.
+        late: The topic for records that arrive after the grace period. With None, late records are
+            counted and dropped.
+    """
+
+    size: Any
+    step: Any = None
+    expires: Any = None
+    timestamp: str = RECORD_TIMESTAMP
+    grace: Any = None
+    late: Any = None
+
+
+@dataclass(frozen=True)
+class Sessions:
+    """Session windows for a `WindowedAggregate`. Durations are seconds or `timedelta`s.
+
+    Args:
+        gap: The inactivity gap: the greatest distance between neighbouring records of a session.
+        grace: The grace period. A session closes permanently when stream time reaches its last
+            record plus `gap` plus `grace`.
+        late: The topic for records that arrive after the grace period. With None, late records are
+            counted and dropped.
+    """
+
+    gap: Any
+    grace: Any = 0
+    late: Any = None
+
+
+class WindowedAggregate(LookupMixin):
+    """A columnar windowed aggregation: count, sum, minimum, maximum or mean per key and window.
+
+    Declare it with `App.windowed_aggregate`, or call this constructor for a `faust.App`. Then pass
+    each batch of an agent to `update`. Give the aggregate a new name when you change its window
+    size, `key`, `value` or `aggregates`, because the stored state depends on them.
+
+    Args:
+        app: The application.
+        name: The name of the state. The changelog topic is `<app id>-<name>-changelog`.
+        windows: `Windows`, `Sessions`, or the size of tumbling windows in seconds.
+        key: The JSON field to group by. None groups by the record key. Grouping does not
+            repartition: the records of one group must be in the same partition.
+        value: The numeric JSON field to aggregate. With None, records can only be counted.
+        aggregates: Any of `"count"`, `"sum"`, `"min"`, `"max"` and `"mean"`. Sums are exact 64-bit
+            integers while all values of a window are integers, and floats otherwise.
+        output: A topic or an `Output` for the results, or a list with one output for changes and
+            one for final results. A plain topic receives changes. None emits nothing.
+        partitions: The partition count, which must equal that of the input topic.
+
+    Attributes:
+        changelog_topic_name: The name of the changelog topic.
+
+    Example:
+        ```python
+        import onceflow
+
+        app = onceflow.App("shop")
+        results = app.topic("revenue", key_type=bytes, value_serializer="raw")
+        revenue = app.windowed_aggregate(
+            "revenue",
+            onceflow.Windows(size=60, grace=10),
+            value="cents",
+            aggregates=("count", "sum"),
+            output=onceflow.Output(results, emit="final"),
+        )
+
+
+        @app.agent(app.topic("orders", key_type=bytes, value_type=bytes))
+        async def add(stream):
+            async for batch in stream.batches():
+                revenue.update(batch)
+        ```
+
+    Internal:
+        outputs: the `Output` for changes and that for final results.
+        windows_closed: number of windows that the last sealed epoch deletes.
+        alike: topics that are created with the aggregate's partition count.
+    """
+
+    layout = StoreKeyLayout.PLAIN
+    alike: frozenset[str] = frozenset()
+
+    def __init__(
+        self,
+        app: Any,
+        name: str,
+        windows: Any,
+        *,
+        key: str | None = None,
+        value: str | None = None,
+        aggregates: tuple[str, ...] = ("count",),
+        output: Any = None,
+        partitions: int | None = None,
+    ) -> None:
+        if not isinstance(windows, Windows | Sessions):
+            windows = Windows(windows)
+        self.app = app
+        self.name = name
+        self.outputs = _parse_outputs(name, output)
+        final = self.outputs.get(EmitMode.FINAL)
+        if isinstance(windows, Sessions) and final is not None and final.keys is format_window_keys:
+            self.outputs[EmitMode.FINAL] = replace(final, keys=format_session_keys)
+        self.spec = _build_aggregate_spec(name, windows, key, value, aggregates)
+        if self.spec.grace_ms is None and (
+            windows.late is not None or EmitMode.FINAL in self.outputs
+        ):
+            raise ConfigError(
+                f"Aggregate {name}: late= and final results require a grace period. No records "
+                "were processed. Set grace= to the time that a window stays open for out-of-order "
+                "records, or remove these options. See app/docs/event-time.md."
+            )
+        self.fed_by, self.materialized_topics = None, frozenset[str]()
+        self.late = None if windows.late is None else resolve_late_topic(app, windows.late, name)
+        self._new_part = self._partition_factory(self.spec)
+        self.changelog_topic = app.topic(
+            f"{app.conf.id}-{name}-changelog",
+            partitions=partitions,
+            key_type=bytes,
+            value_type=bytes,
+            compacting=True,
+            deleting=False,
+            acks=False,
+            internal=True,
+            config={"message.timestamp.type": "LogAppendTime"},
+        )
+        self.parts: dict[int, FixedWindowPartition | SessionAggregatePartition] = {}
+        self.windows_closed = 0
+        self._touched: set[int] = set()
+        self._sealed: dict[int, PartitionRowChanges] = {}
+        self._has_metadata: set[int] = set()
+        """The partitions whose stores contain `_metadata_rows`."""
+        self._context, self._gate, self._sender = (
+            get_context(app),
+            get_delivery_gate(app),
+            get_sender(app),
+        )
+        get_component_registry(app)[AggregateRegistry].append(self)
+        self._context.has_event_time |= self.follows_clock
+
+    def _partition_factory(self, spec: AggregateSpec) -> Callable[[int, TaskStore], Any]:
+        """Return the function that creates a partition."""
+        if spec.gap_ms is not None:
+            windows = SessionWindows(spec.gap_ms, spec.grace_ms or 0)
+            return partial(SessionAggregatePartition, spec, windows, self.outputs)
+        changes = self.outputs.get(EmitMode.CHANGES) or Output(
+            None, _build_no_output_records, _build_no_output_records
+        )
+        fold = ColumnarWindowAggregator(
+            spec, output_keys=changes.keys, output_values=changes.values
+        )
+        return partial(FixedWindowPartition, fold, self.outputs)
+
+    @callable_from_any_thread
+    def update(self, batch: RecordBatch) -> None:
+        """Add the records of a batch to their windows.
+
+        Args:
+            batch: The current batch from `Stream.batches`.
+
+        Raises:
+            ColumnDecodeError: A record cannot be decoded, and no record of the batch was added. Do
+                not catch this error: the agent's error policy then applies to that record.
+            OutsideRecord: The method was called outside the agent's loop over batches.
+        """
+        record = current_record()
+        if record is None:
+            raise OutsideRecord(
+                f"Aggregate {self.name} was updated outside of a batch. An update must be "
+                "committed together with its input records, so nothing was counted. Call "
+                "update(batch) inside the agent's loop over stream.batches()."
+            )
+        was_untouched = record.has_no_sends_or_writes
+        admit_send_or_write(self._gate, record, AGGREGATE_UPDATE, self.name)
+        topic_count = self._context.partition_counts[batch.topic]
+        if topic_count != self.partition_count:
+            raise TopologyError(
+                f"Aggregate {self.name} has {self.partition_count} partitions, but the topic "
+                f"{batch.topic} has {topic_count}, so a key's state and its records would be on "
+                "different workers. Nothing was counted. Give the aggregate the topic's partition "
+                "count (partitions=n) and a new name; it then starts empty."
+            )
+        if self.follows_clock:
+            check_topic_subscribed_at_start(self._context, self.name, batch.topic)
+        part = self.parts[batch.partition]
+        try:
+            late = part.update(batch)
+        except ColumnDecodeError:  # raised before any record of the batch was added
+            record.has_effects = not was_untouched
+            raise
+        self._touched.add(batch.partition)
+        if late:
+            self._divert_late_records(batch, late, part)
+
+    def _divert_late_records(self, batch: RecordBatch, late: list[int], part: Any) -> None:
+        """Count late records and send them unchanged to the late topic."""
+        self._context.count_late_records(self.name, len(late))
+        if self.late is None:
+            return
+        send = self._sender.send
+        for index in late:
+            at_ms = batch.timestamps[index]
+            own = None if batch.headers is None else batch.headers[index]
+            send(
+                self.late,
+                batch.keys[index],
+                batch.values[index],
+                timestamp=InheritedEventTime(at_ms / 1000) if at_ms >= 0 else None,
+                headers=[*filter_inherited_headers(own), *part.build_late_headers(at_ms)],
+            )
+
+    @property
+    def follows_clock(self) -> bool:
+        """Whether windows close by their task's watermark."""
+        return self.spec.grace_ms is not None
+
+    def closes_windows(self) -> bool:
+        """Return whether the aggregate has an output for final results."""
+        return EmitMode.FINAL in self.outputs
+
+    def sends_results_to(self, topics: Container[str]) -> bool:
+        final = self.outputs.get(EmitMode.FINAL)
+        return final is not None and final.topic_name in topics
+
+    @property
+    def partition_count(self) -> int:
+        return self._sender.topic_creator.planned_partition_count(self.changelog_topic_name)
+
+    @property
+    def changelog_topic_name(self) -> str:
+        return cast("str", self.changelog_topic.get_topic_name())
+
+    def open_part(self, number: int, store: TaskStore) -> None:
+        """Open a partition, after checking that its stored state is compatible."""
+        first, last = store.first_key(self.name), store.last_key(self.name, WINDOW_KEYS_END)
+        found = {key: store.get(self.name, key) for key in self._metadata_rows}
+        metadata = {key: row for key, row in found.items() if row is not None}
+        if first is not None and last is not None and first < WINDOW_KEYS_END:
+            # Earlier versions did not check this, so one of these rows may belong to a table.
+            is_own = has_time_prefix(first) or has_time_prefix(last)
+            self._check_stored_state_is_compatible(
+                store.get(self.name, first) or b"", metadata, is_own=is_own
+            )
+        if metadata == self._metadata_rows:
+            self._has_metadata.add(number)
+        part = self.parts[number] = self._new_part(number, store)
+        part.keeps_expired = self._context.is_rescale_moving_state
+
+    @cached_property
+    def _metadata_rows(self) -> dict[bytes, bytes]:
+        """The metadata rows that store the aggregated fields and the window size. The data rows do
+        not contain this information.
+        """
+        numbers = ",".join(("count", *self.spec.numbers)).encode()
+        return {NUMBERS_KEY: numbers, SIZE_KEY: b"windows of %d ms" % self.spec.size_ms}
+
+    def _check_stored_state_is_compatible(
+        self, row: bytes, metadata: Mapping[bytes, bytes], *, is_own: bool
+    ) -> None:
+        """Raise `ConfigError` if a different aggregate or table of this name wrote the rows."""
+        others = [
+            key for key, stored_row in metadata.items() if stored_row != self._metadata_rows[key]
+        ]
+        is_session = row.startswith(INDEX_VALUE_PREFIX)
+        if not is_own:
+            why = "it belongs to a table"
+        elif is_session != (self.spec.gap_ms is not None):
+            why = "session windows and fixed-size windows are not interchangeable"
+        elif is_session and row not in {
+            INDEX_VALUE_PREFIX,
+            encode_timer_index_value(self.spec.numbers),
+        }:
+            why = f"the values of a stored {row.decode()} would be read as different fields"
+        elif others and not is_session:
+            stored, needed = metadata[others[0]].decode(), self._metadata_rows[others[0]].decode()
+            why = f"it has {stored}, but this version of the application needs {needed}"
+        else:
+            return
+        raise ConfigError(
+            f"Aggregate {self.name} has incompatible stored state: {why}. No records were "
+            "processed. Give the aggregate a new name, or deploy the previous code again. See "
+            "app/docs/deploying-changes.md."
+        )
+
+    def close_part(self, number: int) -> None:
+        """Stop serving a partition."""
+        self._has_metadata.discard(number)
+        part = self.parts.pop(number, None)
+        if part is not None:
+            part.close()
+
+    def is_dirty(self) -> bool:
+        """Return whether the epoch changed anything, or closed windows are left to delete."""
+        is_waiting = self.follows_clock and any(p.expiry.backlog for p in self.parts.values())
+        return bool(self._touched) or is_waiting
+
+    async def emit(
+        self, transaction: TransactionalProducer, clocks: TaskWatermarks
+    ) -> Counter[str]:
+        """Aggregate the epoch's records, close windows, and produce the output records.
+
+        Returns:
+            The number of records produced, by topic.
+
+        Raises:
+            SerializationError: a sum does not fit into its row.
+        """
+        produced: Counter[str] = Counter()
+        self.windows_closed = 0
+        for number in sorted(self.parts if self.follows_clock else self._touched):
+            part, watermark_ms = self.parts[number], clocks.pending_watermark_ms(self, number)
+            try:
+                emitted = part.collect_results(watermark_ms)
+            except ProcessingError as error:
+                # Report it like a rejected changelog record, so the same search finds the culprit.
+                refused = SerializationError(f"produce to {self.changelog_topic_name}: {error}")
+                refused.is_lasting = True
+                raise refused from error
+            self.windows_closed += emitted.closed
+            if self.follows_clock and part.expiry.backlog:
+                clocks.tasks[TaskId(self.partition_count, number)].has_due_left = True
+            self._sealed[number] = emitted.rows
+            if emitted.closed and watermark_ms is not None:
+                part.grace.record_closed(watermark_ms)
+            for emit, (keys, values, times_ms) in emitted.records.items():
+                if keys:
+                    topic, rules = self.outputs[emit].topic_name, self._sender.timestamps
+                    await produce_timestamped_results(
+                        transaction, rules, topic, None, keys, values, times_ms
+                    )
+                    produced[topic] += len(keys)
+        return produced
+
+    def seal(self) -> dict[int, PartitionRowChanges]:
+        if self.follows_clock:
+            for number, rows in self._sealed.items():
+                if len(rows):
+                    self.parts[number].grace.add_to(rows, GRACE_KEY)
+        changed = {number: rows for number, rows in self._sealed.items() if len(rows)}
+        if self.spec.gap_ms is None:  # sessions store the fields in their timer index entries
+            for number in changed.keys() - self._has_metadata:
+                for key, row in self._metadata_rows.items():
+                    changed[number].add(key, key, row)
+        return changed
+
+    def settle(self) -> None:
+        """Mark the epoch's changes as committed."""
+        for part in self.parts.values():
+            part.on_commit()
+        self._has_metadata.update(number for number, rows in self._sealed.items() if len(rows))
+        self._touched.clear()
+        self._sealed.clear()
+
+    def drop(self) -> None:
+        for part in self.parts.values():
+            part.on_abort()
+        self._touched.clear()
+        self._sealed.clear()
+
+
+class AggregateRegistry(list[WindowedAggregate]):
+    """The aggregates of one application; each adds itself when it is declared."""
+
+
+def _to_ms(seconds: Any) -> int:
+    return round(want_seconds(seconds) * 1000)
+
+
+def _build_aggregate_spec(
+    name: str,
+    windows: Windows | Sessions,
+    key: str | None,
+    value: str | None,
+    aggregates: tuple[str, ...],
+) -> AggregateSpec:
+    if isinstance(windows, Sessions):
+        gap_ms, grace_ms = _to_ms(windows.gap), _to_ms(windows.grace)
+        return AggregateSpec(name, key, value, aggregates, 0, 0, grace_ms=grace_ms, gap_ms=gap_ms)
+    size_ms = _to_ms(windows.size)
+    return AggregateSpec(
+        name,
+        key,
+        value,
+        aggregates,
+        size_ms,
+        size_ms if windows.step is None else _to_ms(windows.step),
+        windows.timestamp,
+        None if windows.expires is None else _to_ms(windows.expires),
+        None if windows.grace is None else _to_ms(windows.grace),
+    )
+
+
+def _parse_outputs(name: str, output: Any) -> dict[EmitMode, Output]:
+    """Return an aggregate's outputs by emit mode."""
+    listed = (
+        [] if output is None else list(output) if isinstance(output, list | tuple) else [output]
+    )
+    found = [each if isinstance(each, Output) else Output(each) for each in listed]
+    try:
+        outputs = {EmitMode(each.emit): each for each in found}
+    except ValueError as error:
+        raise ConfigError(
+            f"Aggregate {name}: {error}. No records were processed. Set emit= to 'changes' or "
+            "'final'."
+        ) from error
+    if len(outputs) < len(found):
+        raise ConfigError(
+            f"Aggregate {name} has two outputs with the same emit= mode. No records were "
+            "processed. Specify at most one output with emit='changes' and one with emit='final'."
+        )
+    return outputs
+
+
+def _build_no_output_records(windows: ChangedWindows) -> list[bytes]:
+    """Return no records, for an aggregate without an output for changes."""
+    del windows
+    return []

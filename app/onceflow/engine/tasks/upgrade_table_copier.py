@@ -1,0 +1,498 @@
+"""Copies tables from the active version to the standby during a blue/green upgrade.
+
+`decisions.upgrade.table_manifest` decides which tables are copied (*carried*). A background task
+reads the active version's changelogs for this worker's partitions. Each epoch appends the buffered
+records to the standby's own changelogs, and applies them to the standby's stores like any other
+change. Restores, global tables and later upgrades therefore need no special case.
+
+The offset in the source changelog is committed as a metadata record, together with the copied
+records or after them. A new owner of the partition resumes at that offset, and may copy some
+records twice. Entries then briefly return to older values. A cutover therefore requires the
+*committed* offset to be at the end of the source.
+
+Kafka removes tombstones after a while. If a copy could have missed a tombstone, the table is
+cleared and copied again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+
+from msgspec.structs import replace
+
+from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
+from onceflow.decisions.upgrade.table_manifest import ChangelogCopyPosition, StandbyTablePlan
+from onceflow.engine.clients.upgrade_metadata import (
+    MetadataRecord,
+    build_copy_position_record,
+    find_copy_position,
+)
+from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
+from onceflow.engine.stores.changelog_flush import PartitionRowChanges
+from onceflow.engine.stores.store_manager import DELETE_RETENTION_MS
+from onceflow.environment import env
+from onceflow.errors import DataAtRisk, OnceflowError
+from onceflow.ids import Partition, is_same_topic
+from onceflow.limits import CUTOVER_S_MAX, REPLICA_POLL_S, RESTORE_POLL_RECORDS
+from onceflow.observe import metric_definitions
+from onceflow.observe.health import format_task_name
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
+from onceflow.state.key_encoding import to_changelog_keys
+from onceflow.state.restore import StoreKeyLayout, to_store_rows
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.offset_backup import OffsetBackup
+    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.execution.commit_event_queue import CommitEventInbox
+    from onceflow.engine.stores.store_manager import StoreManager
+    from onceflow.engine.stores.task import OpenTasks, Task
+    from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
+    from onceflow.kafka.blocking_admin_requests import LogStartAndEndOffsets
+    from onceflow.kafka.changelog_reader import ChangelogReader
+    from onceflow.kafka.records import RecordRun
+
+log = EventLogger(__name__)
+
+T = TypeVar("T")
+
+EPOCH_RECORDS_MAX: Final = 50_000
+EPOCH_BYTES_MAX: Final = 16_000_000
+"""The maximum number of bytes that one epoch copies.
+
+Copying that much occupies the event loop for about 0.2 s. Twice as much is buffered.
+"""
+
+_RECORD_INTERVAL_S: Final = 10.0
+"""How often the progress of a table copy is saved in Kafka, outside a cutover.
+
+The interval is long, because every worker reads all of these metadata records.
+"""
+
+_MEASURE_S: Final = 5.0
+"""The interval at which the end offsets of the source changelogs are fetched."""
+
+
+@dataclass(slots=True, eq=False)
+class _ChangelogPartitionCopy:
+    """The state of copying one changelog partition from the active version.
+
+    Attributes:
+        is_global: whether the table is global. Other workers then need to know the copy's position.
+        position: how far committed epochs have copied; None until the source has been checked.
+        recorded: the last position that was committed as a metadata record.
+        recorded_s: when this worker committed ``recorded``.
+        requested: the upgrade role number at the last recorded position, and the time when a
+            position was first recorded under that number.
+        clearing_from: the next store key to delete; None unless the table is being cleared.
+        is_outdated: whether the table must be cleared and copied again.
+        runs: the records that were read but are not committed yet.
+        read_to: the offset after ``runs``, and after any transaction markers that follow them.
+        end: an end offset of the source, and the Unix time at which that offset was fetched.
+        trusted_ms: how long the copy may be incomplete before it could miss tombstones.
+    """
+
+    task: Task
+    table: str
+    plan: StandbyTablePlan
+    layout: StoreKeyLayout
+    is_global: bool
+    position: ChangelogCopyPosition | None = None
+    recorded: ChangelogCopyPosition | None = None
+    recorded_s: float = float("-inf")
+    requested: tuple[int, float] = (-1, float("-inf"))
+    clearing_from: bytes | None = None
+    is_outdated: bool = False
+    runs: deque[RecordRun] = field(default_factory=deque["RecordRun"])
+    read_to: int = 0
+    end: tuple[int, int] | None = None
+    trusted_ms: int = DELETE_RETENTION_MS // 2
+
+    @property
+    def source(self) -> Partition:
+        return Partition(self.plan.source_changelog, self.task.id.number)
+
+    def compute_position_after(
+        self, known: ChangelogCopyPosition, runs: int
+    ) -> ChangelogCopyPosition:
+        """Return the copy's position after committing the first ``runs`` buffered batches."""
+        offset = self.runs[runs].offsets[0] if runs < len(self.runs) else self.read_to
+        if self.end is not None and offset >= self.end[0]:
+            return replace(known, offset=offset, complete_ms=self.end[1])
+        return replace(known, offset=offset)
+
+    def should_record_position(self, position: ChangelogCopyPosition, role: UpgradeRole) -> bool:
+        """Return whether the copy's position should be saved in Kafka as a metadata record.
+
+        A CLI command asks for current positions by incrementing the upgrade role number. Positions
+        are then saved for the maximum duration of a cutover, because the active version keeps
+        committing while it drains.
+        """
+        recorded, (number, requested_s), now_s = self.recorded, self.requested, env.monotonic()
+        if recorded is None or position.complete_ms - recorded.complete_ms > self.trusted_ms // 8:
+            return True
+        is_requested = role.number != number or now_s - requested_s < CUTOVER_S_MAX
+        is_awaited = self.is_global or role.stage is UpgradeStage.READY or is_requested
+        is_old = now_s - self.recorded_s > _RECORD_INTERVAL_S
+        return position.offset != recorded.offset and (is_awaited or is_old)
+
+    def may_miss_tombstones(self, position: ChangelogCopyPosition, end: int) -> bool:
+        """Return whether compaction may have removed a deletion between a position and the end."""
+        is_old = wall_ms() - position.complete_ms > self.trusted_ms
+        return is_old and 0 < position.offset < end and not self.layout.has_sets
+
+    def can_resume(
+        self, position: ChangelogCopyPosition, topic_id: str, marks: LogStartAndEndOffsets
+    ) -> bool:
+        """Return whether copying can resume at a position without missing any tombstone.
+
+        Retention can remove tombstones too: Faust creates the changelog of a windowed table with a
+        retention time.
+        """
+        is_cut = 0 < position.offset < marks.low and self.layout is StoreKeyLayout.WINDOWED
+        return is_same_topic(position.topic_id, topic_id) and not (
+            is_cut or self.may_miss_tombstones(position, marks.high)
+        )
+
+
+class _UncommittedCopyProgress(NamedTuple):
+    """How far the current transaction advances the copy of one changelog partition."""
+
+    copy: _ChangelogPartitionCopy
+    runs: int
+    position: ChangelogCopyPosition
+    is_recorded: bool = False
+    clearing_from: bytes | None = None
+
+
+@dataclass(slots=True)
+class CopiedChangelogRecords:
+    """The changelog records that one epoch copies into a table. Implements `EpochChangeSource`."""
+
+    name: str
+    changelog_topic_name: str
+    rows: dict[int, PartitionRowChanges] = field(default_factory=dict[int, PartitionRowChanges])
+
+    def seal(self) -> dict[int, PartitionRowChanges]:
+        return self.rows
+
+
+@dataclass(eq=False)
+class UpgradeTableCopier(EpochListener):
+    """Copies tables from the active version to a standby during a blue/green upgrade.
+
+    Attributes:
+        wake: called when there is something to commit.
+    """
+
+    context: WorkerContext
+    state_registry: StatefulOperatorRegistry
+    clients: KafkaClients
+    inbox: CommitEventInbox
+    offset_backup: OffsetBackup
+    stores: StoreManager
+    tasks: OpenTasks
+    wake: Callable[[], None]
+
+    def __post_init__(self) -> None:
+        self._copies: dict[Partition, _ChangelogPartitionCopy] = {}
+        self._sealed: list[_UncommittedCopyProgress] = []
+        self._job: asyncio.Task[None] | None = None
+        self._has_space = asyncio.Event()
+
+    def sync_with_tasks(self) -> None:
+        """Start and stop table copies so that they match this worker's running tasks.
+
+        Call it between two epochs.
+        """
+        upgrade = self.context.upgrade
+        if not (upgrade.is_shadow or self._copies):
+            return
+        # Until the metadata records were read after a claim, they may lack the last owner's
+        # position.
+        is_settled = upgrade.is_role_verified and upgrade.latest_role is upgrade.role
+        carried = upgrade.plan.carried if upgrade.is_shadow else {}
+        sources = {source.name: source for source in self.state_registry.list_state_sources()}
+        global_tables = {
+            table.name for table in self.state_registry.list_tables() if table.is_global
+        }
+        copies: dict[Partition, _ChangelogPartitionCopy] = {}
+        for name, plan in carried.items():
+            for task in self.tasks.values():
+                if task.is_running and task.id.partition_count == plan.definition.partitions:
+                    source = Partition(plan.source_changelog, task.id.number)
+                    known = self._copies.get(source)
+                    if known is not None and known.task is task and not known.is_outdated:
+                        copies[source] = known
+                    elif is_settled:
+                        layout = sources[name].layout
+                        copies[source] = _ChangelogPartitionCopy(
+                            task, name, plan, layout, name in global_tables
+                        )
+        if copies != self._copies:
+            for gone in self._copies.values():
+                self._report_lag(gone, 0)
+            if self._job is not None:
+                self._job.cancel()
+            self._copies = copies
+            self._job = self.inbox.spawn(self._run_reader(copies)) if copies else None
+
+    def has_reached_offsets(self, ends: Mapping[Partition, int]) -> bool:
+        """Return whether the copies on all workers have reached these source offsets."""
+        period = self.context.upgrade.plan.period
+        for source, end in ends.items():
+            copy = self._copies.get(source)
+            if copy is not None and self.tasks.get(copy.task.id) is copy.task:
+                position = copy.position if copy.clearing_from is None else None
+            else:
+                position = find_copy_position(self.offset_backup.cached_records, source, period)
+            if end and (position is None or position.offset < end):
+                return False
+        return True
+
+    # -- reading --
+
+    async def _run_reader(self, copies: Mapping[Partition, _ChangelogPartitionCopy]) -> None:
+        """Fill the buffers until the job is cancelled. Retries transient errors."""
+        while True:
+            try:
+                await self._init_copy_start_offsets(
+                    [each for each in copies.values() if each.position is None]
+                )
+                await self._read_changelogs(copies)
+            except OnceflowError as error:
+                self.context.transient_errors.record_or_raise(error)
+                await asyncio.sleep(REPLICA_POLL_S)
+
+    async def _init_copy_start_offsets(self, copies: list[_ChangelogPartitionCopy]) -> None:
+        """Determine the start offset of each new copy, and check that it is safe to resume."""
+        if not copies:
+            return
+        admin, period = self.clients.admin, self.context.upgrade.plan.period
+        names = {each.source.topic for each in copies}
+        marks = await admin.fetch_watermarks([each.source for each in copies])
+        topics = await admin.describe_topics(names)
+        configs = await self.clients.features.fetch_topic_configs(names)
+        recorded = {
+            each: find_copy_position(self.offset_backup.cached_records, each.source, period)
+            for each in copies
+        }
+        for copy, position in recorded.items():
+            retention = configs.get(copy.source.topic, {}).get("delete.retention.ms")
+            copy.trusted_ms = int(retention or DELETE_RETENTION_MS) // 2
+            if position is None:
+                continue
+            if copy.can_resume(position, topics[copy.source.topic].topic_id, marks[copy.source]):
+                copy.recorded, copy.read_to = position, position.offset
+            else:
+                log.warning(
+                    LogEvent.STORE_REBUILT,
+                    task=format_task_name(copy.task.id),
+                    table=copy.table,
+                    reason=f"{copy.source.topic} was recreated, or may have lost tombstones that "
+                    "this copy lacks; see its delete.retention.ms and retention.ms",
+                    meaning="the carried table is cleared, and copied again from the beginning",
+                )
+        cut = [each for each in copies if each.read_to < marks[each.source].low]
+        if permanent := {each.table: each.source.topic for each in cut if each.layout.is_permanent}:
+            await self.stores.check_truncated_changelogs(permanent)
+        for copy in copies:
+            topic_id = topics[copy.source.topic].topic_id
+            copy.position = copy.recorded or ChangelogCopyPosition(period, topic_id, 0, wall_ms())
+            copy.clearing_from = b"" if copy.recorded is None else None
+
+    async def _read_changelogs(self, copies: Mapping[Partition, _ChangelogPartitionCopy]) -> None:
+        thread, loop = env.executor(1, "onceflow-copies"), asyncio.get_running_loop()
+        opened: list[ChangelogReader] = []
+
+        def run_on_reader_thread(call: Callable[[], T]) -> asyncio.Future[T]:
+            return loop.run_in_executor(thread, call)
+
+        try:
+            starts = {source: copy.read_to for source, copy in copies.items()}
+            await run_on_reader_thread(lambda: opened.append(self.clients.open_reader(starts)))
+            reader, measured_s = opened[0], float("-inf")
+            while True:
+                if env.monotonic() - measured_s > _MEASURE_S:
+                    await self._measure_lag(copies)
+                    measured_s = env.monotonic()
+                while self._count_buffered_epochs() >= 2:  # noqa: PLR2004 - epochs
+                    self._has_space.clear()
+                    await self._has_space.wait()
+                runs = await run_on_reader_thread(
+                    lambda: reader.poll(RESTORE_POLL_RECORDS, REPLICA_POLL_S)
+                )
+                for run in runs:
+                    copies[run.partition].runs.append(run)
+                for source, copy in copies.items():
+                    copy.read_to = reader.position(source)
+                if self.has_effects():
+                    self.wake()
+        finally:
+            thread.submit(lambda: [each.close() for each in opened])
+            thread.shutdown(wait=False)
+
+    async def _measure_lag(self, copies: Mapping[Partition, _ChangelogPartitionCopy]) -> None:
+        """Update the lag, and flag copies that have lagged long enough to miss tombstones."""
+        now_ms = wall_ms()
+        ends = await self.clients.admin.fetch_end_offsets(copies)
+        for source, copy in copies.items():
+            if (position := copy.position) is not None:
+                self._report_lag(copy, max(0, ends[source] - position.offset))
+                copy.is_outdated = copy.may_miss_tombstones(position, ends[source])
+                if copy.end is None or position.offset >= copy.end[0]:
+                    copy.end = ends[source], now_ms
+
+    def _report_lag(self, copy: _ChangelogPartitionCopy, offsets: int) -> None:
+        if self.tasks.get(copy.task.id) is copy.task:
+            task = format_task_name(copy.task.id)
+            self.context.metrics.update(metric_definitions.COPY_LAG, offsets, task, copy.table)
+
+    def _count_buffered_epochs(self) -> float:
+        """Return how many epochs it would take to copy the buffered records."""
+        return sum(
+            _compute_fraction_of_copy_limit(run)
+            for copy in self._copies.values()
+            for run in copy.runs
+        )
+
+    # -- epochs --
+
+    def has_effects(self) -> bool:
+        """Return whether an epoch would copy records or record a position."""
+        role = self.context.upgrade.role
+        return any(
+            copy.position is not None
+            and (
+                copy.runs
+                or copy.should_record_position(copy.compute_position_after(copy.position, 0), role)
+            )
+            for copy in self._copies.values()
+        )
+
+    def has_backlog(self) -> bool:
+        """Return whether the next epoch should end without waiting for the commit interval."""
+        if self.context.upgrade.role.stage is UpgradeStage.READY:
+            return self.has_effects()
+        return self._count_buffered_epochs() >= 1
+
+    def is_clearing(self) -> bool:
+        """Return whether a copied table may still hold old entries that must be deleted first."""
+        return any(each.recorded is None or each.is_outdated for each in self._copies.values())
+
+    def collect_records_to_commit(
+        self,
+    ) -> tuple[list[CopiedChangelogRecords], list[MetadataRecord]]:
+        """Return the changelog records and metadata records for the current transaction.
+
+        The changelog records stay in the buffer until the transaction commits.
+        """
+        budget = 1.0
+        tables: dict[str, CopiedChangelogRecords] = {}
+        self._sealed = []
+        for copy in sorted(self._copies.values(), key=lambda each: len(each.runs)):
+            if copy.position is None or budget <= 0:
+                continue
+            if keys := self._find_keys_to_clear(copy):
+                rows, budget = (
+                    _build_tombstones(copy, keys),
+                    budget - len(keys) / _get_copy_limit_per_epoch(),
+                )
+                self._sealed.append(
+                    _UncommittedCopyProgress(copy, 0, copy.position, False, keys[-1] + b"\0")
+                )
+            else:
+                runs: list[RecordRun] = []
+                while budget > 0 and len(runs) < len(copy.runs):
+                    runs.append(copy.runs[len(runs)])
+                    budget -= _compute_fraction_of_copy_limit(runs[-1])
+                rows, position = (
+                    _build_row_changes_from_records(copy, runs),
+                    copy.compute_position_after(copy.position, len(runs)),
+                )
+                is_recorded = copy.should_record_position(position, self.context.upgrade.role)
+                self._sealed.append(
+                    _UncommittedCopyProgress(copy, len(runs), position, is_recorded)
+                )
+            if len(rows):
+                table = CopiedChangelogRecords(copy.table, copy.plan.definition.changelog)
+                tables.setdefault(copy.table, table).rows[copy.source.number] = rows
+        recorded = [each for each in self._sealed if each.is_recorded]
+        return [*tables.values()], [
+            build_copy_position_record(each.copy.source, each.position) for each in recorded
+        ]
+
+    def _find_keys_to_clear(self, copy: _ChangelogPartitionCopy) -> list[bytes]:
+        """Return the next store keys that must be deleted before the copy can begin."""
+        store = copy.task.store
+        if copy.clearing_from is None or store is None:
+            return []
+        keys = list(
+            islice(
+                store.scan_keys(copy.table, copy.clearing_from or None), _get_copy_limit_per_epoch()
+            )
+        )
+        if keys and copy.layout.has_sets:
+            raise DataAtRisk(
+                f"Set table {copy.table} of {self.context.app.conf.id} has members that were not "
+                f"copied from {copy.source.topic}. The active version is not affected. Run "
+                "'onceflow reset MODULE:APP --execute' for this version, so that it copies the "
+                "tables again. See app/docs/blue-green.md."
+            )
+        return keys
+
+    def on_commit(self, ended: EpochEnded) -> None:
+        """Advance the positions, and free the buffered records of the epoch."""
+        del ended
+        for copy, runs, position, is_recorded, clearing_from in self._sealed:
+            for _ in range(runs):
+                copy.runs.popleft()
+            copy.position, copy.clearing_from = position, clearing_from
+            if is_recorded:
+                copy.recorded, copy.recorded_s = position, env.monotonic()
+                if (number := self.context.upgrade.role.number) != copy.requested[0]:
+                    copy.requested = number, copy.recorded_s
+        self._sealed = []
+        self._has_space.set()
+
+    def on_abort(self, ended: EpochEnded) -> None:
+        """Keep the aborted epoch's records buffered, so that the next epoch copies them."""
+        del ended
+        self._sealed = []
+
+
+def _get_copy_limit_per_epoch() -> int:
+    return env.limit("copied_records", EPOCH_RECORDS_MAX)
+
+
+def _compute_fraction_of_copy_limit(run: RecordRun) -> float:
+    """Return which fraction of one epoch's copy limit these records use."""
+    return max(len(run) / _get_copy_limit_per_epoch(), run.size_bytes / EPOCH_BYTES_MAX)
+
+
+def _build_tombstones(
+    copy: _ChangelogPartitionCopy, store_keys: list[bytes]
+) -> PartitionRowChanges:
+    rows, is_windowed = PartitionRowChanges(), copy.layout is StoreKeyLayout.WINDOWED
+    rows.store_keys, rows.values = store_keys, [None] * len(store_keys)
+    rows.changelog_keys = to_changelog_keys(store_keys) if is_windowed else store_keys
+    return rows
+
+
+def _build_row_changes_from_records(
+    copy: _ChangelogPartitionCopy, runs: list[RecordRun]
+) -> PartitionRowChanges:
+    keys = [key for run in runs for key in run.keys]
+    values = [value for run in runs for value in run.values]
+    changes = to_store_rows(copy.table, copy.layout, keys, values)
+    rows = PartitionRowChanges()
+    rows.store_keys, rows.values = list(changes), list(changes.values())
+    rows.changelog_keys, rows.changelog_values = [key or b"" for key in keys], values
+    return rows

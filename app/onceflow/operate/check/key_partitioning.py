@@ -1,0 +1,75 @@
+"""Checks that the newest input records are in the partitions that their keys hash to.
+
+State is partitioned. A producer whose partitioner differs from that of Java and onceflow splits
+the state of a key across partitions, without any error.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Mapping
+from contextlib import closing
+
+from onceflow.engine.stores.key_mismatch_warnings import (
+    PARTITIONER_ADVICE,
+    PLACEMENT_SAMPLE_SIZE,
+    find_misplaced_key,
+)
+from onceflow.errors import OnceflowError
+from onceflow.ids import Partition
+from onceflow.kafka import changelog_reader
+from onceflow.kafka.admin import KafkaAdmin
+from onceflow.kafka.broker_probe import TopicInspectionResult
+from onceflow.kafka.configuration import ClientConfig
+from onceflow.kafka.records import RecordRun
+from onceflow.operate.check.rules import CheckFindingFactory, Finding
+
+
+async def check_key_placement(
+    admin: KafkaAdmin, config: ClientConfig, sources: Collection[TopicInspectionResult]
+) -> list[Finding]:
+    """Return a warning for each topic that has a recent record in the wrong partition."""
+    counts = {each.name: each.partition_count for each in sources if each.partition_count > 1}
+    partitions = [
+        Partition(name, number) for name, count in counts.items() for number in range(count)
+    ]
+    try:
+        ends = await admin.fetch_end_offsets(partitions) if partitions else {}
+        starts = {
+            partition: max(0, end - PLACEMENT_SAMPLE_SIZE) for partition, end in ends.items() if end
+        }
+        runs = await asyncio.to_thread(_read_newest_records, config, starts)
+    except OnceflowError as error:
+        return [
+            CheckFindingFactory("keys").skipped(f"the newest records could not be read: {error}")
+        ]
+    misplaced = {
+        run.topic: (run.number, *where)
+        for run in runs
+        if (where := find_misplaced_key(run, counts[run.topic]))
+    }
+    warnings = [
+        CheckFindingFactory("keys", topic).warning(
+            f"{key} is in partition {number}, but the Java producer and onceflow would put it in "
+            f"partition {chosen}: the state of one key can be split across partitions",
+            PARTITIONER_ADVICE[0].upper() + PARTITIONER_ADVICE[1:] + ".",
+        )
+        for topic, (number, key, chosen) in misplaced.items()
+    ]
+    return warnings or [
+        CheckFindingFactory("keys").ok(
+            "the newest records are in the partitions that their keys hash to"
+        )
+    ]
+
+
+def _read_newest_records(config: ClientConfig, starts: Mapping[Partition, int]) -> list[RecordRun]:
+    """Read each partition from its offset in ``starts`` to its end.
+
+    The result includes the records of open transactions. This call does blocking I/O.
+    """
+    if not starts:
+        return []
+    reader = changelog_reader.ChangelogReader(config, starts, isolation="read_uncommitted")
+    with closing(reader):
+        return [run for runs in changelog_reader.poll_until_end(reader) for run in runs]

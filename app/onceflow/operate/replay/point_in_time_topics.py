@@ -1,0 +1,295 @@
+"""A view of an application's topics as of a past time, on which the engine runs a replay.
+
+Tables are restored from their changelogs in Kafka, up to the checkpointed offsets. Input records
+come from Kafka with their original offsets, and only those of the current step are held in memory.
+Nothing is written to Kafka: output records go to the caller, and changed table entries are kept
+in memory.
+"""
+
+from __future__ import annotations
+
+import time
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, cast
+
+from onceflow.decisions.commit.commit_marker import CommitMarker, PartitionReleaseState
+from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.errors import ConfigError
+from onceflow.ids import CommitEpoch, Partition, new_worker_instance_id
+from onceflow.kafka.changelog_reader import (
+    LOG_START,
+    ChangelogReader,
+    LogReadStalled,
+    drop_records_from_offset,
+)
+from onceflow.kafka.configuration import ClientConfig
+from onceflow.kafka.offsets import OffsetAndMetadata
+from onceflow.kafka.records import RecordRun
+from onceflow.limits import LOG_IDLE_TIMEOUT_S, RESTORE_POLL_RECORDS, RESTORE_POLL_S
+from onceflow.operate.state.table_reader import fold_changelog_to_rows
+from onceflow.testing.memory_clients import MemoryLog, MemoryReader, PendingRecord
+
+if TYPE_CHECKING:
+    from onceflow.decisions.replay_checkpoints import ReplayStartPosition
+    from onceflow.state.restore import StoreKeyLayout
+
+_IDLE_S = 0.01
+
+
+class RecordedInputReader:
+    """Reads the input records of several partitions from Kafka, each up to a requested offset."""
+
+    def __init__(self, config: ClientConfig, positions: Mapping[Partition, int]) -> None:
+        self.partitions = positions.keys()
+        self._reader = ChangelogReader(config, positions)
+        self._waiting: dict[Partition, list[RecordRun]] = {partition: [] for partition in positions}
+        if self._reader.jumps:
+            self.close()
+            topics = ", ".join(sorted({jump.partition.topic for jump in self._reader.jumps}))
+            raise ConfigError(
+                f"The replay needs records of {topics} that have been deleted. "
+                "Nothing was done. Specify a later time."
+            )
+
+    def read_up_to_offset(self, partition: Partition, until: int) -> list[RecordRun]:
+        """Return a partition's committed records up to, but excluding, offset ``until``.
+
+        Each call continues where the previous call stopped. This call does blocking I/O.
+        """
+        waiting, last_record_s = self._waiting[partition], time.monotonic()
+        end = min(until, self._reader.high_watermarks[partition])
+        while self._reader.position(partition) < end and not (
+            waiting and waiting[-1].offsets[-1] + 1 >= end
+        ):
+            for run in self._reader.poll(RESTORE_POLL_RECORDS, RESTORE_POLL_S):
+                self._waiting[run.partition].append(run)
+                last_record_s = time.monotonic()
+            if time.monotonic() - last_record_s > LOG_IDLE_TIMEOUT_S:
+                raise LogReadStalled(
+                    f"{partition.topic}[{partition.number}] returned no records for "
+                    f"{LOG_IDLE_TIMEOUT_S:.0f} s, although offset {end} has not been reached. "
+                    "Nothing was changed. Check that the brokers are available."
+                )
+        taken = drop_records_from_offset(waiting, until)
+        self._waiting[partition] = [
+            rest for run in waiting if (rest := _slice_from_offset(run, until)) is not None
+        ]
+        return taken
+
+    def close(self) -> None:
+        """Close the underlying reader."""
+        self._reader.close()
+
+
+def _slice_from_offset(run: RecordRun, offset: int) -> RecordRun | None:
+    """Return the polled records at or after an offset, or None if there are none."""
+    first = bisect_left(run.offsets, offset)
+    return slice_polled_records(run, first, len(run)) if first < len(run) else None
+
+
+def slice_polled_records(run: RecordRun, first: int, end: int) -> RecordRun:
+    """Return a copy of the polled records in the index range ``[first:end]``."""
+    return RecordRun(
+        run.partition,
+        run.offsets[first:end],
+        run.keys[first:end],
+        run.values[first:end],
+        run.kafka_timestamps[first:end],
+        None if run.headers is None else run.headers[first:end],
+        run.size_bytes * (end - first) // len(run),
+        run.fetch,
+    )
+
+
+class BoundedChangelogReader:
+    """Reads changelog partitions only up to the offsets at which the replay starts."""
+
+    def __init__(
+        self,
+        config: ClientConfig,
+        starts: Mapping[Partition, int],
+        positions: Mapping[Partition, int],
+    ) -> None:
+        self.high_watermarks = {each: starts[each] for each in positions}
+        self._reader = ChangelogReader(config, positions)
+        self._positions = {
+            each: 0 if at == LOG_START else at if at >= 0 else starts[each]
+            for each, at in positions.items()
+        }
+
+    def poll(self, max_records: int, timeout_s: float) -> list[RecordRun]:
+        """Return the next changelog records.
+
+        At the end of the changelogs, sleep briefly and return an empty list.
+        """
+        if not self.count_remaining():
+            time.sleep(min(timeout_s, _IDLE_S))
+            return []
+        runs: list[RecordRun] = []
+        for run in self._reader.poll(max_records, timeout_s):
+            runs += drop_records_from_offset([run], self.high_watermarks[run.partition])
+        self._positions = {
+            each: max(at, self._reader.position(each)) for each, at in self._positions.items()
+        }
+        return runs
+
+    def position(self, partition: Partition) -> int:
+        """Return the next offset to read."""
+        return min(self._positions[partition], self.high_watermarks[partition])
+
+    def count_remaining(self) -> int:
+        """Return the number of offsets left to read."""
+        return sum(end - self.position(each) for each, end in self.high_watermarks.items())
+
+    def close(self) -> None:
+        """Close the underlying reader."""
+        self._reader.close()
+
+
+class ReplayLog(MemoryLog):
+    """An in-memory stand-in for Kafka that serves past records to a replay.
+
+    Fields:
+        sent: the output records since the caller last cleared this list.
+        changed: the changed table entries, by changelog partition and store key.
+    """
+
+    def __init__(self, config: ClientConfig, tables: Mapping[str, StoreKeyLayout]) -> None:
+        """Create a log without topics. ``tables`` maps each changelog topic to its key layout."""
+        super().__init__()
+        self.sent: list[PendingRecord] = []
+        self.changed: dict[Partition, dict[bytes, bytes | None]] = {}
+        self._config = config
+        self._tables = tables
+        self._recomputed_topics: frozenset[str] = frozenset()
+        self._changelog_ends: Mapping[Partition, int] = {}
+        self._written = Counter[Partition]()
+        self._recorded: dict[Partition, list[RecordRun]] = {}
+        self._ends: dict[Partition, int] = {}
+        self._owned: frozenset[Partition] = frozenset()
+        self._input_topics: frozenset[str] = frozenset()
+
+    def set_replay_start(
+        self,
+        start: ReplayStartPosition,
+        changelog_ends: Mapping[Partition, int],
+        recomputed_topics: frozenset[str],
+    ) -> None:
+        """Set the log to the state at the start of the replay.
+
+        Args:
+            start: the offsets of the input partitions.
+            changelog_ends: for each changelog partition, the end offset of the state at that time.
+            recomputed_topics: the topics that the replay fills with its own output. All other input
+                topics get the recorded records; see `add_recorded_input`.
+        """
+        self._changelog_ends, self._recomputed_topics = changelog_ends, recomputed_topics
+        self._owned = frozenset(start.offsets)
+        self._input_topics = frozenset(partition.topic for partition in start.offsets)
+        self.set_start_offsets(
+            {p: at for p, at in start.offsets.items() if p.topic in recomputed_topics}
+        )
+        self._ends = {p: at for p, at in start.offsets.items() if p.topic not in recomputed_topics}
+        marker = CommitMarker(
+            new_worker_instance_id(), CommitEpoch(1), released=PartitionReleaseState.RELEASED
+        ).encode()
+        self._offsets.update({p: OffsetAndMetadata(at, marker) for p, at in start.offsets.items()})
+
+    def now_ms(self) -> int:
+        """Return the replay's simulated time, which is the original commit time."""
+        return self.ahead_ms
+
+    def drop_buffered_input(self) -> None:
+        """Discard the buffered input records, once their epoch has been committed."""
+        self._recorded.clear()
+        self._arrived.clear()
+
+    def add_recorded_input(self, runs: Iterable[RecordRun]) -> None:
+        """Make input records that were read from Kafka available to the application."""
+        for run in runs:
+            self._recorded.setdefault(run.partition, []).append(run)
+            self._ends[run.partition] = run.offsets[-1] + 1
+        self.on_change()
+
+    def partitions(self, topic: str) -> list[Partition]:
+        """Return the partitions of a topic.
+
+        For an input topic, return only the partitions that are being replayed.
+        """
+        found = super().partitions(topic)
+        return [each for each in found if topic not in self._input_topics or each in self._owned]
+
+    def end(self, partition: Partition) -> int:
+        """Return a partition's end offset, which its next record will get."""
+        if partition in self._ends:
+            return self._ends[partition]
+        if partition.topic in self._tables:
+            return self._changelog_ends.get(partition, 0) + self._written[partition]
+        return super().end(partition)
+
+    def read(
+        self, partition: Partition, offset: int, records_max: int, fetch: int
+    ) -> RecordRun | None:
+        """Return consecutive records of a partition, starting at ``offset``.
+
+        Return None if there are no such records.
+        """
+        if partition not in self._ends:
+            return super().read(partition, offset, records_max, fetch)
+        for run in self._recorded.get(partition, ()):
+            first = bisect_left(run.offsets, offset)
+            if first < len(run):
+                found = slice_polled_records(run, first, min(len(run), first + records_max))
+                found.fetch = fetch
+                return found
+        return None
+
+    def add(
+        self, entries: Iterable[PendingRecord], offsets: Mapping[Partition, OffsetAndMetadata]
+    ) -> list[tuple[int, int]]:
+        """Append the records and offsets that the replayed application writes.
+
+        Changelog records are collected in ``changed``, and output records in ``sent``.
+        """
+        listed, positions = list(entries), list[tuple[int, int]]()
+        changes: dict[Partition, tuple[list[bytes | None], list[bytes | None]]] = {}
+        stored: list[PendingRecord] = []
+        for entry in listed:
+            partition = Partition(entry.topic, entry.partition or 0)
+            if entry.topic in self._tables:
+                positions.append((partition.number, self.end(partition)))
+                self._written[partition] += 1
+                keys, values = changes.setdefault(partition, ([], []))
+                keys.append(entry.key)
+                values.append(entry.value)
+            elif (
+                entry.topic in self._input_topics - self._recomputed_topics
+                or not self._is_stored_in_memory(entry.topic)
+            ):
+                positions.append((partition.number, 0))
+                self.sent.append(entry._replace(timestamp_ms=entry.timestamp_ms or self.now_ms()))
+            else:
+                positions.append((-1, len(stored)))
+                stored.append(entry)
+        for partition, columns in changes.items():
+            rows = fold_changelog_to_rows(self._tables[partition.topic], *columns)
+            self.changed.setdefault(partition, {}).update(rows)
+        found = super().add(stored, offsets)
+        return [found[at] if number == -1 else (number, at) for number, at in positions]
+
+    def _is_stored_in_memory(self, topic: str) -> bool:
+        return topic in self._recomputed_topics or topic.endswith(offset_backup_topic_name(""))
+
+    def open_reader(self, positions: Mapping[Partition, int]) -> MemoryReader:
+        """Return a reader for these partitions.
+
+        Changelog partitions are read from Kafka. Other partitions are read from memory.
+        """
+        if all(partition.topic in self._tables for partition in positions):
+            return cast(
+                "MemoryReader",
+                BoundedChangelogReader(self._config, self._changelog_ends, positions),
+            )
+        return super().open_reader(positions)

@@ -1,0 +1,302 @@
+"""Simulates an application with many seeds, and turns the outcomes into a report."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import closing
+from dataclasses import dataclass, replace
+from io import FileIO, RawIOBase
+from pathlib import Path
+from textwrap import indent
+from typing import Any, Final, cast
+
+import msgspec
+
+from onceflow.environment import env
+from onceflow.errors import ConfigError, OnceflowError
+from onceflow.operate.records.line_parser import read_line_batches
+from onceflow.operate.simulation.difference_diagnosis import (
+    FindingWithAffectedOutputs,
+    NondeterminismCauseFinder,
+    ResultDifference,
+    compare_run_outcomes,
+)
+from onceflow.operate.simulation.report import Finding, FindingKind, SimulationReport
+from onceflow.operate.simulation.sandbox_launcher import SandboxLauncher, build_input_error
+from onceflow.operate.simulation.sandbox_messages import (
+    InputFile,
+    InputRecord,
+    Inspect,
+    Run,
+    RunSchedule,
+    SandboxTaskOutcome,
+    SimulationWorkload,
+    StubResponse,
+)
+from onceflow.simulation.scheduler import START_WALL_S
+
+RECORDS_MAX: Final = 10_000
+"""Maximum number of input records. Every seed processes the whole input, and a few hundred records
+usually cover the same code.
+"""
+
+_YEAR_S: Final = 365 * 86_400
+_DEFAULT_RECORD_AGE_S: Final = 86_400
+"""How old an input record without a timestamp is made to appear.
+
+The records then count as historical data, whose watermark does not follow the wall clock. So
+simulated downtime does not close windows.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class SimulationOptions:
+    """Options of a simulation. ``on_progress`` receives the number of finished seeds."""
+
+    seeds: Sequence[int]
+    workers: int
+    jobs: int | None
+    responses: list[StubResponse]
+    on_progress: Callable[[int], None] | None = None
+
+
+def simulate(
+    app: str,
+    inputs: Mapping[str, str | Path | Iterable[Any]],
+    *,
+    key: str | Mapping[str, str] | None = None,
+    time: str | None = None,
+    seeds: int | Iterable[int] = 10,
+    workers: int = 2,
+    jobs: int | None = None,
+    responses: Iterable[Mapping[str, Any]] = (),
+) -> SimulationReport:
+    """Run an application under simulated crashes and rebalances, and report its mistakes.
+
+    This is `onceflow simulate` as a function. It needs no Kafka broker, and the application runs in
+    subprocesses that cannot reach a database or a service.
+
+    Args:
+        app: The application as `MODULE:APP`. It is imported afresh for every simulated worker.
+        inputs: By topic, the path of a file with one value per line, or an iterable of values that
+            can be encoded as JSON. The limit is 10,000 records in total.
+        key: The field of a value that contains the record's key, or such a field by topic.
+        time: The field of a value that contains the record's timestamp.
+        seeds: The number of runs with faults, or the seeds of these runs.
+        workers: The number of simulated workers.
+        jobs: How many seeds run in parallel. The default is the number of processors.
+        responses: The responses to HTTP requests, as dicts with the optional keys `url` (a glob
+            pattern), `method`, `status`, `json`, `text`, `headers` and `idempotent`. The first
+            match applies. Other requests get the status 200 and the body `{}`.
+
+    Returns:
+        A report with the attributes `findings` and `notes`. Its method `assert_no_findings()`
+        raises `AssertionError` with the text of the report if there is a finding.
+
+    Raises:
+        ConfigError: The application cannot be imported, or an argument is not valid.
+        OnceflowError: The application fails even without faults.
+    """
+    files: list[InputFile] = []
+    for topic, source in inputs.items():
+        if isinstance(source, str | Path):
+            name, lines = str(source), read_numbered_lines(str(source))
+        else:
+            texts = (msgspec.json.encode(value).decode() for value in source)
+            name, lines = f"inputs[{topic!r}]", list(enumerate(texts, 1))
+        field = key if key is None or isinstance(key, str) else key.get(topic)
+        files.append(InputFile(topic, name, lines, field, time))
+    chosen = [*(range(1, seeds + 1) if isinstance(seeds, int) else seeds)]
+    options = SimulationOptions(chosen, workers, jobs, parse_stub_responses([*responses]))
+    with SandboxLauncher(app) as launcher:
+        return run_simulation(launcher, files, options)
+
+
+def read_numbered_lines(file: str | None) -> list[tuple[int, str]]:
+    """Return the numbered lines of a file, or of the standard input."""
+    name = file or "the input"
+    lines: list[tuple[int, str]] = []
+    try:
+        with FileIO(file or os.dup(0)) as source:
+            for chunk in read_line_batches(cast("RawIOBase", source), name):
+                lines += [(line.number, line.text) for line in chunk]
+                if len(lines) > RECORDS_MAX:
+                    break
+    except OSError as error:
+        raise ConfigError(
+            f"{name} cannot be read: {error.strerror}. Check the path and its permissions."
+        ) from error
+    except ConfigError as error:
+        raise build_input_error(error, name) from error
+    return lines
+
+
+def parse_stub_responses(raw: object) -> list[StubResponse]:
+    """Validate the user's stub HTTP responses, and convert them to `StubResponse` objects."""
+    try:
+        return msgspec.convert(raw, list[StubResponse])
+    except msgspec.ValidationError as error:
+        raise ConfigError(
+            f"The responses are not valid: {error}. Nothing was simulated. Pass a list of objects "
+            f"with any of the fields {', '.join(StubResponse.__struct_fields__)}."
+        ) from error
+
+
+def run_simulation(
+    launcher: SandboxLauncher, files: Sequence[InputFile], options: SimulationOptions
+) -> SimulationReport:
+    """Run the fault-free reference run, all seeds and the experiments, and return the report."""
+    count = sum(len(file.lines) for file in files)
+    if not 0 < count <= RECORDS_MAX:
+        raise ConfigError(
+            f"The input has {f'more than {RECORDS_MAX:,}' if count else 'no'} records. Nothing was "
+            f"simulated. Use a sample of 1 to {RECORDS_MAX:,} records; a few hundred are enough."
+        )
+    if not options.seeds or options.workers < 1 or (options.jobs or 1) < 1:
+        raise ConfigError("seeds, workers and jobs must be at least 1. Nothing was simulated.")
+    inspected = raise_if_task_failed(launcher.perform(Inspect(options.responses, [*files])))
+    if inspected.error is not None:
+        return SimulationReport(inspected.findings, [], 0, count, {})
+    workload = _build_workload(inspected.records, options)
+    reference = raise_if_task_failed(launcher.perform(Run(workload)))
+    if reference.error is not None:
+        return SimulationReport(reference.findings, [], 0, count, {})
+    launcher.preload = reference.modules
+    sweep = _SeedOutcomeCollector(
+        reference, NondeterminismCauseFinder(launcher.perform, workload, reference)
+    )
+    runs = [Run(workload, RunSchedule.FAULTS, seed) for seed in options.seeds]
+    jobs = options.jobs or os.cpu_count() or 1
+    with closing(launcher.run_all_in_parallel(runs, jobs)) as outcomes:
+        for finished, (run, outcome) in enumerate(outcomes, 1):
+            sweep.add(run.seed, outcome)
+            if options.on_progress is not None:
+                options.on_progress(finished)
+    findings, notes = sweep.build_findings_and_notes()
+    return SimulationReport(findings, notes, len(runs), count, dict(sweep.faults))
+
+
+def raise_if_task_failed(outcome: SandboxTaskOutcome) -> SandboxTaskOutcome:
+    """Raise the error of a failed simulation task, or else return the task's outcome.
+
+    An error that the sandbox caused is not raised, because it is reported as a finding.
+    """
+    if outcome.error is not None and not outcome.findings:
+        is_usage = outcome.exit_code == ConfigError.exit_code
+        raise (ConfigError if is_usage else OnceflowError)(outcome.error)
+    return outcome
+
+
+def _build_workload(records: list[InputRecord], options: SimulationOptions) -> SimulationWorkload:
+    """Choose the simulation's start time, and the order in which the records arrive."""
+    known_ms = [each.timestamp_ms for each in records if each.timestamp_ms is not None]
+    # Whole years, so that a seed repeats exactly on the following days.
+    latest_s = max([env.time(), *(each / 1000 for each in known_ms)]) + _DEFAULT_RECORD_AGE_S
+    start_s = START_WALL_S + _YEAR_S * max(0, math.ceil((latest_s - START_WALL_S) / _YEAR_S))
+    if len(known_ms) == len(records):
+        records = _merge_by_timestamp(records)
+    for index, record in enumerate(records):
+        if record.timestamp_ms is None:
+            record.timestamp_ms = int(start_s - _DEFAULT_RECORD_AGE_S) * 1000 + index
+    return SimulationWorkload(records, start_s, options.workers, options.responses)
+
+
+def _merge_by_timestamp(records: Sequence[InputRecord]) -> list[InputRecord]:
+    """Interleave the topics by timestamp, and keep the order within each topic."""
+    latest_ms: dict[str, int] = {}
+    arrivals: list[tuple[int, int]] = []
+    for index, record in enumerate(records):
+        latest_ms[record.topic] = max(latest_ms.get(record.topic, 0), record.timestamp_ms or 0)
+        arrivals.append((latest_ms[record.topic], index))
+    return [records[index] for _, index in sorted(arrivals)]
+
+
+class _SeedOutcomeCollector:
+    """Accumulates the outcomes of all seeds, and keeps the lowest seed for each finding."""
+
+    def __init__(self, reference: SandboxTaskOutcome, diagnosis: NondeterminismCauseFinder) -> None:
+        self.faults = Counter[str]()
+        self._reference = reference
+        self._diagnosis = diagnosis
+        self._findings: list[Finding] = []
+        self._differences: dict[str, dict[int, ResultDifference]] = {}
+
+    def add(self, seed: int, outcome: SandboxTaskOutcome) -> None:
+        self.faults.update(outcome.faults)
+        self._findings += [replace(each, seed=seed) for each in outcome.findings]
+        if outcome.error is None:
+            for destination, difference in compare_run_outcomes(self._reference, outcome).items():
+                self._differences.setdefault(destination, {})[seed] = difference
+        elif not outcome.findings:
+            summary = "A worker failed in a run with faults, but not in the run without faults."
+            advice = (
+                "Check for code that fails after a restart or a rebalance. If the error does not "
+                "come from the application, report it as a bug in onceflow."
+            )
+            failure = Finding(FindingKind.FAILURE, summary, advice, evidence=outcome.error)
+            self._findings.append(replace(failure, seed=seed))
+
+    def build_findings_and_notes(self) -> tuple[list[Finding], list[str]]:
+        """Run the experiments, and return the findings and the notes."""
+        unique: dict[object, Finding] = {}
+        for finding in sorted(self._findings, key=lambda each: each.seed or 0):
+            unique.setdefault((finding.kind, finding.code), finding)
+        explanations = [*self._diagnosis.find_explanations()]
+        findings = [*map(self._attach_first_seed_to_finding, explanations), *unique.values()]
+        notes = _list_report_caveats(self._reference)
+        explained = frozenset[str]().union(*(each.destinations for each in explanations))
+        unexplained = sorted(self._differences.keys() - explained)
+        if unexplained and self._reference.is_order_independent:
+            findings.append(self._build_unexplained_finding(unexplained))
+        elif unexplained:
+            seeds = {seed for each in unexplained for seed in self._differences[each]}
+            notes.append(
+                f"The results in {', '.join(unexplained)} differed in {len(seeds)} of the seeds, "
+                "but no variable, clock or random number was found to cause that. Results may "
+                "depend on the order between partitions and on commit boundaries. For example, "
+                f"in seed {min(self._differences[unexplained[0]])}:\n"
+                + indent(self._describe_first_difference(unexplained[0]), "  ")
+            )
+        return findings, notes
+
+    def _attach_first_seed_to_finding(self, explanation: FindingWithAffectedOutputs) -> Finding:
+        seeds = [s for each in explanation.destinations for s in self._differences.get(each, ())]
+        return replace(explanation.finding, seed=min(seeds, default=None))
+
+    def _build_unexplained_finding(self, destinations: Sequence[str]) -> Finding:
+        return Finding(
+            FindingKind.DIFFERENCE,
+            f"The results in {', '.join(destinations)} depend on something other than the input.",
+            "Look for state in a library object, a generator or a file, and for a clock or random "
+            "numbers in a C library such as NumPy. Keep state in a table.",
+            seed=min(self._differences[destinations[0]]),
+            evidence=self._describe_first_difference(destinations[0]),
+        )
+
+    def _describe_first_difference(self, destination: str) -> str:
+        by_seed = self._differences[destination]
+        return by_seed[min(by_seed)].describe(destination, "with faults")
+
+
+def _list_report_caveats(reference: SandboxTaskOutcome) -> list[str]:
+    """Return notes about the limits of what the simulation has checked."""
+    notes: list[str] = []
+    if reference.dead_letters:
+        notes.append(
+            f"Without faults, {len(reference.dead_letters)} of the records went to the dead-letter "
+            f"queue. The first error was:\n{indent(reference.dead_letters[0], '  ')}"
+        )
+    if reference.unanswered:
+        notes.append(
+            "These requests got the default response, status 200 with the body {}: "
+            f"{', '.join(reference.unanswered)}. Supply responses if the application reads them."
+        )
+    if not reference.has_kernel_sandbox:
+        notes.append(
+            "This system has no seccomp filter, so only the connections of Python code were "
+            "blocked. A C library that the application calls directly can reach the network."
+        )
+    return notes

@@ -1,0 +1,90 @@
+"""Resolves the Kafka cluster and the application that a command operates on.
+
+``--broker`` takes precedence over the application's own broker. Without an application,
+``ONCEFLOW_BROKER`` is used. Security options of librdkafka come from the application's settings or,
+without an application, from the settings of this directory and environment.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+from dataclasses import dataclass
+from typing import Any, cast
+
+from onceflow.decisions.commit.partition_takeover import OffsetResetPolicy
+from onceflow.engine.adapter.transport import Transport
+from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
+from onceflow.errors import ConfigError
+from onceflow.kafka.configuration import ClientConfig
+from onceflow.settings import BROKER_VARIABLE, Settings, bootstrap_of
+
+CLIENT_ID = "onceflow-command"
+
+
+@dataclass(frozen=True, slots=True)
+class CommandTarget:
+    """The Kafka cluster and, optionally, the application that a command operates on."""
+
+    config: ClientConfig
+    settings: Settings
+    runtime: EngineRuntime | None
+
+    @property
+    def app(self) -> Any:
+        """The application, or None if the command was run without one."""
+        return None if self.runtime is None else self.runtime.app
+
+    def get_reset_policy(self, topic: str) -> OffsetResetPolicy:
+        """Return where a partition of a topic starts if it has no committed offset.
+
+        Materialized topics always start at their first record.
+        """
+        if self.runtime is None or topic in self.runtime.state_registry.materialized_topics:
+            return OffsetResetPolicy.EARLIEST
+        return self.runtime.context.reset_policy
+
+
+def prepare_runtime(app: Any) -> EngineRuntime:
+    """Import all of an application's agents and tables, and return its unstarted runtime."""
+    if not isinstance(app.transport, Transport):
+        raise ConfigError(
+            f"The application {app.conf.id} does not use onceflow: its broker URL is "
+            f"{app.conf.broker}. Nothing was changed. Use a broker URL such as "
+            "onceflow://host:9092."
+        )
+    if app.conf.autodiscover:
+        app.discover()
+    return get_runtime(app)
+
+
+def build_app_target(app: Any, broker: str | None) -> CommandTarget:
+    """Return the target for an application, and point the app's own clients at the same Kafka."""
+    runtime = prepare_runtime(app)
+    config = _silence_client_logs(runtime.clients.config)
+    if broker is not None:
+        config = dataclasses.replace(config, bootstrap_servers=bootstrap_of(broker))
+    runtime.clients.config = config
+    return CommandTarget(config, runtime.context.settings, runtime)
+
+
+def build_broker_target(broker: str | None, settings: Settings) -> CommandTarget:
+    """Return the target of a command that is run with a broker but without an application."""
+    if not broker:
+        raise ConfigError(
+            "No Kafka cluster was specified. Nothing was changed. Specify an application, such as "
+            f"shop:app, or a broker with --broker host:9092 or {BROKER_VARIABLE}."
+        )
+    options = cast("dict[str, str]", dict(settings.kafka))
+    return CommandTarget(
+        _silence_client_logs(ClientConfig(bootstrap_of(broker), options)), settings, None
+    )
+
+
+def _silence_client_logs(config: ClientConfig) -> ClientConfig:
+    """Suppress librdkafka's log output. onceflow's errors include its last message anyway."""
+    logger = logging.getLogger(CLIENT_ID)
+    logger.propagate = False
+    if not logger.handlers:
+        logger.addHandler(logging.NullHandler())
+    return dataclasses.replace(config, client_id=CLIENT_ID, logger=logger)

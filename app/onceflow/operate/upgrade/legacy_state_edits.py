@@ -1,0 +1,99 @@
+"""Finds manual table edits that earlier onceflow releases made without recording them.
+
+The changelog record of such an edit looks like any other record, except that it was written while
+all workers were stopped. The offset backup topic shows when the workers were stopped. Compaction
+removes this information after four hours or more. The topic does not show a downtime that began
+because a worker was killed.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from itertools import chain
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import orjson
+
+from onceflow.decisions.commit.commit_marker import PartitionReleaseState, parse_marker
+from onceflow.decisions.upgrade.table_manifest import Manifest
+from onceflow.engine.clients.offset_backup import encode_backup_record
+from onceflow.engine.clients.state_origin_records import StateCorrection
+from onceflow.engine.clients.upgrade_metadata import build_manifest_record
+from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.errors import DataAtRisk
+from onceflow.ids import Partition
+from onceflow.kafka.changelog_reader import LOG_START, poll_until_end
+from onceflow.kafka.records import RecordRun
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+
+_SKEW_MS: Final = 250
+"""Tolerated clock skew between workers and brokers. A manual edit takes longer than this."""
+
+
+class AppDowntime(NamedTuple):
+    """A period in which no worker owned a partition, in Unix time."""
+
+    from_ms: int
+    until_ms: float
+
+
+def find_downtimes(clients: KafkaClients, app_id: str) -> list[AppDowntime]:
+    """Return the periods in which all workers of an application were stopped.
+
+    This call does blocking I/O.
+
+    Only periods before this onceflow release first ran are returned. Periods with a reset or a
+    rescale are left out.
+    """
+    found, held, since_ms = list[AppDowntime](), set[bytes](), None
+    for key, metadata, at_ms in _read_backed_up_markers(clients, app_id):
+        try:
+            marker = parse_marker(metadata)
+        except DataAtRisk:  # the guard of a reset or a rescale, which write to changelogs too
+            since_ms = None
+            continue
+        if marker is not None and marker.released is PartitionReleaseState.HELD:
+            if since_ms is not None:
+                found.append(AppDowntime(since_ms + _SKEW_MS, at_ms - _SKEW_MS))
+            held.add(key)
+            since_ms = None
+        elif key in held:
+            held.remove(key)
+            since_ms = None if held else at_ms
+    return found if since_ms is None else [*found, AppDowntime(since_ms + _SKEW_MS, math.inf)]
+
+
+def _read_backed_up_markers(clients: KafkaClients, app_id: str) -> Iterator[tuple[bytes, str, int]]:
+    """Yield the entries that earlier onceflow releases wrote to the offset backup topic.
+
+    Each entry is the record's key, the offset metadata (commit marker) and the record's timestamp.
+    Reading stops at the first manifest record, because earlier releases wrote no manifests.
+    """
+    manifest_key = encode_backup_record(*build_manifest_record(Manifest())).key
+    start = {Partition(offset_backup_topic_name(app_id), 0): LOG_START}
+    with closing(clients.open_reader(start)) as reader:
+        for run in chain.from_iterable(poll_until_end(reader)):
+            for key, value, at_ms in zip(run.keys, run.values, run.kafka_timestamps, strict=True):
+                if key == manifest_key:
+                    return
+                if key is not None and value is not None and b" " not in key:
+                    yield key, orjson.loads(value)["marker"], at_ms
+
+
+def find_corrections_during(
+    downtimes: Sequence[AppDowntime], run: RecordRun
+) -> Iterator[StateCorrection]:
+    """Yield the changelog records that were written while all workers were stopped.
+
+    Such a record is a manual correction. The changelog must belong to a plain (non-windowed) table.
+    """
+    times_ms = run.kafka_timestamps
+    for from_ms, until_ms in downtimes:
+        if from_ms < max(times_ms) and min(times_ms) < until_ms:
+            for key, at_ms in zip(run.keys, times_ms, strict=True):
+                if key is not None and from_ms < at_ms < until_ms:
+                    yield StateCorrection(key, at_ms)

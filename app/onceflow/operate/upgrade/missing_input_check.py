@@ -1,0 +1,229 @@
+"""Finds input that the standby needs to rebuild a table, but can no longer read.
+
+Retention and DeleteRecords remove the beginning of a partition. Compaction removes records from the
+middle. A removed record does not matter in three cases: the active version never read it, the
+standby read it before the removal, or its windows are closed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Mapping
+from contextlib import closing
+from itertools import chain
+from typing import TYPE_CHECKING, Final
+
+from onceflow.decisions.upgrade.cutover import WindowClosingProgress
+from onceflow.decisions.upgrade.table_manifest import StandbyTablePlan, is_listed_for_rebuild
+from onceflow.engine.clients.state_origin_records import find_first_offset
+from onceflow.ids import Partition
+from onceflow.kafka.changelog_reader import read_to_end
+from onceflow.limits import ADMIN_S_MAX
+from onceflow.operate.upgrade.table_comparison import (
+    RebuiltTableComparator,
+    get_join_interval,
+    get_table_duration_ms,
+)
+from onceflow.operate.upgrade.version_state_reader import VersionSnapshot
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+
+_NAMED_MAX: Final = 3
+"""Maximum number of offset ranges that a message lists."""
+
+_UNBOUNDED: Final = frozenset({"table", "set", "timers", "wall-clock timers", "versioned"})
+"""The kinds of tables whose entries can depend on records of any age."""
+
+
+def has_windows(table: StandbyTablePlan) -> bool:
+    """Return whether each entry of a table depends on a limited period of event time."""
+    return table.definition.traits["kind"] not in _UNBOUNDED
+
+
+class RebuildInputChecker:
+    """Checks whether a standby can still read all the input that a rebuilt table needs."""
+
+    def __init__(self, clients: KafkaClients) -> None:
+        self._clients = clients
+        self._active: VersionSnapshot
+        self._standby: VersionSnapshot
+        self._log_starts: Mapping[Partition, int] = {}
+        self._first_seen: dict[Partition, int] = {}
+        """The log start offsets as they were at the first `refresh`.
+
+        The standby began to read at these offsets or earlier.
+        """
+        self._is_compacted: dict[str, bool] = {}
+        self._first_times_ms: dict[Partition, int] = {}
+        self._covered: set[str] = set()
+        """The changelog names of the tables that are unaffected by missing input records.
+
+        A table is unaffected if all of its open windows began after the missing records.
+        """
+
+    async def refresh(
+        self,
+        active: VersionSnapshot,
+        standby: VersionSnapshot,
+        topics: Collection[str],
+        *,
+        is_paused: bool,
+    ) -> None:
+        """Fetch the log start offsets and the configurations of the input topics.
+
+        If ``is_paused`` is True, a cutover has paused the output, and this method reads no records.
+        """
+        self._active, self._standby, admin = active, standby, self._clients.admin
+        partitions = sorted(each for each in active.committed if each.topic in topics)
+        self._log_starts = await admin.fetch_start_offsets(partitions) if partitions else {}
+        self._first_seen = {**self._log_starts, **self._first_seen}
+        if unknown := sorted({*topics} - self._is_compacted.keys()):
+            configs = await self._clients.features.fetch_topic_configs(unknown)
+            for topic in unknown:
+                own = [each for each in partitions if each.topic == topic]
+                is_compacted = "compact" in configs.get(topic, {}).get("cleanup.policy", "")
+                if is_compacted and not is_paused:
+                    is_compacted = await asyncio.to_thread(any, map(self._has_offset_gaps, own))
+                self._is_compacted[topic] = is_compacted
+
+    def _has_offset_gaps(self, partition: Partition) -> bool:
+        """Return whether offsets have gaps, from compaction or transaction markers.
+
+        This call does blocking I/O.
+        """
+        expected = self._log_starts[partition]
+        with closing(read_to_end(self._clients.config, partition, expected)) as pieces:
+            for run in chain.from_iterable(runs for runs, _ in pieces):
+                expected += len(run)
+                if run.offsets[-1] + 1 != expected:
+                    return True
+        return False
+
+    def describe_deleted_input(self, table: StandbyTablePlan) -> str:
+        """Describe the records that were deleted before the standby read them, or return ""."""
+        active, standby = self._active.offsets, self._standby.offsets
+        ranges = {
+            partition: range(standby[partition], min(log_start, active[partition]))
+            for partition, log_start in self._log_starts.items()
+            if partition.topic in table.inputs and partition in standby
+        }
+        places = _format_ranges(ranges)
+        return places and f"Kafka has deleted {places}, which it has not read"
+
+    async def describe_missing_input(
+        self,
+        table: StandbyTablePlan,
+        closed: WindowClosingProgress | None,
+        comparison: RebuiltTableComparator | None,
+        *,
+        is_paused: bool,
+    ) -> str:
+        """Describe the input records that the standby is missing for one table.
+
+        Return "" if no records are missing.
+
+        Args:
+            table: the plan of the table.
+            closed: the watermarks that the standby has reported.
+            comparison: the comparison with its predecessor, if there is one.
+            is_paused: whether the output is paused, so that no records may be read.
+        """
+        causes: list[str] = []
+        ranges = self._find_unread_ranges(table)
+        if ranges and has_windows(table) and table.definition.changelog not in self._covered:
+            if not is_paused:
+                await self._fetch_timestamps_after_gaps(ranges)
+            if await asyncio.to_thread(
+                self._are_open_windows_complete, table, ranges, closed, comparison
+            ):
+                self._covered.add(table.definition.changelog)
+        if ranges and table.definition.changelog not in self._covered:
+            is_deleted = all(each.stop <= self._log_starts[p] for p, each in ranges.items())
+            reason = "retention or DeleteRecords" if is_deleted else "consumer_auto_offset_reset"
+            name = self._standby.name
+            causes.append(f"{name} has not read {_format_ranges(ranges)}, because of {reason}")
+        # A table that is materialized from a topic needs only the last record of each key.
+        materialized = table.definition.traits.get("source topics", "").split(", ")
+        if compacted := [
+            t for t in table.inputs if self._is_compacted[t] and t not in materialized
+        ]:
+            causes.append(f"compaction may have removed records from {', '.join(compacted)}")
+        return ", and ".join(causes)
+
+    def _find_unread_ranges(self, table: StandbyTablePlan) -> dict[Partition, range]:
+        """Return the offset ranges that the active version read, but the standby skipped."""
+        active, manifest = self._active, self._active.manifest
+        source = None if manifest is None else manifest.tables.get(table.source)
+        # A carried table also contains the input of earlier versions.
+        is_own = (
+            manifest is not None
+            and source is not None
+            and (
+                not manifest.carries_state
+                or is_listed_for_rebuild(table.source, source, manifest.rebuild)
+            )
+        )
+        ranges: dict[Partition, range] = {}
+        for partition in self._log_starts:
+            began = find_first_offset(active.notes, partition) if is_own else None
+            first = find_first_offset(self._standby.notes, partition)
+            first = self._first_seen[partition] if first is None else first
+            unread = range(began or 0, min(first, active.committed[partition].offset or 0))
+            if unread and partition.topic in table.inputs:
+                ranges[partition] = unread
+        return ranges
+
+    def _are_open_windows_complete(
+        self,
+        table: StandbyTablePlan,
+        ranges: Mapping[Partition, range],
+        closed: WindowClosingProgress | None,
+        comparison: RebuiltTableComparator | None,
+    ) -> bool:
+        """Return whether all open windows of a table begin after the missing records.
+
+        This call does blocking I/O.
+        """
+        if not self._first_times_ms.keys() >= ranges.keys():
+            return False
+        starts_ms = [None if comparison is None else comparison.find_earliest_window_start_ms()]
+        if closed is not None and (step_ms := get_table_duration_ms(table, "window step")):
+            if not closed.clocks_ms:
+                return False
+            end_ms = (min(closed.clocks_ms.values()) - closed.windows.lag_ms) // step_ms * step_ms
+            starts_ms.append(end_ms + step_ms - get_table_duration_ms(table, "window size"))
+        start_ms = min((each for each in starts_ms if each is not None), default=None)
+        if start_ms is None:
+            return False
+        # A missing record can be newer than the one after it, by as much as the grace period.
+        margin_ms = 0 if closed is None else closed.windows.lag_ms
+        if (interval := get_join_interval(table)) is not None:
+            margin_ms += max(interval.first_ms, -interval.last_ms, 0)
+        return max(self._first_times_ms[each] for each in ranges) + margin_ms < start_ms
+
+    async def _fetch_timestamps_after_gaps(self, ranges: Mapping[Partition, range]) -> None:
+        """Look up the timestamps of the first records after these ranges."""
+        clients = self._clients
+        positions = {
+            partition: max(unread.stop, self._log_starts[partition])
+            for partition, unread in ranges.items()
+            if partition not in self._first_times_ms
+        }
+        find = clients.factories.next_timestamps
+        found = await asyncio.to_thread(find, clients.config, positions, ADMIN_S_MAX)
+        self._first_times_ms |= {p: at_ms for p, at_ms in found.items() if at_ms is not None}
+
+
+def _format_ranges(ranges: Mapping[Partition, range]) -> str:
+    places = [
+        f"{_format_offsets(unread)} of {partition.topic}[{partition.number}]"
+        for partition, unread in ranges.items()
+        if unread
+    ]
+    more = len(places) - _NAMED_MAX
+    return ", ".join(places[:_NAMED_MAX]) + (f" and {more:,} more ranges" if more > 0 else "")
+
+
+def _format_offsets(unread: range) -> str:
+    return f"offset {unread.start}" if len(unread) == 1 else f"offsets {unread.start}-{unread[-1]}"

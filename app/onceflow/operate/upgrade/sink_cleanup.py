@@ -1,0 +1,146 @@
+"""Checks and deletes the data that onceflow keeps in sinks for an old version.
+
+`upgrade finish` uses this module when it removes the version. The old version's code is not
+available. So the sinks of the running code are opened with the old version's scope instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from contextlib import closing
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+
+from onceflow.engine.clients.topic_creation import outbox_topic_name
+from onceflow.engine.delivery.two_phase_participants import collect_sinks
+from onceflow.errors import ConfigError, Unreachable
+from onceflow.ids import Partition, is_same_topic
+from onceflow.kafka.admin import TopicDescription
+from onceflow.limits import ADMIN_S_MAX
+from onceflow.sinks.gid import Scope
+from onceflow.sinks.outbox import OutboxSink
+from onceflow.sinks.participant import Participant
+
+if TYPE_CHECKING:
+    from onceflow.engine.runtime.runtime import EngineRuntime
+
+Sink: TypeAlias = Participant | OutboxSink
+
+
+class UnfinishedSinkWork(NamedTuple):
+    """The unfinished work of a version in its sinks, each as a reason with advice.
+
+    Attributes:
+        unfinished: transactions that are in doubt, and rows that were not delivered.
+        unchecked: sinks that cannot be opened from here.
+    """
+
+    unfinished: list[str]
+    unchecked: list[str]
+
+
+def get_app_sinks(runtime: EngineRuntime) -> dict[str, Sink]:
+    """Return the two-phase-commit and outbox sinks of the imported application, by name."""
+    participants, _ = collect_sinks(runtime.app, lambda agent: agent.participants)
+    outboxes, _ = collect_sinks(runtime.app, lambda agent: agent.outbox_sinks)
+    return {**participants, **outboxes}
+
+
+async def find_unfinished_sink_work(runtime: EngineRuntime, version: str) -> UnfinishedSinkWork:
+    """Check a version's sinks for in-doubt transactions and undelivered outbox rows."""
+    admin, sinks, findings = (
+        runtime.clients.admin,
+        get_app_sinks(runtime),
+        UnfinishedSinkWork([], []),
+    )
+    scope = Scope.of(await admin.fetch_cluster_id(), version)
+    outboxes = await admin.describe_topics(outbox_topic_name(version, name) for name in sinks)
+    for name, sink in sinks.items():
+        topic = outbox_topic_name(version, name)
+        try:
+            if isinstance(sink, Participant):
+                problem = await asyncio.to_thread(_describe_in_doubt_transactions, sink, scope)
+            elif topic in outboxes:
+                problem = await _describe_undelivered_rows(
+                    runtime, sink, scope, topic, outboxes[topic]
+                )
+            else:
+                continue
+        except (ConfigError, Unreachable) as error:
+            findings.unchecked.append(
+                f"its sink {name} cannot be checked ({error}): fix the cause, or add --accept"
+            )
+        else:
+            findings.unfinished.extend(filter(None, [problem]))
+    return findings
+
+
+def _describe_in_doubt_transactions(sink: Participant, scope: Scope) -> str:
+    with closing(sink):
+        sink.open(scope)
+        count = len(sink.branches())
+    if not count:
+        return ""
+    return (
+        f"transactions of its sink {sink.name} are in doubt ({count:,}): start one of its workers, "
+        "which resolves them, and stop it again"
+    )
+
+
+async def _describe_undelivered_rows(
+    runtime: EngineRuntime, sink: OutboxSink, scope: Scope, name: str, topic: TopicDescription
+) -> str:
+    clients, numbers = runtime.clients, frozenset(range(topic.partition_count))
+    lows = await clients.admin.fetch_start_offsets(Partition(name, number) for number in numbers)
+
+    def has_undelivered_rows() -> bool:
+        with closing(sink):
+            sink.open(scope)
+            progress, rejected = sink.progress(), sink.untold(numbers)
+        starts = dict(lows)
+        for partition, low in lows.items():
+            at = progress.get(partition.number)
+            if at is not None and is_same_topic(at.topic_id, topic.topic_id):
+                starts[partition] = max(low, at.offset)
+        return bool(rejected) or _has_unread_records(runtime, starts)
+
+    if not await asyncio.to_thread(has_undelivered_rows):
+        return ""
+    return (
+        f"{name} has rows that were not delivered to {sink.where}: run one of its workers until "
+        "they are. If that version writes to another database, run this command with its code"
+    )
+
+
+def _has_unread_records(runtime: EngineRuntime, starts: Mapping[Partition, int]) -> bool:
+    clients = runtime.clients
+    found = clients.factories.next_timestamps(clients.config, starts, ADMIN_S_MAX)
+    return found.keys() != starts.keys() or any(each is not None for each in found.values())
+
+
+async def delete_bookkeeping(
+    runtime: EngineRuntime, version: str, report: Callable[[str], None]
+) -> None:
+    """Delete the bookkeeping data that onceflow stores in the sinks for one version.
+
+    This data consists of the rows that record committed transactions (marker rows), and the
+    delivery progress of outboxes. Data that cannot be deleted is harmless.
+    """
+    scope = Scope.of(await runtime.clients.admin.fetch_cluster_id(), version)
+    for name, sink in get_app_sinks(runtime).items():
+        try:
+            is_deleted = await asyncio.to_thread(_delete_sink_bookkeeping, sink, scope)
+            cause = "" if is_deleted else "the sink does not implement delete_bookkeeping()."
+        except (ConfigError, Unreachable) as error:
+            cause = str(error)
+        if cause:
+            report(
+                f"The bookkeeping of {version} in sink {name} remains, under the scope "
+                f"{scope.scope}, and can be deleted by hand: {cause}"
+            )
+
+
+def _delete_sink_bookkeeping(sink: Sink, scope: Scope) -> bool:
+    with closing(sink):
+        sink.open(scope)
+        return sink.delete_bookkeeping()

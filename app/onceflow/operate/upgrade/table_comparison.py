@@ -1,0 +1,411 @@
+"""Compares a table that a new version has rebuilt with the old version's table.
+
+The contents of both tables are reconstructed from their changelogs.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator
+from hashlib import blake2b
+from itertools import chain
+from operator import eq
+from typing import Any, Final, NamedTuple
+
+from onceflow.columns.json_parsing import encode_plain_json
+from onceflow.decisions.joins.stream_join import JoinInterval
+from onceflow.decisions.upgrade.table_manifest import StandbyTablePlan
+from onceflow.engine.stores.value_codec import canonicalize_row
+from onceflow.engine.tables.row_layouts import (
+    AggregateRowDecoder,
+    JoinBufferDecoder,
+    RowDecoder,
+    SessionAggregateDecoder,
+    TableRowDecoder,
+    TimerOrSessionRowDecoder,
+    VersionedRowDecoder,
+    WindowBounds,
+    adapt_decoder_to_row_format,
+)
+from onceflow.engine.tables.table import WINDOW_TYPES
+from onceflow.errors import DeserializationError, TaskCorrupted
+from onceflow.kafka.records import RecordRun
+from onceflow.operate.state.comparable_entries import (
+    EntryKey,
+    decode_entry_value,
+    extract_comparable_entries,
+    is_entry_window_expired,
+    is_internal_row,
+)
+from onceflow.operate.state.table_reader import fold_changelog_to_rows
+from onceflow.state.restore import StoreKeyLayout
+from onceflow.text_sanitizing import format_timestamp
+
+_ROW_BYTES_MAX: Final = 128
+"""Size above which a value is held in memory only as a prefix and a digest."""
+
+_EXAMPLE_BYTES: Final = 60
+"""Number of bytes of a value that are shown in an example of a difference."""
+
+_DIGEST_PREFIX: Final = b"\xff\x00digest"
+"""The marker at the start of a value that was shortened to a prefix and a digest."""
+
+_DIGEST_BYTES: Final = 16
+
+_DECODERS: Final[dict[str, RowDecoder]] = {
+    "table": TableRowDecoder(StoreKeyLayout.PLAIN, json_keys=True, json_values=True),
+    "set": TableRowDecoder(StoreKeyLayout.SETS, json_keys=True, json_values=True),
+    "windowed set": TableRowDecoder(StoreKeyLayout.WINDOWED_SETS, json_keys=True, json_values=True),
+    "windows": TableRowDecoder(StoreKeyLayout.WINDOWED, json_keys=True, json_values=True),
+    "timers": TimerOrSessionRowDecoder(StoreKeyLayout.WINDOWED, json_keys=True, json_values=True),
+    "wall-clock timers": TimerOrSessionRowDecoder(
+        StoreKeyLayout.WINDOWED, json_keys=True, json_values=True
+    ),
+    "versioned": VersionedRowDecoder(StoreKeyLayout.WINDOWED, json_keys=True, json_values=True),
+}
+
+_DECLARED_DECODERS: Final[dict[str, type[RowDecoder]]] = {
+    "aggregate": AggregateRowDecoder,
+    "session aggregate": SessionAggregateDecoder,
+}
+"""The decoder classes of the table kinds whose row format depends on the app's code."""
+
+_DECODE_ERRORS: Final = (DeserializationError, TaskCorrupted, ValueError, TypeError)
+"""The errors that decoding raises for the rows of another kind of table."""
+
+
+def select_row_decoder(
+    table: StandbyTablePlan, declared: Iterable[RowDecoder]
+) -> RowDecoder | None:
+    """Return the decoder for a standby's table; None if its rows cannot be compared.
+
+    Args:
+        table: the table's plan.
+        declared: candidate decoders from the imported application. They belong to tables with the
+            same name as this table, or as its source table.
+    """
+    kind = table.definition.traits.get("kind", "")
+    if (interval := get_join_interval(table)) is not None:
+        return JoinBufferDecoder(
+            StoreKeyLayout.WINDOWED, json_keys=True, json_values=True, interval=interval
+        )
+    if kind in WINDOW_TYPES and not table.definition.owner:
+        decoder = TableRowDecoder(StoreKeyLayout.WINDOWED, json_keys=True, json_values=True)
+        return adapt_decoder_to_row_format(decoder, WINDOW_TYPES[kind].row_format)
+    if kind not in _DECLARED_DECODERS:
+        return None if table.definition.owner else _DECODERS.get(kind)
+    fitting = (each for each in declared if type(each) is _DECLARED_DECODERS[kind])
+    return None if table.difference else next(fitting, None)
+
+
+def is_user_timer_table(table: StandbyTablePlan) -> bool:
+    """Return whether a table holds timers that the user has declared."""
+    return table.definition.traits.get("kind") == "timers" and not table.definition.owner
+
+
+def get_window_lookback_ms(table: StandbyTablePlan) -> int:
+    """Return the `WindowType.lookback_ms` of a table, without the application's code.
+
+    The value is read from the table definition that the version has published in Kafka.
+    """
+    window_type = WINDOW_TYPES.get(table.definition.traits["kind"])
+    return 0 if window_type is None else get_table_duration_ms(table, window_type.lookback_trait)
+
+
+def get_table_duration_ms(table: StandbyTablePlan, trait: str) -> int:
+    """Return a duration, such as the window size, from a table's published definition.
+
+    ``trait`` is the name of the duration in the definition. Return 0 if the table has no such
+    duration.
+    """
+    return int(table.definition.traits.get(trait, "0").removesuffix(" ms"))
+
+
+def get_join_interval(table: StandbyTablePlan) -> JoinInterval | None:
+    """Return the interval of a join buffer; None for other tables."""
+    text = table.definition.traits.get("interval")
+    return None if text is None else JoinInterval(*map(int, text.removesuffix(" ms").split(" to ")))
+
+
+class RowLocation(NamedTuple):
+    """The partition number and the store key of a table row.
+
+    If the two compared tables have different partition counts, the number is always 0.
+    """
+
+    number: int
+    store_key: bytes
+
+
+class VersionEntryDifference(NamedTuple):
+    """A table entry whose value differs between the active version and the standby.
+
+    The value is None for a version that lacks the entry. For a timer, the value is a (window,
+    value) pair. The window starts at the time for which the timer is set.
+    """
+
+    key: EntryKey
+    active: Any
+    standby: Any
+
+
+class RebuildComparisonResult(NamedTuple):
+    """The result of comparing a rebuilt table with its predecessor.
+
+    Attributes:
+        compared: the number of entries that were compared.
+        differences: the entries that differ, in no particular order.
+        unsettled: the number of rows that were left out because they were changing.
+        has_due: whether the standby has yet to close entries that the active version has closed.
+    """
+
+    compared: int
+    differences: list[VersionEntryDifference]
+    unsettled: int
+    has_due: bool
+
+
+class RebuiltTableComparator:
+    """Compares a table that the standby has rebuilt with the active version's table.
+
+    The comparator holds the rows of both tables in memory. The caller supplies the rows by applying
+    the records of both changelogs.
+
+    Args:
+        decoder: the decoder for the rows of both tables.
+        changelogs: the topics of the active version's table and of the standby's.
+        is_copartitioned: whether both have the same number of partitions.
+        has_timers: whether the entries are timers, of which a key has at most one.
+
+    Attributes:
+        is_readable: False once a row has turned out to belong to another kind of table.
+    """
+
+    def __init__(
+        self,
+        decoder: RowDecoder,
+        changelogs: tuple[str, str],
+        *,
+        is_copartitioned: bool,
+        has_timers: bool,
+    ) -> None:
+        self.changelogs = changelogs
+        self.is_readable = True
+        self._decoder = decoder
+        self._is_copartitioned = is_copartitioned
+        self._has_timers = has_timers
+        self._has_simple_rows = type(decoder) is TableRowDecoder
+        self._active: dict[int, dict[bytes, bytes]] = defaultdict(dict)
+        self._standby: dict[int, dict[bytes, bytes]] = defaultdict(dict)
+        self._unequal: set[RowLocation] = set()
+        self._touched: dict[str, set[RowLocation]] = {}
+        """The rows that were written since the last comparison, by changelog topic.
+
+        The dict is empty until the first comparison.
+        """
+        self._changing: dict[str, set[RowLocation]] = {}
+        """Per changelog, the rows written since `ignore_further_writes` was called."""
+
+    def apply_run(self, run: RecordRun) -> None:
+        """Update the in-memory copy of a table with records from its changelog.
+
+        Records of the two changelogs may be applied concurrently.
+        """
+        number = run.number if self._is_copartitioned else 0
+        rows = (self._active if run.topic == self.changelogs[0] else self._standby)[number]
+        try:
+            changed = (
+                fold_changelog_to_rows(self._decoder.layout, run.keys, run.values)
+                if self.is_readable
+                else {}
+            )
+        except _DECODE_ERRORS:
+            self.is_readable = False
+            return
+        if self._decoder.layout is not StoreKeyLayout.PLAIN or self._decoder.metadata_keys:
+            changed = {
+                k: row for k, row in changed.items() if not is_internal_row(self._decoder, k)
+            }
+        for store_key, row in changed.items():
+            if row is None:
+                rows.pop(store_key, None)
+            elif len(row) > _ROW_BYTES_MAX and self._has_simple_rows:
+                rows[store_key] = _shorten_value(row)
+            else:
+                rows[store_key] = row
+        for written in (self._touched, self._changing):
+            if run.topic in written:
+                written[run.topic].update(RowLocation(number, store_key) for store_key in changed)
+
+    def ignore_further_writes(self, *, is_active: bool) -> None:
+        """Make the next comparison skip every row that one version writes after this call.
+
+        ``is_active`` selects the active version if True, and the standby if False.
+        """
+        self._changing[self.changelogs[0 if is_active else 1]] = set()
+
+    def compare(
+        self, closed_ms: Callable[[int], tuple[int | None, int | None]], *, is_paused: bool
+    ) -> RebuildComparisonResult | None:
+        """Compare the two tables. Return None if their rows cannot be decoded.
+
+        This call blocks.
+
+        Args:
+            closed_ms: a function that returns two times for a partition, one for the active
+                version's table and one for the standby's table. Entries have expired up to these
+                times; see `is_entry_window_expired`.
+            is_paused: whether both changelogs reflect the same input. If so, no row is skipped.
+        """
+        changing = set[RowLocation]().union(*(() if is_paused else self._changing.values()))
+        self._changing = {}
+        self._update_unequal_rows()
+        by_partition: dict[int, list[bytes]] = defaultdict(list)
+        for number, store_key in self._unequal - changing:
+            by_partition[number].append(store_key)
+        differences, has_due = list[VersionEntryDifference](), False
+        try:
+            for number, store_keys in by_partition.items():
+                active_ms, standby_ms = closed_ms(number)
+                active, _ = self._get_open_entries(self._active[number], store_keys, active_ms)
+                standby, due = self._get_open_entries(self._standby[number], store_keys, standby_ms)
+                differences += _diff_entries(active, standby)
+                has_due |= due > 0
+        except _DECODE_ERRORS:
+            self.is_readable = False
+        if not self.is_readable:
+            return None
+        only_standby = sum(key not in self._active[number] for number, key in self._unequal)
+        unsettled = len(self._unequal & changing)
+        compared = sum(map(len, self._active.values())) + only_standby - unsettled
+        return RebuildComparisonResult(
+            max(compared, len(differences)), differences, unsettled, has_due
+        )
+
+    def _update_unequal_rows(self) -> None:
+        active, standby = self._active, self._standby
+        touched = set[RowLocation]().union(*self._touched.values())
+        self._unequal -= touched
+        every = (
+            (number, key)
+            for number in active.keys() | standby.keys()
+            for key in chain(active[number], standby[number].keys() - active[number].keys())
+        )
+        # Rows that differ only in serialization are not decoded again while output is paused.
+        is_same = _are_values_equivalent if self._has_simple_rows else eq
+        self._unequal.update(
+            RowLocation(number, key)
+            for number, key in (touched if self._touched else every)
+            if not is_same(active[number].get(key), standby[number].get(key))
+        )
+        self._touched = {topic: set() for topic in self.changelogs}
+
+    def _get_open_entries(
+        self, rows: dict[bytes, bytes], store_keys: Collection[bytes], closed_ms: int | None
+    ) -> tuple[dict[EntryKey, Any], int]:
+        """Return the entries in these rows whose windows are still open.
+
+        Also return the number of entries whose windows have expired.
+        """
+        entries = extract_comparable_entries(
+            self._decoder, ((key, rows.get(key)) for key in store_keys)
+        )
+        found = {
+            key: at
+            for key, at in entries.items()
+            if not is_entry_window_expired(self._decoder, key, closed_ms)
+        }
+        due = len(entries) - len(found)
+        if self._has_timers:
+            return {key._replace(window=None): (key.window, at) for key, at in found.items()}, due
+        return found, due
+
+    def is_entry_different(self, store_key: bytes) -> bool:
+        """Return whether an entry of a plain table differs in any partition."""
+        return not all(
+            _are_values_equivalent(
+                self._active[number].get(store_key), self._standby[number].get(store_key)
+            )
+            for number in self._active.keys() | self._standby.keys()
+        )
+
+    def find_earliest_window_start_ms(self) -> int | None:
+        """Return the start time of the earliest window or session in either table.
+
+        This call blocks.
+        """
+        partitions = chain(self._active.values(), self._standby.values())
+        keys = (
+            key
+            for rows in partitions
+            for key in extract_comparable_entries(self._decoder, rows.items())
+        )
+        try:
+            return min((key.window.start_ms for key in keys if key.window), default=None)
+        except _DECODE_ERRORS:
+            self.is_readable = False
+            return None
+
+    def describe_difference(
+        self, difference: VersionEntryDifference, versions: tuple[str, str]
+    ) -> str:
+        """Format a difference as one line. ``versions`` has the active and standby ids."""
+        key = difference.key
+        since = f" in the window from {_format_window_start(key.window)}" if key.window else ""
+        values = map(self._describe_value, difference[1:])
+        both = ", ".join(f"{value} in {name}" for value, name in zip(values, versions, strict=True))
+        return (
+            f"{_truncate_for_display(encode_plain_json(self._decoder.format_key(key.inner)))}"
+            f"{since} ({both})"
+        )
+
+    def _describe_value(self, value: Any) -> str:
+        if value is None:
+            return "no timer" if self._has_timers else "no entry"
+        if self._has_timers:
+            return f"a timer for {_format_window_start(value[0])}"
+        if isinstance(value, bytes) and value.startswith(_DIGEST_PREFIX):
+            return _truncate_for_display(value[len(_DIGEST_PREFIX) + _DIGEST_BYTES :])
+        return _truncate_for_display(encode_plain_json(decode_entry_value(self._decoder, value)))
+
+
+def _diff_entries(
+    active: dict[EntryKey, Any], standby: dict[EntryKey, Any]
+) -> Iterator[VersionEntryDifference]:
+    for key in chain(active, (key for key in standby if key not in active)):
+        if not _are_values_equivalent(active.get(key), standby.get(key)):
+            yield VersionEntryDifference(key, active.get(key), standby.get(key))
+
+
+def _are_values_equivalent(one: Any, other: Any) -> bool:
+    """Return whether two values are equal, ignoring differences in their serialization."""
+    if isinstance(one, bytes) and isinstance(other, bytes):
+        if one == other or not (one.startswith(_DIGEST_PREFIX) or other.startswith(_DIGEST_PREFIX)):
+            return one == other or canonicalize_row(one) == canonicalize_row(other)
+        return _compute_digest(one) == _compute_digest(other)
+    match one, other:
+        case (WindowBounds() as window, value), (WindowBounds() as other_window, other_value):
+            return window.start_ms == other_window.start_ms and _are_values_equivalent(
+                value, other_value
+            )
+        case _:
+            return one == other
+
+
+def _compute_digest(value: bytes) -> bytes:
+    if value.startswith(_DIGEST_PREFIX):
+        return value[len(_DIGEST_PREFIX) :][:_DIGEST_BYTES]
+    return blake2b(canonicalize_row(value), digest_size=_DIGEST_BYTES).digest()
+
+
+def _shorten_value(value: bytes) -> bytes:
+    return _DIGEST_PREFIX + _compute_digest(value) + value.lstrip()[: _EXAMPLE_BYTES + 1]
+
+
+def _truncate_for_display(text: bytes) -> str:
+    excerpt = " ".join(text[:_EXAMPLE_BYTES].decode(errors="replace").split())
+    return excerpt + ("..." if len(text) > _EXAMPLE_BYTES else "")
+
+
+def _format_window_start(window: WindowBounds) -> str:
+    return f"{format_timestamp(window.start_ms / 1000)} UTC"

@@ -1,0 +1,386 @@
+"""Reads the roles, metadata records, offsets and workers of both versions of an upgrade from Kafka.
+
+A cutover repeats these reads while the output is paused, so `VersionPairReader` keeps its clients
+open.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Mapping
+from contextlib import closing
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from onceflow.decisions.commit.commit_marker import (
+    OffsetBackupRecord,
+    PartitionReleaseState,
+    parse_marker,
+)
+from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, UpgradeRole, UpgradeStage
+from onceflow.decisions.upgrade.table_manifest import Manifest, StandbyPlan
+from onceflow.engine.clients.offset_backup import apply_backup_records, find_known_topics
+from onceflow.engine.clients.upgrade_metadata import (
+    MetadataRecords,
+    find_manifest,
+    find_standby_plan,
+)
+from onceflow.engine.clients.upgrade_role import (
+    AppVersionInfo,
+    WorkerUpgradeReport,
+    find_role,
+    find_version_info,
+    find_worker_reports,
+)
+from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.engine.runtime.retired_version_check import check_not_retired
+from onceflow.environment import env
+from onceflow.errors import ConfigError
+from onceflow.ids import LEADER_SUFFIX, Partition
+from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader
+from onceflow.kafka.offsets import OffsetAndMetadata, OffsetReadConsistency, OffsetsPending
+from onceflow.limits import CUTOVER_S_MAX, OFFSETS_S_MAX, RESTORE_POLL_RECORDS, RESTORE_POLL_S
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.runtime.runtime import EngineRuntime
+
+_START_POLL_S: Final = 0.5
+"""Interval between checks of whether the workers of a new version have started."""
+
+
+class VersionSnapshot(NamedTuple):
+    """The state of one version of the application at one point in time.
+
+    Attributes:
+        name: its application id.
+        begun: its predecessor, output topics and renamed tables.
+        reports: the last report of each worker, by incarnation.
+        committed: its offsets, without the partitions that have none.
+        notes: the contents of its offset backup topic.
+        assigned: the partitions that its workers have been assigned since the command started.
+        members: the number of workers in its consumer group.
+    """
+
+    name: str
+    role: UpgradeRole
+    begun: AppVersionInfo
+    reports: Mapping[str, WorkerUpgradeReport]
+    committed: Mapping[Partition, OffsetAndMetadata]
+    notes: MetadataRecords = MappingProxyType({})
+    assigned: frozenset[Partition] = frozenset()
+    members: int = 0
+
+    @property
+    def manifest(self) -> Manifest | None:
+        return find_manifest(self.notes)
+
+    @property
+    def plan(self) -> StandbyPlan | None:
+        return find_standby_plan(self.notes)
+
+    @property
+    def offsets(self) -> dict[Partition, int]:
+        return {partition: at.offset or 0 for partition, at in self.committed.items()}
+
+    @property
+    def topics(self) -> set[str]:
+        """The topics that this version reads. Its group may also have offsets of former inputs."""
+        return {partition.topic for partition in self.assigned or self.committed}
+
+    @property
+    def internal_topics(self) -> set[str]:
+        """This version's private topics, such as its repartition topics.
+
+        This version writes and reads these topics. The other version does not read them.
+        """
+        if not self.reports and (manifest := self.manifest) is not None:
+            return {*manifest.repartition_topics}  # Workers report only once they have a role.
+        return {topic for report in self.reports.values() for topic in report.between}
+
+    @property
+    def owners(self) -> dict[Partition, str]:
+        """The id of the worker instance that currently owns each partition.
+
+        The owner is read from the metadata of the partition's committed offset.
+        """
+        topics = self.topics
+        markers = {
+            p: parse_marker(at.metadata) for p, at in self.committed.items() if p.topic in topics
+        }
+        return {
+            partition: marker.incarnation
+            for partition, marker in markers.items()
+            if marker is not None and marker.released is PartitionReleaseState.HELD
+        }
+
+    @property
+    def unfinished(self) -> list[str]:
+        """The workers that own partitions and have not completed the current upgrade step."""
+        finished = {
+            name
+            for name, report in self.reports.items()
+            if report.number == self.role.number and report.is_done
+        }
+        return sorted({*self.owners.values()} - finished)
+
+    def descends_from(self, name: str) -> bool:
+        """Return whether this version replaces ``name``, directly or through other versions."""
+        manifest = self.manifest
+        return self.begun.after == name or (manifest is not None and name in manifest.ancestors)
+
+
+class _VersionStateReader:
+    """Reads the state of one application version from Kafka, as often as needed.
+
+    Between reads, its consumer stays assigned to the version's offset backup topic.
+    """
+
+    def __init__(self, clients: KafkaClients, name: str) -> None:
+        self._clients = clients
+        self._name = name
+        self._partition = Partition(offset_backup_topic_name(name), 0)
+        self._reader: ChangelogReader | None = None
+        self._metadata: dict[Partition, OffsetBackupRecord] = {}
+        self._offsets = clients.factories.offsets(clients.config)
+        self._offsets.connect(name)
+        self._assigned = frozenset[Partition]()
+        self._committed: frozenset[Partition] | None = None
+
+    def close(self) -> None:
+        self._offsets.close()
+        if self._reader is not None:
+            self._reader.close()
+
+    async def read_metadata(self) -> MetadataRecords:
+        """Return the metadata records; raise `OffsetsPending` if a transaction blocks them."""
+        ends = await self._clients.admin.fetch_end_offsets([self._partition])
+        await asyncio.to_thread(self._read_metadata_until_offset, ends[self._partition])
+        return dict(self._metadata)
+
+    def _read_metadata_until_offset(self, end: int) -> None:
+        if self._reader is None:
+            self._reader = self._clients.open_reader({self._partition: LOG_START})
+        progress_s = env.monotonic()
+        while (position := self._reader.position(self._partition)) < end:
+            for run in self._reader.poll(RESTORE_POLL_RECORDS, RESTORE_POLL_S):
+                apply_backup_records(self._metadata, run)
+            if self._reader.position(self._partition) > position:
+                progress_s = env.monotonic()
+            elif env.monotonic() - progress_s > OFFSETS_S_MAX:
+                raise OffsetsPending(self._name, frozenset({self._partition}), OFFSETS_S_MAX)
+
+    async def read_snapshot(self, stability: OffsetReadConsistency) -> VersionSnapshot:
+        """Return the current state of the version.
+
+        The workers' reports are read before the committed offsets. So the offsets are at least as
+        recent as the reports.
+        """
+        admin = self._clients.admin
+        group = await self._clients.factories.describe_group(admin, self._name)
+        self._assigned |= _without_leader_topic(
+            [each for one in group.members for each in one.partitions]
+        )
+        metadata = await self.read_metadata()
+        # Only the first request covers the whole cluster. Later offsets need an assignment.
+        known = (
+            _without_leader_topic(await admin.list_partitions())
+            if self._committed is None
+            else self._committed
+        )
+        requested = known | self._assigned
+        found = await self._offsets.fetch_committed(self._name, requested, stability, OFFSETS_S_MAX)
+        committed = {partition: at for partition, at in found.items() if at.offset is not None}
+        self._committed = frozenset(committed)
+        role, version_info, reports = (
+            find_role(metadata),
+            find_version_info(metadata),
+            find_worker_reports(metadata),
+        )
+        return VersionSnapshot(
+            self._name,
+            role,
+            version_info,
+            reports,
+            committed,
+            metadata,
+            self._assigned,
+            len(group.members),
+        )
+
+
+def _without_leader_topic(partitions: Collection[Partition]) -> frozenset[Partition]:
+    return frozenset(each for each in partitions if not each.topic.endswith(LEADER_SUFFIX))
+
+
+class VersionPairReader:
+    """Reads the two versions of an upgrade. Close it after use.
+
+    Attributes:
+        runtime: the runtime of either version, which is not started.
+        active, standby: the application ids, by the roles that they had when the command started.
+        readers: provides readers that reuse one consumer.
+    """
+
+    def __init__(self, runtime: EngineRuntime, active: str, standby: str) -> None:
+        self.runtime = runtime
+        self.active = active
+        self.standby = standby
+        clients = runtime.clients
+        self._version_readers = {
+            name: _VersionStateReader(clients, name) for name in (active, standby)
+        }
+        self.readers = clients.factories.readers(clients.config, clients.admin.client)
+        self.readers.connect()
+
+    def close(self) -> None:
+        """Close the clients."""
+        self.readers.close()
+        for source in self._version_readers.values():
+            source.close()
+
+    async def read_version(
+        self,
+        name: str,
+        stability: OffsetReadConsistency = OffsetReadConsistency.LATEST,
+        timeout_s: float = CUTOVER_S_MAX,
+    ) -> VersionSnapshot:
+        """Return the current state of one version.
+
+        Raises:
+            OffsetsPending: the open transaction of a killed worker has not ended within
+                ``timeout_s``.
+        """
+        until_s = env.monotonic() + timeout_s
+        while True:
+            try:
+                return await self._version_readers[name].read_snapshot(stability)
+            except OffsetsPending:
+                if env.monotonic() >= until_s:
+                    raise
+
+    async def read_both_versions(self) -> tuple[VersionSnapshot, VersionSnapshot]:
+        """Return snapshots of the active version and of the standby.
+
+        The standby is read first. Otherwise it could appear to be ahead of the active version,
+        whose offsets keep advancing.
+        """
+        standby = await self.read_version(self.standby)
+        return await self.read_version(self.active), standby
+
+    async def check_can_take_over(self, active: VersionSnapshot, standby: VersionSnapshot) -> None:
+        """Check that a cutover to ``standby`` would leave exactly one active version.
+
+        Raises:
+            ConfigError: a third version is involved, or the upgrade was finished.
+        """
+        for version in (active, standby):
+            check_not_retired(standby.name, version.notes)
+        stage, other = active.role.stage, active.role.other
+        if stage in SHADOW_STAGES:
+            current = await self._find_active_version(active)
+            cause = f"{active.name} is not the active version; {current} is"
+            advice = f"Only a version next to {current} can be made active, one step at a time."
+        elif stage is UpgradeStage.DRAINING and other != standby.name:
+            cause = f"a cutover from {active.name} to {other} is in progress"
+            advice = "Run the command again when that cutover has ended."
+        elif standby.role.stage not in SHADOW_STAGES or standby.role.other != active.name:
+            cause = f"{standby.name} is no longer the standby of {active.name}"
+            advice = "Run 'onceflow upgrade status' to see the current roles."
+        elif not other and active.descends_from(standby.name):
+            cause = f"the upgrade to {active.name} was finished"
+            advice = f"To return to the old code, deploy it as a new version after {active.name}."
+        else:
+            return
+        raise ConfigError(
+            f"{standby.name} cannot take over from {active.name}: {cause}. Nothing was changed. "
+            f"{advice} See app/docs/blue-green.md."
+        )
+
+    async def _find_active_version(self, version: VersionSnapshot) -> str:
+        """Follow the roles from an inactive version to the active one."""
+        name, role, seen = version.name, version.role, set[str]()
+        while role.stage in SHADOW_STAGES and name not in seen:
+            seen.add(name)
+            name, role = (
+                role.other,
+                find_role(await fetch_version_metadata(self.runtime, role.other)),
+            )
+        return name
+
+
+async def fetch_version_metadata(runtime: EngineRuntime, name: str) -> MetadataRecords:
+    """Return an application's metadata records; empty if its offset backup topic does not exist."""
+    if not await runtime.clients.admin.describe_topics([offset_backup_topic_name(name)]):
+        return {}
+    until_s = env.monotonic() + CUTOVER_S_MAX
+    with closing(_VersionStateReader(runtime.clients, name)) as reader:
+        while True:
+            try:
+                return await reader.read_metadata()
+            except OffsetsPending:
+                if env.monotonic() >= until_s:
+                    raise
+
+
+async def open_version_pair(
+    runtime: EngineRuntime, wait_s: float = 0.0, report: Callable[[str], None] | None = None
+) -> VersionPairReader:
+    """Return a reader for both versions of the upgrade that an application is part of.
+
+    If the application's settings name a version that it replaces, wait up to ``wait_s`` for the
+    application's workers to take ownership of their partitions.
+
+    Raises:
+        ConfigError: there is no other version.
+    """
+    own, predecessor = str(runtime.app.conf.id), runtime.context.settings.predecessor
+    metadata, until_s = await fetch_version_metadata(runtime, own), env.monotonic() + wait_s
+    if (
+        predecessor
+        and wait_s
+        and _has_never_run(metadata)
+        and (old := await fetch_version_metadata(runtime, predecessor))
+    ):
+        check_not_retired(own, old)
+        if report is not None:
+            report(f"Waiting: no worker of {own} has claimed its partitions yet.")
+        while not _have_version_workers_started(metadata) and env.monotonic() < until_s:
+            await asyncio.sleep(_START_POLL_S)
+            metadata = await fetch_version_metadata(runtime, own)
+    check_not_retired(own, metadata)
+    role = find_role(metadata)
+    if not role.other:
+        raise ConfigError(
+            f"{own} is not part of a blue/green upgrade: it does not replace another application, "
+            "and there is no new version that replaces it. Nothing was changed. Start the workers "
+            "of the new version with upgrade_from= or --upgrade-from ID, and run this command for "
+            "that version. See app/docs/blue-green.md."
+        )
+    if not await runtime.clients.admin.describe_topics([offset_backup_topic_name(role.other)]):
+        raise ConfigError(
+            f"{role.other}, the other version in the upgrade of {own}, no longer exists: its topic "
+            f"{offset_backup_topic_name(role.other)} was deleted. Nothing was changed. If {own} is "
+            "the active version, run 'onceflow upgrade finish'. See app/docs/blue-green.md."
+        )
+    if role.stage in SHADOW_STAGES:
+        return VersionPairReader(runtime, role.other, own)
+    return VersionPairReader(runtime, own, role.other)
+
+
+def _have_version_workers_started(metadata: MetadataRecords) -> bool:
+    """Return whether the workers of a version have started and own partitions.
+
+    A standby must also have published its plan for filling its tables.
+    """
+    is_planning = (
+        find_role(metadata).stage in SHADOW_STAGES
+        and find_manifest(metadata)
+        and not find_standby_plan(metadata)
+    )
+    return not _has_never_run(metadata) and not is_planning
+
+
+def _has_never_run(metadata: MetadataRecords) -> bool:
+    """Return whether no worker of an application has ever owned a partition."""
+    return not find_role(metadata).other and not find_known_topics(metadata)

@@ -1,0 +1,167 @@
+"""Finds all versions of an application in Kafka, not only the two of the current upgrade."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING
+
+from onceflow.decisions.commit.commit_marker import OffsetBackupRecord
+from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, UpgradeRole, UpgradeStage
+from onceflow.engine.clients.upgrade_metadata import MetadataRecords, find_manifest
+from onceflow.engine.clients.upgrade_role import find_role, find_version_info
+from onceflow.engine.clients.upgrade_version_history import (
+    AgentNames,
+    find_retired_versions,
+    select_records_kept_after_retirement,
+)
+from onceflow.engine.runtime.retired_version_check import (
+    find_sibling_versions,
+    read_version_metadata,
+)
+from onceflow.engine.runtime.upgrade_dead_letter_reader import MetadataReader, read_version_history
+from onceflow.errors import ConfigError
+from onceflow.ids import Partition
+
+if TYPE_CHECKING:
+    from onceflow.engine.runtime.component_wiring import EngineComponents
+
+
+@dataclass(frozen=True, slots=True)
+class AppVersionFamily:
+    """The versions of an application.
+
+    Attributes:
+        active: the id of the active or draining version. It is the application's own id if that
+            has never run, or if the active version's topics are gone.
+        former: the versions that are active or have been, with the names of their agents.
+        notes: the metadata records by version, including standbys; empty for a version without an
+            offset backup topic.
+    """
+
+    active: str
+    former: Mapping[str, AgentNames]
+    notes: Mapping[str, MetadataRecords]
+
+    def get_role(self, version: str) -> UpgradeRole:
+        return find_role(self.notes.get(version, {}))
+
+    def was_active(self, version: str) -> bool:
+        """Return whether a version has ever emitted output."""
+        return version in self.former or self.get_role(version).stage not in {
+            UpgradeStage.SHADOW,
+            UpgradeStage.READY,
+        }
+
+    @property
+    def is_cutting_over(self) -> bool:
+        return self.get_role(self.active).stage is UpgradeStage.DRAINING
+
+    @property
+    def inherited_metadata(self) -> dict[Partition, OffsetBackupRecord]:
+        """All versions' metadata records about retired versions and obsolete dead letters."""
+        return {
+            key: at
+            for metadata in self.notes.values()
+            for key, at in select_records_kept_after_retirement(metadata).items()
+        }
+
+    def list_standbys(self) -> list[str]:
+        """Return the versions that can take over from the active one."""
+        retired, roles = (
+            find_retired_versions(self.inherited_metadata),
+            {name: self.get_role(name) for name in self.notes},
+        )
+        return [
+            name
+            for name, role in roles.items()
+            if role.stage in SHADOW_STAGES and role.other == self.active and name not in retired
+        ]
+
+    def carries_state(self, standby: str) -> bool:
+        """Return whether a standby copies tables from the active version."""
+        is_newer = find_version_info(self.notes[standby]).after == self.active
+        manifest = find_manifest(self.notes[standby if is_newer else self.active])
+        return manifest is not None and manifest.carries_state
+
+
+async def read_version_family(
+    runtime: EngineComponents, *others: str, read: MetadataReader | None = None
+) -> AppVersionFamily:
+    """Read the metadata of all versions of an application from Kafka.
+
+    ``others`` are the ids of further versions whose metadata records are included. ``read`` is the
+    function that reads one version's metadata. The default function does not wait for the open
+    transaction of a killed process, and omits the records that this transaction blocks.
+    """
+    own = str(runtime.app.conf.id)
+    read_metadata = read or partial(read_version_metadata, runtime.clients, runtime.topic_creator)
+    metadata: dict[str, MetadataRecords] = {}
+    # A standby is unknown to the active version until a command has given both their roles.
+    for name in (own, *await find_sibling_versions(runtime.context, runtime.clients)):
+        with suppress(ConfigError):  # The ACLs need not cover them; the lineage is read again.
+            metadata[name] = metadata.get(name) or await read_metadata(name)
+
+    async def read_cached_metadata(name: str) -> MetadataRecords:
+        if name not in metadata:
+            metadata[name] = await read_metadata(name)
+        return metadata[name]
+
+    metadata.setdefault(own, {})
+    for name in filter(None, (*others, runtime.context.settings.predecessor)):
+        await read_cached_metadata(name)
+    active, seen = own, set[str]()
+    while (
+        (later := _find_successor(active, metadata))
+        and later not in seen
+        and await read_cached_metadata(later)
+    ):
+        seen.add(active)
+        active = later
+    if other_version := find_role(metadata[active]).other:
+        await read_cached_metadata(other_version)
+    relatives = await read_version_history(read_cached_metadata, active, metadata[active], {})
+    return AppVersionFamily(
+        active, {name: each.agents for name, each in relatives.items()}, metadata
+    )
+
+
+def _find_successor(version: str, metadata: Mapping[str, MetadataRecords]) -> str:
+    """Return the id of the version that replaced ``version``, or "" if there is none.
+
+    For a standby, return the other version of its upgrade. Repeated calls thus lead to the active
+    version.
+    """
+    for name, theirs in metadata.items():
+        if name != version and version in find_retired_versions(theirs):
+            return name
+    role = find_role(metadata[version])
+    return role.other if role.stage in SHADOW_STAGES else ""
+
+
+async def find_standby_copy_blockers(
+    runtime: EngineComponents, *, has_same_layout: bool = True
+) -> list[str]:
+    """Return the reasons why a command must not rewrite this application's state.
+
+    The state must not change while the standby of an upgrade keeps a copy of it. Each reason
+    includes advice.
+
+    Pass ``has_same_layout=False`` if the command changes partition counts. Both versions need equal
+    partition counts, so such a command is blocked for the standby too.
+    """
+    own, family = str(runtime.app.conf.id), await read_version_family(runtime)
+    concerned = [
+        name
+        for name in family.list_standbys()
+        if own == family.active or (own == name and not has_same_layout)
+    ]
+    return [
+        f"{name} keeps a copy of the tables of {family.active} for a blue/green upgrade, and the "
+        f"two would no longer match: first remove {name} with 'onceflow upgrade finish"
+        f"{'' if family.was_active(name) else ' --abandon'}'"
+        for name in concerned
+        if family.carries_state(name)
+    ]

@@ -1,0 +1,371 @@
+"""Encodes the rows of a MySQL sink.
+
+A row is converted to SQL literals when an agent yields it. The statements are built later, when the
+rows are written.
+
+This module defines which Python types a column accepts. Even in strict mode MySQL silently rounds
+values that do not fit a column exactly (1.5 into an integer, 0.125 into two decimals, microseconds
+into seconds), so such values are rejected here. The checks that MySQL does make (ranges, lengths,
+characters, constraints) are left to it.
+
+The statements have the same result as writing the rows one by one. Consecutive rows with the same
+columns go into one INSERT, which applies them in order; with a key it upserts (ON DUPLICATE KEY
+UPDATE), so that the last row of a key wins. Consecutive deletions go into one DELETE. Nothing is
+reordered, because the column's collation decides which keys are equal.
+
+Must never import a database driver, and does no I/O.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import struct
+import sys
+import uuid
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from functools import partial
+from itertools import groupby
+from typing import Any, Final, TypeAlias, cast
+
+import orjson
+
+from onceflow.columns.plain_data_conversion import json_default
+from onceflow.columns.scalar_conversion import to_builtin_scalar
+from onceflow.errors import SerializationError
+from onceflow.limits import MYSQL_DELETIONS_MAX, MYSQL_STATEMENT_BYTES_MAX
+from onceflow.sinks.participant import EncodedRows
+from onceflow.sinks.row_conversion import (
+    Delete,
+    Row,
+    RowValidator,
+    needs_json_storage,
+    to_json_text_rejecting_nan,
+    to_rows_or_deletions,
+)
+
+_TEXT_ESCAPES: Final = str.maketrans({"\0": "\\0", "'": "\\'", "\\": "\\\\", "\x1a": "\\Z"})
+"""The escapes for string literals; our ``sql_mode`` enables backslash escapes."""
+
+_FLOAT32: Final = struct.Struct("<f")
+
+_ENUM_INDEX: Final = re.compile(r"\s*[+-]?\d+\s*")
+"""Matches strings that MySQL would interpret as the index of an ENUM or SET member."""
+
+
+@dataclass(frozen=True, slots=True)
+class MySQLColumn:
+    """A writable column of the sink's table."""
+
+    name: str
+    type_name: str
+    write: LiteralFormatter
+    decimals: int
+    """The number of fractional digits of a decimal or time column."""
+    is_required: bool
+    """Whether rows must provide the column, because it is NOT NULL without a default."""
+    padded_to: int = 0
+    """The length of a BINARY column; 0 for other columns.
+
+    The server pads shorter values when it stores them. It does not pad them when it compares keys.
+    """
+
+
+LiteralFormatter: TypeAlias = Callable[[MySQLColumn, Any], str | None]
+"""A function that formats a value as an SQL literal for a column.
+
+It returns None if the column cannot hold the value exactly.
+"""
+
+
+def format_literal(column: MySQLColumn, value: object) -> str:
+    """Format a value as an SQL literal for a column.
+
+    Raise `SerializationError` if the column cannot hold the value exactly.
+    """
+    if value is None:
+        return "NULL"
+    value = to_builtin_scalar(value)
+    text = column.write(column, value)
+    if text is None:
+        raise SerializationError(
+            f"column {column.name!r} has type {column.type_name} and does not accept the "
+            f"{type(value).__name__} {str(value)[:40]!r}. Convert the value before you yield it."
+        )
+    return text
+
+
+def quote_string(text: str) -> str:
+    return f"'{text.translate(_TEXT_ESCAPES)}'"
+
+
+def _format_integer(_: MySQLColumn, value: object) -> str | None:
+    return str(int(value)) if isinstance(value, int) else None
+
+
+def _format_year(column: MySQLColumn, value: object) -> str | None:
+    # The server would read 24 as 2024.
+    return None if value in range(1, 100) else _format_integer(column, value)
+
+
+def _format_double(column: MySQLColumn, value: object) -> str | None:
+    if isinstance(value, float):
+        # DOUBLE(8,2) rounds as DECIMAL(8,2) does.
+        is_rounded = "(" in column.type_name and _format_decimal(column, value) is None
+        return repr(value) if math.isfinite(value) and not is_rounded else None
+    # A double would change an integer that it cannot hold exactly.
+    if not isinstance(value, int) or abs(value) > sys.float_info.max:
+        return None
+    return str(int(value)) if int(float(value)) == value else None
+
+
+def _format_float32(column: MySQLColumn, value: object) -> str | None:
+    text = _format_double(column, value)
+    if text is None:
+        return None
+    try:
+        [stored] = _FLOAT32.unpack(_FLOAT32.pack(cast("float", value)))
+    except OverflowError:
+        return text  # the server rejects it
+    # Write the stored 32-bit value: a key lookup by the double 0.1 would not match it.
+    return repr(stored) if isinstance(value, float) or stored == value else None
+
+
+def _format_decimal(column: MySQLColumn, value: object) -> str | None:
+    if isinstance(value, int):
+        return str(int(value))
+    if isinstance(value, float):
+        value = Decimal(repr(value))
+    if not isinstance(value, Decimal) or not value.is_finite():
+        return None
+    text = f"{value:f}"
+    return text if len(text.partition(".")[2].rstrip("0")) <= column.decimals else None
+
+
+def _format_text(_: MySQLColumn, value: object) -> str | None:
+    if isinstance(value, uuid.UUID):
+        return quote_string(str(value))
+    return quote_string(value) if isinstance(value, str) else None
+
+
+def _format_enum_literal(column: MySQLColumn, value: object) -> str | None:
+    is_index = isinstance(value, str) and _ENUM_INDEX.fullmatch(value) is not None
+    if is_index and f"'{value}'" not in column.type_name:
+        return None
+    return _format_text(column, value)
+
+
+def _format_bytes(column: MySQLColumn, value: object) -> str | None:
+    if isinstance(value, uuid.UUID):
+        value = value.bytes
+    if not isinstance(value, bytes):
+        return None
+    padded = value.ljust(column.padded_to, b"\0")
+    return f"X'{padded.hex()}'"
+
+
+def _format_json(column: MySQLColumn, value: object) -> str | None:
+    if isinstance(value, str):
+        return quote_string(value)
+    if not needs_json_storage(value):
+        return None
+    try:
+        text = orjson.dumps(value, json_default, orjson.OPT_PASSTHROUGH_DATACLASS)
+        return quote_string(to_json_text_rejecting_nan(value, text))
+    except TypeError:
+        return None
+    except SerializationError as error:
+        raise SerializationError(f"column {column.name!r}: {error}") from error
+
+
+def _format_datetime(column: MySQLColumn, value: object) -> str | None:
+    if not isinstance(value, datetime):
+        return None
+    if value.tzinfo is not None:
+        try:
+            value = value.astimezone(UTC).replace(tzinfo=None)
+        except OverflowError:
+            return None
+    return _quote_time_if_precision_fits(column, value.isoformat(" "), value.microsecond)
+
+
+def _format_date(_: MySQLColumn, value: object) -> str | None:
+    is_date = isinstance(value, date) and not isinstance(value, datetime)
+    return f"'{value}'" if is_date else None
+
+
+def _format_time(column: MySQLColumn, value: object) -> str | None:
+    if isinstance(value, timedelta):
+        seconds = abs(value) // timedelta(seconds=1)
+        microsecond = (abs(value) % timedelta(seconds=1)).microseconds
+        sign = "-" if value < timedelta() else ""
+        text = f"{sign}{seconds // 3600:02d}:{seconds // 60 % 60:02d}:{seconds % 60:02d}"
+        if microsecond:
+            text += f".{microsecond:06d}"
+        return _quote_time_if_precision_fits(column, text, microsecond)
+    if isinstance(value, time) and value.tzinfo is None:
+        return _quote_time_if_precision_fits(column, value.isoformat(), value.microsecond)
+    return None
+
+
+def _quote_time_if_precision_fits(column: MySQLColumn, text: str, microsecond: int) -> str | None:
+    return None if microsecond % 10 ** (6 - column.decimals) else f"'{text}'"
+
+
+_FORMATTERS: Final[dict[str, LiteralFormatter]] = {
+    **dict.fromkeys(("tinyint", "smallint", "mediumint", "int", "bigint", "bit"), _format_integer),
+    "year": _format_year,
+    "float": _format_float32,
+    "double": _format_double,
+    "decimal": _format_decimal,
+    **dict.fromkeys(("char", "varchar", "tinytext", "text", "mediumtext", "uuid"), _format_text),
+    **dict.fromkeys(("enum", "set"), _format_enum_literal),
+    **dict.fromkeys(
+        ("binary", "varbinary", "tinyblob", "blob", "mediumblob", "longblob"), _format_bytes
+    ),
+    # MariaDB's JSON is a longtext.
+    **dict.fromkeys(("json", "longtext"), _format_json),
+    **dict.fromkeys(("datetime", "timestamp"), _format_datetime),
+    "date": _format_date,
+    "time": _format_time,
+}
+
+
+def get_literal_formatter(data_type: str) -> LiteralFormatter | None:
+    """Return the function that formats values for a column type.
+
+    The type is named as in ``information_schema``. Return None if the type is not supported.
+    """
+    return _FORMATTERS.get(data_type.lower())
+
+
+@dataclass(frozen=True, slots=True)
+class StatementColumns:
+    """The names of the columns that a row has values for.
+
+    Consecutive rows with the same columns are written by one statement.
+    """
+
+    columns: tuple[str, ...]
+
+
+DELETION = StatementColumns(())
+"""Marks an encoded row as a deletion.
+
+The SQL text of such a row is the condition that finds the row to delete.
+"""
+
+EncodedRow: TypeAlias = tuple[StatementColumns, str]
+"""A row that is ready to be written: a pair of its columns and its SQL text.
+
+The text is ``(value, value)`` for an insert, and ``key = value`` for a deletion.
+"""
+
+
+def quote_identifier(name: str) -> str:
+    return "`" + name.replace("`", "``") + "`"
+
+
+def quote_table_name(table: str) -> str:
+    """Quote ``database.table`` or ``table`` for an SQL statement."""
+    return ".".join(quote_identifier(part) for part in table.split(".", 1))
+
+
+class MySQLRowEncoder:
+    """Encodes the rows of one table, and builds the statements that write them."""
+
+    def __init__(
+        self, table: str, columns: Sequence[MySQLColumn], key: Sequence[str], row_bytes_max: int
+    ) -> None:
+        self._validator = RowValidator(
+            table,
+            [column.name for column in columns],
+            [column.name for column in columns if column.is_required],
+            key,
+        )
+        self._columns = {column.name: column for column in columns}
+        self._row_bytes_max = row_bytes_max
+        self._shapes: dict[tuple[str, ...], StatementColumns] = {}
+
+    def encode(self, value: object) -> EncodedRows:
+        """Convert a yielded value to SQL literals."""
+        payload = [
+            self._encode_deletion(item) if isinstance(item, Delete) else self._encode_row(item)
+            for item in to_rows_or_deletions(value)
+        ]
+        size_bytes = 0
+        for _, text in payload:
+            try:
+                length = len(text.encode())
+            except UnicodeEncodeError as error:
+                raise SerializationError(
+                    f"a row for table {self._validator.table} contains a string that is not valid "
+                    f"Unicode: {error}"
+                ) from error
+            if length > self._row_bytes_max:
+                raise SerializationError(
+                    f"a row for table {self._validator.table} is {length} bytes long, but the "
+                    f"server's max_allowed_packet allows only {self._row_bytes_max}. Increase "
+                    "max_allowed_packet, or yield smaller rows."
+                )
+            size_bytes += length
+        return EncodedRows(len(payload), size_bytes, payload)
+
+    def _encode_row(self, row: Row) -> EncodedRow:
+        names = tuple(row)
+        shape = self._shapes.get(names)
+        if shape is None:
+            self._validator.check_column_names(names)
+            shape = self._shapes[names] = StatementColumns(names)
+        self._validator.check_required_values(row)
+        values = [format_literal(self._columns[name], value) for name, value in row.items()]
+        return shape, f"({','.join(values)})"
+
+    def _encode_deletion(self, delete: Delete) -> EncodedRow:
+        # Not as (a, b) IN ((1, 2)): MariaDB then reads and locks the whole table for a single key,
+        # and fails to match strings if the column's character set differs from the session's.
+        texts = [
+            f"{quote_identifier(name)} = {format_literal(self._columns[name], value)}"
+            for name, value in zip(
+                self._validator.key, self._validator.extract_delete_key(delete), strict=True
+            )
+        ]
+        return DELETION, " AND ".join(texts)
+
+    def build_statements(self, yields: Sequence[EncodedRows]) -> Iterator[str]:
+        """Yield the statements that write the rows, in execution order."""
+        rows = (row for encoded in yields for row in encoded.payload)
+        for shape, members in groupby(rows, lambda row: row[0]):
+            write = self._build_delete if shape == DELETION else partial(self._build_insert, shape)
+            texts: list[str] = []
+            size_bytes = 0
+            for _, text in members:
+                # A character takes up to four bytes; statements are split well below the packet
+                # limit.
+                if (texts and size_bytes + len(text) > MYSQL_STATEMENT_BYTES_MAX) or (
+                    shape == DELETION and len(texts) == MYSQL_DELETIONS_MAX
+                ):
+                    yield write(texts)
+                    texts, size_bytes = [], 0
+                texts.append(text)
+                size_bytes += len(text)
+            yield write(texts)
+
+    def _build_insert(self, shape: StatementColumns, texts: Sequence[str]) -> str:
+        names = ", ".join(map(quote_identifier, shape.columns))
+        table = quote_table_name(self._validator.table)
+        statement = f"INSERT INTO {table} ({names}) VALUES {','.join(texts)}"
+        key = self._validator.key
+        if not key:
+            return statement
+        changed = [name for name in shape.columns if name not in key] or [key[0]]
+        updates = [
+            f"{quote_identifier(name)} = VALUES({quote_identifier(name)})" for name in changed
+        ]
+        return f"{statement} ON DUPLICATE KEY UPDATE {', '.join(updates)}"
+
+    def _build_delete(self, texts: Sequence[str]) -> str:
+        return f"DELETE FROM {quote_table_name(self._validator.table)} WHERE {' OR '.join(texts)}"

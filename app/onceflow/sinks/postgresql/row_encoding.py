@@ -1,0 +1,392 @@
+"""Encodes rows for PostgreSQL.
+
+A row is validated when an agent yields it. The check depends on the row's *shape*, that is, the
+names and types of its values. Each shape is checked only once. After that, a row costs two lookups.
+
+The rows are formatted later, when the epoch is about to commit. One pass over the joined text then
+shows whether anything needs escaping.
+
+Must never import psycopg, and does no I/O.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from datetime import datetime, time
+from functools import lru_cache, partial
+from typing import Any, Final, TypeAlias, cast
+
+from onceflow.columns import csv_encoding
+from onceflow.columns.lazy_pyarrow import ArrowTable
+from onceflow.columns.record_batch import KEY_COLUMN, OFFSET_COLUMN, TIMESTAMP_COLUMN
+from onceflow.errors import SerializationError
+from onceflow.limits import COLUMNAR_ROWS_MIN, ROW_SHAPES_MAX
+from onceflow.sinks.participant import EncodedRows
+from onceflow.sinks.postgresql.type_encoding import (
+    UNQUOTED_KINDS,
+    ColumnTypeCategory,
+    PostgreSQLColumn,
+    can_format_with_str,
+    find_text_converter,
+    format_array,
+    format_column_value,
+    quote_array_element,
+)
+from onceflow.sinks.row_conversion import Delete, Row, RowValidator, to_rows_or_deletions
+
+BATCH_COLUMNS: Final = frozenset({KEY_COLUMN, OFFSET_COLUMN, TIMESTAMP_COLUMN})
+"""The metadata columns that ``RecordBatch.to_arrow`` adds.
+
+They are written only if the sink's table has columns with these names.
+"""
+
+_FORMATTED_BY_ARROW: Final = frozenset(
+    {(ColumnTypeCategory.LOCAL_TIMESTAMP, datetime), (ColumnTypeCategory.TIME, time)}
+)
+
+_ESCAPES: Final = str.maketrans(
+    {"\\": "\\\\", "\t": "\\t", "\n": "\\n", "\r": "\\r", "\b": "\\b", "\f": "\\f", "\v": "\\v"}
+)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class RowEncodingPlan:
+    """The encoding plan for rows with the same columns and the same value types."""
+
+    columns: tuple[str, ...]
+    is_delete: bool
+    """Whether the values are the key of a row to delete."""
+    template: str
+    """A ``%`` template that formats a row as a line of COPY's text format, without escaping."""
+    nulls: int
+    """The number of None values in the row.
+
+    COPY's text format writes each None with one backslash. If a line has more backslashes than
+    that, a value needs escaping.
+    """
+    conversions: tuple[tuple[int, Callable[[Any], str]], ...]
+    """The values that ``str()`` cannot format, as pairs of their index and a converter."""
+    string_indexes: tuple[int, ...]
+    """The indexes of the string values, whose lengths count towards the row's size."""
+
+    def estimate_bytes(self, values: tuple[Any, ...]) -> int:
+        """Return the approximate size of a row."""
+        return 8 * len(values) + sum([len(values[index]) for index in self.string_indexes])
+
+    def convert_values(self, values: tuple[Any, ...]) -> tuple[Any, ...]:
+        """Convert the values of a row that ``str()`` cannot format.
+
+        All values in the result are immutable, and can be formatted with ``str()``.
+        """
+        changed = list(values)
+        for index, convert in self.conversions:
+            changed[index] = convert(changed[index])
+        return tuple(changed)
+
+
+ShapedRow: TypeAlias = tuple[RowEncodingPlan, tuple[Any, ...]]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ValidatedArrowTable:
+    """An Arrow table whose columns are compatible with the sink's PostgreSQL table."""
+
+    columns: tuple[str, ...]
+    table: ArrowTable
+
+
+def cache_encoding_plan(
+    shapes: dict[Any, RowEncodingPlan], cache_key: Any, shape: RowEncodingPlan
+) -> None:
+    """Add a row encoding plan to a cache. A full cache is cleared first."""
+    if len(shapes) >= ROW_SHAPES_MAX:
+        shapes.clear()
+    shapes[cache_key] = shape
+
+
+class PostgreSQLRowEncoder:
+    """Converts yielded values to rows of one table."""
+
+    def __init__(self, table: str, columns: Sequence[PostgreSQLColumn], key: Sequence[str]) -> None:
+        self._columns = {column.name: column for column in columns}
+        required = [column.name for column in columns if column.is_required]
+        self._validator = RowValidator(table, self._columns, required, key)
+        self._shapes: dict[tuple[tuple[str, ...], tuple[type, ...]], RowEncodingPlan] = {}
+        self._delete_shapes: dict[tuple[type, ...], RowEncodingPlan] = {}
+
+    def encode(self, value: object) -> EncodedRows:
+        if type(value) is dict:
+            shape, row = shaped = self._encode_row_or_deletion(cast("Row", value))
+            return EncodedRows(1, shape.estimate_bytes(row), [shaped])
+        table = csv_encoding.as_arrow_table(value)
+        if table is not None:
+            return self._encode_arrow(table)
+        items = to_rows_or_deletions(value)
+        if len(items) >= COLUMNAR_ROWS_MIN:
+            table = csv_encoding.try_rows_to_table(items)
+            if table is not None and self._accepts_columns(table):
+                return self._encode_arrow(table)
+        return self.encode_rows(items)
+
+    def encode_rows(self, items: Sequence[Row | Delete]) -> EncodedRows:
+        """Encode rows and deletions one by one, without the columnar fast path."""
+        rows = list(map(self._encode_row_or_deletion, items))
+        return EncodedRows(len(rows), sum([shape.estimate_bytes(row) for shape, row in rows]), rows)
+
+    def _encode_row_or_deletion(self, item: Row | Delete) -> ShapedRow:
+        if isinstance(item, Delete):
+            shape, values = self._encode_deletion(item)
+        else:
+            names, values = tuple(item), tuple(item.values())
+            found = self._shapes.get((names, tuple(map(type, values))))
+            shape = self._check_row_and_cache_plan(names, values) if found is None else found
+        if not shape.conversions:
+            return shape, values
+        try:
+            return shape, shape.convert_values(values)
+        except (ValueError, TypeError, OverflowError, SerializationError) as error:
+            raise self._build_unwritable_value_error(error) from error
+
+    def _build_unwritable_value_error(self, error: Exception) -> SerializationError:
+        return SerializationError(
+            f"a row for table {self._validator.table} contains a value that cannot be written: "
+            f"{error}"
+        )
+
+    def _accepts_columns(self, table: ArrowTable) -> bool:
+        """Return whether the sink's table accepts these Arrow columns."""
+        return all(
+            name in self._columns
+            and (
+                python is type(None)
+                or can_format_with_str(self._columns[name].kind, python)
+                or find_text_converter(self._columns[name].kind, python) is not None
+            )
+            for name, python in csv_encoding.get_column_types(table).items()
+        )
+
+    def _is_formatted_by_arrow(self, name: str, python: type) -> bool:
+        """Return whether Arrow formats values of this type as the column expects."""
+        kind = self._columns[name].kind
+        # Arrow's instants are in UTC already, and its times have no zone.
+        return can_format_with_str(kind, python) or (kind, python) in _FORMATTED_BY_ARROW
+
+    def _encode_deletion(self, delete: Delete) -> tuple[RowEncodingPlan, tuple[Any, ...]]:
+        values = self._validator.extract_delete_key(delete)
+        types = tuple(map(type, values))
+        shape = self._delete_shapes.get(types)
+        if shape is None:
+            shape = self._create_encoding_plan(self._validator.key, values, is_delete=True)
+            cache_encoding_plan(self._delete_shapes, types, shape)
+        return shape, values
+
+    def _check_row_and_cache_plan(
+        self, names: tuple[str, ...], values: tuple[Any, ...]
+    ) -> RowEncodingPlan:
+        self._validator.check_column_names(names)
+        self._validator.check_required_values(dict(zip(names, values, strict=True)))
+        shape = self._create_encoding_plan(names, values, is_delete=False)
+        cache_encoding_plan(self._shapes, (names, tuple(map(type, values))), shape)
+        return shape
+
+    def _create_encoding_plan(
+        self, names: tuple[str, ...], values: tuple[Any, ...], *, is_delete: bool
+    ) -> RowEncodingPlan:
+        parts: list[str] = []
+        conversions: list[tuple[int, Callable[[Any], str]]] = []
+        texts: list[int] = []
+        for index, (name, value) in enumerate(zip(names, values, strict=True)):
+            parts.append("\\N%.0s" if value is None else "%s")
+            if value is None:
+                continue
+            kind = self._columns[name].kind
+            python = cast("type[object]", type(value))
+            if not can_format_with_str(kind, python):
+                conversions.append((index, self._get_converter_or_raise(name, python)))
+                texts.append(index)
+            elif python is str:
+                texts.append(index)
+        return RowEncodingPlan(
+            names,
+            is_delete,
+            "\t".join(parts),
+            values.count(None),
+            tuple(conversions),
+            tuple(texts),
+        )
+
+    def _get_converter_or_raise(self, name: str, python: type) -> Callable[[Any], str]:
+        column = self._columns[name]
+        convert = (
+            partial(format_column_value, column.kind)
+            if python is object
+            else find_text_converter(column.kind, python)
+        )
+        if convert is format_array:
+            return partial(format_array, element=column.element)
+        if convert is None:
+            raise SerializationError(
+                f"column {name!r} of table {self._validator.table} has type {column.type_name} and "
+                f"does not accept {python.__name__} values. Convert the value before you yield it."
+            )
+        return convert
+
+    def _encode_arrow(self, table: ArrowTable) -> EncodedRows:
+        own = [n for n in table.column_names if n in self._columns or n not in BATCH_COLUMNS]
+        if len(own) < len(table.column_names):
+            table = table.select(own)
+        types = csv_encoding.get_column_types(table)
+        names = tuple(types)
+        self._validator.check_column_names(names)
+        absent = csv_encoding.find_columns_with_nulls(table)
+        self._validator.check_required_values({name: name for name in names if name not in absent})
+        converters = {
+            name: self._get_converter_or_raise(name, python)
+            for name, python in types.items()
+            if python is not type(None) and not self._is_formatted_by_arrow(name, python)
+        }
+        try:
+            fitted = csv_encoding.convert_columns_to_text(table, converters)
+        except (ValueError, TypeError, OverflowError, SerializationError) as error:
+            raise self._build_unwritable_value_error(error) from error
+        return EncodedRows(len(table), int(fitted.nbytes), ValidatedArrowTable(names, fitted))
+
+
+def build_text_row(
+    columns: tuple[str, ...], texts: tuple[str | None, ...], *, is_delete: bool
+) -> ShapedRow:
+    """Pair a row of already formatted strings with its encoding plan.
+
+    A value of None means NULL.
+    """
+    return _get_text_row_plan(columns, tuple([text is None for text in texts]), is_delete), texts
+
+
+@lru_cache(maxsize=ROW_SHAPES_MAX)
+def _get_text_row_plan(
+    columns: tuple[str, ...],
+    nulls: tuple[bool, ...],
+    is_delete: bool,  # noqa: FBT001 - a fact, and part of the cache key
+) -> RowEncodingPlan:
+    template = "\t".join(["\\N%.0s" if is_null else "%s" for is_null in nulls])
+    return RowEncodingPlan(columns, is_delete, template, sum(nulls), (), ())
+
+
+def arrow_to_text_rows(columns: tuple[str, ...], table: ArrowTable) -> list[ShapedRow]:
+    """Convert an Arrow table to rows of strings, each paired with its encoding plan."""
+    return [
+        build_text_row(columns, texts, is_delete=False)
+        for texts in csv_encoding.table_to_text_rows(table)
+    ]
+
+
+def format_copy_text(rows: Sequence[ShapedRow]) -> str:
+    """Format rows with the same columns in COPY's text format.
+
+    Every line ends with a newline. Otherwise a last row that is one empty string would be lost.
+    """
+    lines = [shape.template % row for shape, row in rows]
+    text = "\n".join([*lines, ""])
+    tabs = (len(rows[0][0].columns) - 1) * len(rows)
+    nulls = sum([shape.nulls for shape, _ in rows])
+    if (
+        text.count("\t") == tabs
+        and text.count("\n") == len(rows)
+        and text.count("\\") == nulls
+        and "\r" not in text
+    ):
+        return text
+    return "".join(
+        [
+            "\t".join(["\\N" if each is None else str(each).translate(_ESCAPES) for each in row])
+            + "\n"
+            for _, row in rows
+        ]
+    )
+
+
+def format_array_literal(kind: ColumnTypeCategory, values: Sequence[Any]) -> str:
+    """Format the values of one column as an array literal."""
+    if None in values:
+        texts = [
+            "NULL"
+            if v is None
+            else str(v)
+            if kind in UNQUOTED_KINDS
+            else quote_array_element(str(v))
+            for v in values
+        ]
+        return "{" + ",".join(texts) + "}"
+    if kind in UNQUOTED_KINDS:
+        return "{" + ",".join(map(str, values)) + "}"
+    joined = '","'.join(map(str, values))
+    if "\\" in joined or joined.count('"') != 2 * (len(values) - 1):
+        return "{" + ",".join([quote_array_element(str(value)) for value in values]) + "}"
+    return '{"' + joined + '"}' if values else "{}"
+
+
+@dataclass(slots=True, eq=False)
+class StatementBatch:
+    """A batch of rows that a single SQL statement can write.
+
+    All rows in the batch belong to the same epoch.
+    """
+
+    columns: tuple[str, ...]
+    """The names of the columns; empty while the batch has only deletions."""
+    rows: list[ShapedRow]
+    tables: list[ArrowTable]
+    """The Arrow tables that the agent yielded.
+
+    A batch uses either ``tables`` or ``rows``, never both.
+    """
+    starts: list[int]
+    """For each yielded value, the index of its first row within this batch."""
+    yields: list[int]
+    """For each yielded value in this batch, its index within the whole transaction."""
+
+    def find_yielded_value_for_row(self, row: int) -> int:
+        """Return the index of the yielded value that a row came from.
+
+        ``row`` is the 0-based position of the row in this batch.
+        """
+        return self.yields[bisect_right(self.starts, row) - 1]
+
+
+def split_into_statements(yields: Sequence[EncodedRows]) -> list[StatementBatch]:
+    """Group the rows of one transaction into batches, one per SQL statement.
+
+    Writing the batches in order has the same result as writing the rows one by one.
+    """
+    batches: list[StatementBatch] = []
+    batch: StatementBatch | None = None
+    for index, encoded in enumerate(yields):
+        if isinstance(encoded.payload, ValidatedArrowTable):
+            arrow = encoded.payload
+            if batch is None or not batch.tables or batch.columns != arrow.columns:
+                batch = StatementBatch(arrow.columns, [], [], [], [])
+                batches.append(batch)
+            batch.starts.append(sum(map(len, batch.tables)))
+            batch.tables.append(arrow.table)
+            batch.yields.append(index)
+            continue
+        for shaped in cast("list[ShapedRow]", encoded.payload):
+            shape = shaped[0]
+            if batch is None or not _can_append_to_statement(batch, shape):
+                batch = StatementBatch((), [], [], [], [])
+                batches.append(batch)
+            if not shape.is_delete and not batch.columns:
+                batch.columns = shape.columns
+            if not batch.yields or batch.yields[-1] != index:
+                batch.starts.append(len(batch.rows))
+                batch.yields.append(index)
+            batch.rows.append(shaped)
+    return batches
+
+
+def _can_append_to_statement(batch: StatementBatch, shape: RowEncodingPlan) -> bool:
+    if batch.tables:
+        return False
+    return shape.is_delete or not batch.columns or shape.columns == batch.columns

@@ -1,0 +1,354 @@
+"""Converts the values that an agent yields to plain rows; this part is shared by all sinks.
+
+This module defines which objects are rows, which columns a key may have, and which values JSON
+cannot represent. A row is a mapping of column names to values; objects that can list their fields
+(Faust records, dataclasses, msgspec structs) are converted to one. Lists are flattened one level
+deep, and so is Arrow data, unless a sink accepts it as it is.
+
+``bisect_rejected_rows`` finds all rows that a database rejects, by writing batches that the
+database can undo. Batches grow while writes succeed, and shrink around a rejected row: a few bad
+rows among thousands cost a few more statements each, and if all are rejected, each costs one
+statement.
+
+Must never import Faust or a database driver, and does no I/O.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, is_dataclass
+from functools import partial
+from typing import Any, Final, TypeAlias, TypeVar, cast
+
+import msgspec
+
+from onceflow.columns.lazy_pyarrow import is_columnar
+from onceflow.columns.parquet_encoding import table_to_rows
+from onceflow.columns.plain_data_conversion import (
+    PlainDataConverter,
+    SerializedFieldSet,
+    json_default,
+    may_contain_custom_objects,
+    object_to_database_row,
+)
+from onceflow.columns.type_inspection import get_field_values, has_fields, is_pydantic_class
+from onceflow.environment import env
+from onceflow.errors import ConfigError, SerializationError
+from onceflow.sinks.participant import EncodedRows
+
+Row: TypeAlias = Mapping[str, Any]
+"""A row: a mapping of column names to values."""
+
+
+def _to_json_or_str(value: Any) -> Any:
+    try:
+        return json_default(value)
+    except TypeError:
+        return str(value)
+
+
+_STRICT: Final = json.JSONEncoder(
+    allow_nan=False,
+    skipkeys=True,
+    default=partial(msgspec.to_builtins, enc_hook=_to_json_or_str),
+)
+"""A JSON encoder that raises for NaN and infinity.
+
+It is used only to detect these values, which the faster encoders write as null.
+"""
+
+_PACKED: Final = msgspec.msgpack.Encoder(enc_hook=_to_json_or_str)
+_NOT_FINITE: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
+"""Matches the msgpack encoding of NaN and infinity.
+
+The bytes of an integer may match by accident. The bytes of a string cannot match.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Delete:
+    """A value that an agent yields to delete a row from an upsert sink (a sink with `key`).
+
+    Args:
+        key: The value of the key column. For a composite key, a tuple in the order of the sink's
+            `key`, or a dict by column name.
+    """
+
+    key: Any
+
+
+def to_rows_or_deletions(value: object) -> Sequence[Row | Delete]:
+    if not is_row_collection(value):
+        return [_to_row_or_deletion(value)]
+    if is_columnar(value):
+        return table_to_rows(value)
+    return [_to_row_or_deletion(each) for each in cast("Sequence[object]", value)]
+
+
+def is_row_collection(value: object) -> bool:
+    """Return whether a yielded value is a collection of rows: a list, or Arrow data."""
+    if value.__class__ is dict:
+        return False
+    # A named tuple is a row.
+    is_list = isinstance(value, list | tuple) and not hasattr(cast("object", value), "_asdict")
+    return is_list or is_columnar(cast("object", value))
+
+
+def _to_row_or_deletion(value: object) -> Row | Delete:
+    if isinstance(value, Delete):
+        return value
+    if isinstance(value, Mapping):
+        return cast("Row", value)
+    # A Faust record has asdict(), and a named tuple has it under a name with an underscore.
+    for as_mapping in ("asdict", "_asdict"):
+        if hasattr(value, as_mapping):
+            return cast("Row", getattr(value, as_mapping)())
+    columns = object_to_database_row(value)
+    if columns is not None:
+        return columns
+    raise SerializationError(
+        f"a sink cannot convert a value of type {type(value).__name__} to a row. Yield a dict, a "
+        "record, a dataclass, onceflow.sinks.Delete, a list of these, or an Arrow table or record "
+        "batch."
+    )
+
+
+def build_sink_not_open_error(sink: str) -> ConfigError:
+    """Return the error to raise when a sink is used before it has been opened."""
+    return ConfigError(
+        f"the {sink} was used before it was opened. Pass it to an agent (sink=[...]), or call "
+        "open() first."
+    )
+
+
+def quote_identifier(name: str) -> str:
+    """Quote a name for an SQL statement."""
+    return '"' + name.replace('"', '""') + '"'
+
+
+def format_column_definitions(
+    columns: Mapping[str, str], key: Sequence[str], quote: Callable[[str], str] = quote_identifier
+) -> str:
+    """Return the column list of a CREATE TABLE statement for a sink's ``create_table``."""
+    parts = [f"{quote(name)} {definition}" for name, definition in columns.items()]
+    if key:
+        parts.append(f"PRIMARY KEY ({', '.join(map(quote, key))})")
+    return ", ".join(parts)
+
+
+def resolve_key_columns(
+    key: str | Sequence[str] | None, table: str, create_table: Mapping[str, str] | None
+) -> tuple[str, ...]:
+    """Convert a sink's ``key`` argument to a tuple of column names.
+
+    The tuple is empty if the sink has no key, and so only appends rows.
+    """
+    columns = (key,) if isinstance(key, str) else tuple(key or ())
+    unknown = [name for name in columns if create_table is not None and name not in create_table]
+    if unknown:
+        raise ConfigError(
+            f"the key column {unknown[0]!r} of the sink for table {table} is missing from "
+            "create_table. Add it there."
+        )
+    return columns
+
+
+def extract_key_values(delete: Delete, key: Sequence[str], table: str) -> tuple[Any, ...]:
+    """Return the key values of a deletion, in the order of the sink's ``key`` columns."""
+    if not key:
+        raise SerializationError(
+            f"Delete requires a sink with a key, but the sink of table {table} has none and is "
+            "append-only. Set key=[...] on the sink, or do not yield Delete."
+        )
+    delete_key = delete.key
+    if isinstance(delete_key, Mapping):
+        by_name = cast("Row", delete_key)
+        if set(by_name) != set(key):
+            raise SerializationError(
+                f"Delete specifies the columns {sorted(by_name)}, but the sink's key is "
+                f"{list(key)}. Specify exactly the key columns."
+            )
+        values = tuple(by_name[name] for name in key)
+    elif isinstance(delete_key, tuple | list):
+        values = tuple(cast("Sequence[Any]", delete_key))
+    else:
+        values = (delete_key,)
+    if len(values) != len(key) or None in values:
+        raise SerializationError(
+            f"Delete({delete_key!r}) does not provide a value for each column of the sink's key "
+            f"{list(key)}. Pass one value per column, in this order; None is not allowed."
+        )
+    return values
+
+
+class RowValidator:
+    """Checks rows against the columns of one table."""
+
+    def __init__(
+        self, table: str, columns: Iterable[str], required: Iterable[str], key: Sequence[str]
+    ) -> None:
+        self.table = table
+        self.key = tuple(key)
+        self._columns = dict.fromkeys(columns)
+        self._required = tuple(dict.fromkeys((*required, *key)))
+
+    def check_column_names(self, names: Sequence[str]) -> None:
+        """Check that the table has these columns."""
+        unknown = [name for name in names if name not in self._columns]
+        if unknown or not names:
+            what = (
+                f"has no writable column {unknown[0]!r}"
+                if unknown
+                else ("does not accept a row without columns")
+            )
+            raise SerializationError(
+                f"table {self.table} {what}. The writable columns are {list(self._columns)}. "
+                "Yield only these, or alter the table and start the worker again."
+            )
+
+    def check_required_values(self, row: Row) -> None:
+        """Check that a row has a value in each column that needs one."""
+        for name in self._required:
+            if row.get(name) is None:
+                is_key = name in self.key
+                why = "is part of the sink's key" if is_key else "is NOT NULL without a default"
+                raise SerializationError(
+                    f"a row for table {self.table} has no value in column {name!r}, which {why}."
+                )
+
+    def extract_delete_key(self, delete: Delete) -> tuple[Any, ...]:
+        """Return the key values of a `Delete`.
+
+        Raises the same errors as `extract_key_values`.
+        """
+        return extract_key_values(delete, self.key, self.table)
+
+
+def needs_json_storage(value: object) -> bool:
+    """Return whether a value can be stored only as JSON.
+
+    This is true for containers, and for objects with fields.
+    """
+    cls = value.__class__
+    is_container = issubclass(cls, dict | list | tuple | set | frozenset)
+    return is_container or has_fields(cls) or hasattr(cls, "__json__")
+
+
+def prepare_for_msgspec(value: Any) -> Any:
+    """Convert a value to plain data if it contains a pydantic dataclass.
+
+    Otherwise msgspec would encode the dataclass's fields directly, and bypass pydantic's
+    serializer.
+    """
+    is_affected = may_contain_custom_objects(value) and _has_pydantic_dataclass(value)
+    return PlainDataConverter(SerializedFieldSet.ALL)(value) if is_affected else value
+
+
+def _has_pydantic_dataclass(value: Any) -> bool:
+    if isinstance(value, dict):
+        return any(map(_has_pydantic_dataclass, cast("Row", value).values()))
+    if isinstance(value, list | tuple | set | frozenset):
+        return any(map(_has_pydantic_dataclass, cast("Sequence[Any]", value)))
+    if is_pydantic_class(value.__class__):
+        return is_dataclass(value)
+    members = value.asdict() if hasattr(value, "to_representation") else get_field_values(value)
+    return members is not None and _has_pydantic_dataclass(members)
+
+
+def to_json_text_rejecting_nan(value: object, encoded: bytes) -> str:
+    """Return ``encoded``, the JSON encoding of a value, as a string.
+
+    Raise SerializationError if the value contains NaN or infinity, which JSON cannot represent.
+    """
+    reject_non_finite_floats(value, encoded)
+    return encoded.decode()
+
+
+def reject_non_finite_floats(value: object, encoded: bytes) -> None:
+    """Raise SerializationError if a value that was encoded as JSON has NaN or infinity.
+
+    JSON has neither infinity nor NaN, and encoders silently write null for them.
+    """
+    if b"null" in encoded and _may_contain_non_finite_float(value := prepare_for_msgspec(value)):
+        try:
+            _STRICT.encode(value)
+        except ValueError as error:
+            raise SerializationError(
+                "the value contains NaN or an infinite float, which JSON would store as null. "
+                "Yield None or a string instead"
+            ) from error
+
+
+def _may_contain_non_finite_float(value: object) -> bool:
+    """Return whether a value may contain NaN or infinity.
+
+    This test can give false positives, but costs a tenth of the exact check.
+    """
+    try:
+        return _NOT_FINITE.search(_PACKED.encode(value)) is not None
+    except OverflowError:  # an integer beyond 64 bits, which JSON takes
+        return True
+
+
+T = TypeVar("T")
+
+REJECTED_SEARCH_S_MAX: Final = 1.0
+"""The time limit for finding out which rows a database rejects.
+
+Processing is paused during this search.
+"""
+
+
+def bisect_rejected_rows(
+    rows: Sequence[EncodedRows],
+    write: Callable[[Sequence[EncodedRows]], T | None],
+    is_of_columns: Callable[[T], bool],
+) -> Iterator[tuple[int, T]]:
+    """Find the rows that the database rejects. Yield (index, reason) for each such row.
+
+    The search stops after `REJECTED_SEARCH_S_MAX`. A row is tried only after all earlier accepted
+    rows have been written.
+
+    Args:
+        rows: the epoch's rows for the sink.
+        write: a function that writes some rows and returns None. If the database rejects the rows,
+            the function undoes the write and returns the reason.
+        is_of_columns: a function that returns whether a reason applies to all rows with the same
+            columns. An example is a column that the table lacks. Such rows are reported without
+            being tried.
+    """
+    until_s = env.monotonic() + REJECTED_SEARCH_S_MAX
+    left = list(enumerate(rows))
+    at, step = 0, len(left)
+    while at < len(left) and env.monotonic() < until_s:
+        step = min(step, len(left) - at)
+        reason = write([row for _, row in left[at : at + step]])
+        if reason is None:
+            at += step
+            step *= 2
+        elif step > 1:
+            step //= 2
+        else:
+            number, row = left[at]
+            yield number, reason
+            at += 1
+            if is_of_columns(reason):
+                columns = _get_encoded_column_names(row)
+                yield from (
+                    (n, reason)
+                    for n, each in left[at:]
+                    if _get_encoded_column_names(each) == columns
+                )
+                left[at:] = [
+                    each for each in left[at:] if _get_encoded_column_names(each[1]) != columns
+                ]
+                step = len(left)
+
+
+def _get_encoded_column_names(row: EncodedRows) -> object:
+    """Return the column names in the encoded rows of one yielded value."""
+    if isinstance(row.payload, list):
+        return [shape.columns for shape, _ in cast("list[Any]", row.payload)]
+    return row.payload.columns

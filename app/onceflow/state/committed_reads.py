@@ -1,0 +1,219 @@
+"""Reads of one task's committed tables.
+
+rocksdict's ``items()`` and ``keys()`` end without an error when they meet a damaged block (seen
+with 0.3.29), so a scan would silently miss the rest. Every scan therefore ends by checking the
+status of a cursor placed on its last key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator
+from typing import NamedTuple, cast
+from weakref import WeakSet
+
+from rocksdict import Rdict, RdictIter, ReadOptions
+
+from onceflow.errors import TaskCorrupted
+from onceflow.state.rocksdb_database import BLOOM_BITS, RocksDatabase, translate_rocksdb_error
+from onceflow.state.store_directory import StoreDirectory
+
+_INDEX_SHARE = 0.01
+"""A file's index size as a fraction of the file: about 20 bytes per block of 2 to 4 kB."""
+
+
+class TableStorageStats(NamedTuple):
+    """The sizes of one table on disk and in memory, and other RocksDB statistics.
+
+    ``pending_compaction_bytes`` is the amount of data that compactions still have to rewrite.
+    ``background_errors`` counts the flushes and compactions that have failed since the store was
+    opened. ``index_bytes`` estimates the size of the indexes and filters in the table's files. If
+    they do not fit in the block cache, each lookup reads a whole index or filter from disk.
+    """
+
+    sst_bytes: int
+    memtable_bytes: int
+    pending_compaction_bytes: int
+    background_errors: int
+    index_bytes: int
+
+
+class StoreReader:
+    """Reads the tables of an open store. All keys and values are bytes.
+
+    Each read raises:
+        TaskCorrupted: a block is damaged. Close the store and open it again: it then starts empty,
+            reports the reason, and is restored.
+        StorageFailed: the disk failed. Stop the worker.
+    """
+
+    def __init__(self, directory: StoreDirectory, database: RocksDatabase) -> None:
+        self._directory = directory
+        self._database = database
+        self._families = database.families
+        self._scans: WeakSet[Generator[object, None, None]] = WeakSet()
+
+    def get(self, table: str, key: bytes) -> bytes | None:
+        """Return the committed value of ``key``, or None."""
+        try:
+            value: bytes | None = self._families[table].get(key)
+        except Exception as error:
+            raise self._translate_error(error) from error
+        return value
+
+    def get_many(self, table: str, keys: list[bytes]) -> list[bytes | None]:
+        """Return the committed values of ``keys``, in order. Cheaper per key than ``get``."""
+        wanted = cast("list[str | int | float | bytes | bool]", keys)
+        try:
+            return cast("list[bytes | None]", self._families[table].get(wanted))
+        except Exception as error:
+            raise self._translate_error(error) from error
+
+    def scan(
+        self, table: str, start: bytes | None = None, stop: bytes | None = None
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Iterate over the rows with ``start <= key < stop``, in key order.
+
+        The rows come from a snapshot taken at the first step, so later writes are not seen. Closing
+        the store ends the iterator.
+        """
+        scan = self._scan(self._families[table], start, stop)
+        self._scans.add(scan)
+        return scan
+
+    def scan_keys(
+        self, table: str, start: bytes | None = None, stop: bytes | None = None
+    ) -> Iterator[bytes]:
+        """Iterate over the keys with ``start <= key < stop``, in key order.
+
+        This costs half as much as ``scan``, which also returns the values.
+        """
+        scan = self._scan_keys(self._families[table], start, stop)
+        self._scans.add(scan)
+        return scan
+
+    def first_key(self, table: str, start: bytes | None = None) -> bytes | None:
+        """Return the lowest key of a table, or None if there is no key.
+
+        If ``start`` is given, only keys at or after ``start`` count.
+        """
+        try:
+            return _seek_first_key(self._families[table], start)
+        except Exception as error:
+            raise self._translate_error(error) from error
+
+    def last_key(self, table: str, limit: bytes | None = None) -> bytes | None:
+        """Return the highest key of a table, or None if there is no key.
+
+        If ``limit`` is given, only keys at or before ``limit`` count.
+        """
+        try:
+            return _seek_last_key(self._families[table], limit)
+        except Exception as error:
+            raise self._translate_error(error) from error
+
+    def read_table_sizes(self) -> dict[str, TableStorageStats]:
+        """Return the sizes of each table."""
+        try:
+            return {
+                table: _read_column_family_stats(family) for table, family in self._families.items()
+            }
+        except Exception as error:
+            raise self._translate_error(error) from error
+
+    def _scan(
+        self, family: Rdict, start: bytes | None, stop: bytes | None
+    ) -> Generator[tuple[bytes, bytes], None, None]:
+        last = start
+        try:
+            rows = family.items(from_key=start, read_opt=_build_read_options_with_upper_bound(stop))
+            for row in cast("Iterator[tuple[bytes, bytes]]", rows):
+                last = row[0]
+                yield row
+            _raise_if_scan_ended_early(family, last, stop)
+        except Exception as error:
+            raise self._translate_error(error) from error
+
+    def _scan_keys(
+        self, family: Rdict, start: bytes | None, stop: bytes | None
+    ) -> Generator[bytes, None, None]:
+        last = start
+        try:
+            keys = family.keys(from_key=start, read_opt=_build_read_options_with_upper_bound(stop))
+            for last in cast("Iterator[bytes]", keys):
+                yield last
+            _raise_if_scan_ended_early(family, last, stop)
+        except Exception as error:
+            raise self._translate_error(error) from error
+
+    def _translate_error(self, error: Exception) -> Exception:
+        """Convert an error from rocksdict to an onceflow error.
+
+        If the store is damaged, this is recorded in its directory, so that the next open rebuilds
+        the store.
+        """
+        explained = translate_rocksdb_error(error, self._database.path)
+        if isinstance(explained, TaskCorrupted):
+            self._directory.mark_damaged(str(explained))
+        return explained
+
+
+def _build_read_options_with_upper_bound(stop: bytes | None) -> ReadOptions:
+    options = ReadOptions()
+    if stop is not None:
+        options.set_iterate_upper_bound(stop)
+    return options
+
+
+def _raise_if_scan_ended_early(family: Rdict, last: bytes | None, stop: bytes | None) -> None:
+    """Raise an error if a scan ended early, for example at a damaged block.
+
+    To find out, a cursor steps past the last key of the scan, and its status is checked.
+    """
+    cursor = family.iter(_build_read_options_with_upper_bound(stop))
+    if last is None:
+        cursor.seek_to_first()
+    else:
+        cursor.seek(last)
+        if cursor.valid():
+            cursor.next()
+    cursor.status()
+
+
+def _seek_first_key(family: Rdict, start: bytes | None) -> bytes | None:
+    cursor = family.iter()
+    if start is None:
+        cursor.seek_to_first()
+    else:
+        cursor.seek(start)
+    return _read_cursor_key(cursor)
+
+
+def _seek_last_key(family: Rdict, limit: bytes | None) -> bytes | None:
+    cursor = family.iter()
+    if limit is None:
+        cursor.seek_to_last()
+    else:
+        cursor.seek_for_prev(limit)
+    return _read_cursor_key(cursor)
+
+
+def _read_cursor_key(cursor: RdictIter) -> bytes | None:
+    if cursor.valid():
+        return cast("bytes", cursor.key())
+    cursor.status()
+    return None
+
+
+def _read_column_family_stats(family: Rdict) -> TableStorageStats:
+    def read_property(name: str) -> int:
+        return family.property_int_value(f"rocksdb.{name}") or 0
+
+    sst_bytes = read_property("total-sst-files-size")
+    return TableStorageStats(
+        sst_bytes=sst_bytes,
+        memtable_bytes=read_property("cur-size-all-mem-tables"),
+        pending_compaction_bytes=read_property("estimate-pending-compaction-bytes"),
+        background_errors=read_property("background-errors"),
+        index_bytes=read_property("estimate-num-keys") * BLOOM_BITS // 8
+        + round(sst_bytes * _INDEX_SHARE),
+    )

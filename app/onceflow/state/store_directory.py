@@ -1,0 +1,476 @@
+"""Locks the directory of a state store, and decides whether its files can be trusted.
+
+Each directory has a marker file, written before RocksDB's files and locked (``flock``) while the
+store is open. The marker makes sure that only directories that onceflow created are ever emptied.
+The lock makes sure that none is emptied while another worker uses it; RocksDB's own lock file
+cannot do that, because a wipe removes it. The kernel releases the lock when its process dies. The
+marker also holds the facts that are needed before RocksDB opens: the format version, and whether an
+earlier run found the files damaged.
+
+The store's metadata is written in the same batch as the rows of the tables, which keeps each table
+consistent with its changelog position. It decides whether a warm store may be used:
+
+* A store belongs to one application and one Kafka cluster, and each table to one changelog topic
+  by its topic id: a topic deleted and recreated starts again at offset 0, and its offsets mean
+  something else.
+* A changelog forgets a deleted key's tombstone ``delete.retention.ms`` after compacting it. A
+  store that has not followed the changelog for longer could keep such a key forever, so it is
+  trusted for half of that time only.
+* A table is complete *as of* a time: that of the store's last applied epoch, because the task's
+  only owner writes all its tables and so knows that they are current. A table that is being
+  restored is complete only as of an earlier time, which is stored beside it until the first epoch:
+  its time before, or for an empty table the time when its restore began. (A tombstone outlives by
+  ``delete.retention.ms`` the compaction that removes the key's older records, so a replay that read
+  an older record still finds the tombstone for that long after it began.) A table that only follows
+  its changelog, as a GlobalTable does away from its owner, updates that time whenever it reaches
+  the end.
+
+Each reason to start empty is returned. Files are removed only under the directory's lock, and
+only after RocksDB has let go of them.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Generator, Iterable, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from enum import Enum
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import Final, NamedTuple, cast
+
+import orjson
+
+from onceflow.environment import env
+from onceflow.errors import ConfigError, StorageFailed, TaskCorrupted
+from onceflow.limits import STORE_CLOCK_SKEW_MS
+from onceflow.state.rocksdb_database import (
+    RocksDatabase,
+    StoreMemoryBudget,
+    build_store_locked_error,
+)
+
+FORMAT_VERSION = 1
+"""The format version of a store's files, metadata and keys. A store with another version is
+rebuilt, never converted, because the changelog holds the same rows.
+"""
+
+WHOLE_STORE = "*"
+"""The key that is used instead of a table name when the whole store must be rebuilt."""
+
+
+class StoreIdentity(NamedTuple):
+    """The application, Kafka cluster and changelog topic ids that a store belongs to."""
+
+    app: str
+    cluster_id: str
+    changelog_topic_ids: Mapping[str, str]
+
+
+class RebuildCause(Enum):
+    """Why a store or one of its tables is rebuilt from the changelog."""
+
+    OTHER_APP = "other_app"
+    OTHER_CLUSTER = "other_cluster"
+    OTHER_FORMAT = "other_format"
+    OTHER_TOPIC = "other_topic"
+    TOO_OLD = "too_old"
+    CLOCK = "clock"
+    CORRUPT = "corrupt"
+    AHEAD_OF_CHANGELOG = "ahead_of_changelog"
+
+
+class RebuildReason(NamedTuple):
+    """The reason for a rebuild, as a machine-readable cause and a human-readable message."""
+
+    reason: RebuildCause
+    text: str
+
+
+@dataclass(slots=True)
+class StoreMetadata:
+    """The metadata of a store. In a new store, all fields are empty."""
+
+    app: str = ""
+    cluster_id: str = ""
+    applied_ms: int | None = None
+    """The wall-clock time at which the last committed transaction was written to the store.
+
+    It is None if no transaction has been written yet.
+    """
+    topic_ids: dict[str, str] = field(default_factory=dict[str, str])
+    positions: dict[str, int] = field(default_factory=dict[str, int])
+    """The next changelog offset to restore, for each table that has rows."""
+    as_of_ms: dict[str, int] = field(default_factory=dict[str, int])
+    """The time at which each table was last caught up with its changelog.
+
+    Only tables that are being loaded from their changelog have an entry.
+    """
+
+    def get_last_caught_up_ms(self, table: str) -> int | None:
+        """Return the time at which ``table`` was last caught up with its changelog.
+
+        Return None if the table was never written.
+        """
+        return self.as_of_ms.get(table, self.applied_ms)
+
+
+def find_rebuild_reasons(
+    stored: StoreMetadata,
+    identity: StoreIdentity,
+    tables: Sequence[str],
+    *,
+    now_ms: int,
+    trusted_for_ms: int,
+) -> dict[str, RebuildReason]:
+    """Return the tables to rebuild, with reasons. The key ``"*"`` means the whole store."""
+    if stored.app and stored.app != identity.app:
+        return {
+            WHOLE_STORE: RebuildReason(
+                RebuildCause.OTHER_APP,
+                f"it belongs to the application {stored.app!r}, not to {identity.app!r}",
+            )
+        }
+    if stored.cluster_id and identity.cluster_id not in {"", stored.cluster_id}:
+        return {
+            WHOLE_STORE: RebuildReason(
+                RebuildCause.OTHER_CLUSTER,
+                f"it was built from the Kafka cluster {stored.cluster_id}, but the worker is "
+                f"connected to {identity.cluster_id}, where the same offsets refer to different "
+                "records",
+            )
+        }
+    reasons: dict[str, RebuildReason] = {}
+    for table in tables:
+        reason = _find_table_rebuild_reason(stored, identity, table, now_ms, trusted_for_ms)
+        if reason is not None:
+            reasons[table] = reason
+    return reasons
+
+
+def _find_table_rebuild_reason(
+    stored: StoreMetadata, identity: StoreIdentity, table: str, now_ms: int, trusted_for_ms: int
+) -> RebuildReason | None:
+    if table not in stored.positions:
+        return None
+    topic_id = identity.changelog_topic_ids[table]
+    if stored.topic_ids.get(table) != topic_id:
+        return RebuildReason(
+            RebuildCause.OTHER_TOPIC,
+            f"the changelog of table {table!r} was deleted and recreated: its topic id is "
+            f"{topic_id}, but the store was built from id {stored.topic_ids.get(table)}",
+        )
+    as_of_ms = stored.get_last_caught_up_ms(table)
+    if as_of_ms is None or as_of_ms - now_ms > STORE_CLOCK_SKEW_MS:
+        return RebuildReason(
+            RebuildCause.CLOCK,
+            f"table {table!r} was last up to date at {as_of_ms} ms, which is in the future (now: "
+            f"{now_ms} ms): a system clock was wrong, so the table's age is unknown",
+        )
+    if now_ms - as_of_ms >= trusted_for_ms:
+        return RebuildReason(
+            RebuildCause.TOO_OLD,
+            f"table {table!r} was last up to date {(now_ms - as_of_ms) // 1000} s ago; after "
+            f"{trusted_for_ms // 1000} s (half of the changelog's delete.retention.ms), it could "
+            "miss tombstones",
+        )
+    return None
+
+
+APP_ROW = b"app"
+CLUSTER_ROW = b"cluster"
+APPLIED_ROW = b"applied_ms"
+FLUSHED_ROW = b"flushed_ms"
+"""The metadata key that is written to trigger a flush.
+
+Only a write can start an atomic flush. The value is the time of the oldest unflushed row.
+"""
+
+_TOPIC_PREFIX = b"topic/"
+_POSITION_PREFIX = b"position/"
+_AS_OF_PREFIX = b"as_of_ms/"
+_NUMBER_BYTES = 8
+
+
+def build_topic_id_metadata_key(table: str) -> bytes:
+    """Return the metadata key under which the id of a table's changelog topic is stored."""
+    return _TOPIC_PREFIX + table.encode()
+
+
+def build_changelog_offset_key(table: str) -> bytes:
+    """Return the metadata key under which a table's next changelog offset is stored."""
+    return _POSITION_PREFIX + table.encode()
+
+
+def build_caught_up_time_key(table: str) -> bytes:
+    """Return the metadata key that stores when a table last caught up with its changelog."""
+    return _AS_OF_PREFIX + table.encode()
+
+
+def encode_number(number: int) -> bytes:
+    """Encode an offset or a time in milliseconds as 8 bytes."""
+    return number.to_bytes(_NUMBER_BYTES, "big", signed=True)
+
+
+def decode_metadata(rows: Iterable[tuple[bytes, bytes]]) -> StoreMetadata:
+    """Decode the metadata of a store.
+
+    Raises:
+        TaskCorrupted: a metadata row is malformed. The store must be wiped and restored.
+    """
+    found = StoreMetadata()
+    for key, value in rows:
+        if key == APP_ROW:
+            found.app = value.decode()
+        elif key == CLUSTER_ROW:
+            found.cluster_id = value.decode()
+        elif key == APPLIED_ROW:
+            found.applied_ms = _decode_number(key, value)
+        elif key.startswith(_TOPIC_PREFIX):
+            found.topic_ids[key.removeprefix(_TOPIC_PREFIX).decode()] = value.decode()
+        elif key.startswith(_POSITION_PREFIX):
+            found.positions[key.removeprefix(_POSITION_PREFIX).decode()] = _decode_number(
+                key, value
+            )
+        elif key.startswith(_AS_OF_PREFIX):
+            found.as_of_ms[key.removeprefix(_AS_OF_PREFIX).decode()] = _decode_number(key, value)
+    return found
+
+
+def _decode_number(key: bytes, value: bytes) -> int:
+    if len(value) != _NUMBER_BYTES:
+        raise TaskCorrupted(
+            f"The state store's metadata entry {key!r} has {len(value)} bytes instead of "
+            f"{_NUMBER_BYTES}. Its changelog offset cannot be trusted, so the store must be wiped "
+            "and restored from the changelog."
+        )
+    return int.from_bytes(value, "big", signed=True)
+
+
+MARKER_NAME = "onceflow-store.json"
+"""The name of the file that marks a directory as a state store.
+
+The file is locked while the store is open.
+"""
+
+
+def require_writable_directory(path: Path, chosen_by: str) -> None:
+    """Create a directory if it is missing, and check that this process may write in it.
+
+    Args:
+        path: the directory.
+        chosen_by: the options or variables that select this directory. The error message names
+            them.
+    """
+    try:
+        path.mkdir(parents=True, exist_ok=True)
+        with TemporaryFile(dir=path):
+            pass
+    except OSError as error:
+        raise ConfigError(
+            f"The directory {path} cannot be written by user {os.geteuid()} of group "
+            f"{os.getegid()}: {error.strerror}. Nothing was started. Mount a volume there that "
+            "this user owns (use chown, or fsGroup in Kubernetes), or choose another directory "
+            f"with {chosen_by}."
+        ) from error
+
+
+class StoreDirectory:
+    """The directory of a state store. This process locks it until ``release`` is called.
+
+    Raises:
+        ConfigError: another process has locked the directory, or the directory contains files that
+            do not belong to a store.
+        StorageFailed: the directory cannot be created or written.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path: Final = path
+        with _translate_os_errors(path):
+            self._marker_fd = self._acquire_lock()
+
+    def find_rebuild_reason(self) -> RebuildReason | None:
+        """Return the reason why the store must be rebuilt, or None if none is found.
+
+        This check runs before RocksDB is opened. It detects another format version, and damaged or
+        missing files.
+        """
+        marker = self._read_marker_file()
+        version = marker.get("format")
+        if version != FORMAT_VERSION:
+            return RebuildReason(
+                RebuildCause.OTHER_FORMAT,
+                f"its format version is {version}, but this version of onceflow reads format "
+                f"{FORMAT_VERSION}",
+            )
+        damage = marker.get("damage")
+        if damage is not None:
+            return RebuildReason(RebuildCause.CORRUPT, str(damage))
+        if marker.get("opened") and not (self.path / "CURRENT").exists():
+            return RebuildReason(RebuildCause.CORRUPT, f"files of {self.path} are missing")
+        return None
+
+    def mark_opened(self) -> None:
+        """Record that RocksDB has created its files in this directory.
+
+        If the files disappear later, the store then counts as damaged instead of new.
+        """
+        if not self._read_marker_file().get("opened"):
+            self._write_marker_file({"format": FORMAT_VERSION, "opened": True})
+
+    def mark_damaged(self, text: str) -> None:
+        """Record in the marker file that files are damaged, so that the next open wipes them."""
+        self._write_marker_file({"format": FORMAT_VERSION, "opened": True, "damage": text})
+
+    def wipe(self) -> None:
+        """Delete all files except the marker file, and reset the marker's contents. The marker file
+        stays because it holds the lock.
+        """
+        with _translate_os_errors(self.path):
+            for entry in sorted(self.path.iterdir()):
+                if entry.name == MARKER_NAME:
+                    continue
+                if entry.is_dir() and not entry.is_symlink():
+                    shutil.rmtree(entry)
+                else:
+                    entry.unlink()
+        self._write_marker_file({"format": FORMAT_VERSION})
+
+    def remove(self) -> None:
+        """Remove the directory itself and release the lock."""
+        self.wipe()
+        with _translate_os_errors(self.path):
+            (self.path / MARKER_NAME).unlink()
+            self.path.rmdir()
+        self.release()
+
+    def release(self) -> None:
+        """Release the lock. Idempotent."""
+        if self._marker_fd >= 0:
+            os.close(self._marker_fd)
+            self._marker_fd = -1
+
+    def _acquire_lock(self) -> int:
+        self.path.mkdir(parents=True, exist_ok=True)
+        marker = self.path / MARKER_NAME
+        if not marker.exists() and any(self.path.iterdir()):
+            raise ConfigError(
+                f"The directory {self.path} contains files that are not an onceflow state store. "
+                "It was left untouched, because onceflow empties a store's directory when it "
+                "rebuilds the store. Choose another data directory, or empty this one yourself."
+            )
+        marker_fd = os.open(marker, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        try:
+            env.lock_file(marker_fd)
+        except BlockingIOError as error:
+            os.close(marker_fd)
+            raise build_store_locked_error(self.path, f"{MARKER_NAME} is locked") from error
+        self._marker_fd = marker_fd
+        try:
+            if os.fstat(marker_fd).st_size == 0:
+                self._write_marker_file({"format": FORMAT_VERSION})
+        except StorageFailed:
+            self.release()
+            raise
+        return marker_fd
+
+    def _read_marker_file(self) -> dict[str, object]:
+        with _translate_os_errors(self.path):
+            text = os.pread(self._marker_fd, 65_536, 0)
+        try:
+            contents: object = orjson.loads(text)
+        except orjson.JSONDecodeError:
+            return {"format": None}
+        return cast("dict[str, object]", contents) if isinstance(contents, dict) else {}
+
+    def _write_marker_file(self, contents: dict[str, object]) -> None:
+        """Overwrite the contents of the store's marker file.
+
+        The file is not replaced, because that would lose the lock on it. A half-written file is
+        read as an unknown format version, so the store is then rebuilt.
+        """
+        with _translate_os_errors(self.path):
+            text = orjson.dumps(contents)
+            os.ftruncate(self._marker_fd, 0)
+            os.pwrite(self._marker_fd, text, 0)
+            os.fsync(self._marker_fd)
+
+
+@contextmanager
+def _translate_os_errors(path: Path) -> Generator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise StorageFailed(
+            f"The state store directory {path} cannot be used: {error}. No data is lost, because "
+            "the state is in Kafka. Check that the data directory exists, belongs to this user and "
+            "has free space, then start the worker again."
+        ) from error
+
+
+class OpenedStoreDatabase(NamedTuple):
+    """An open database, its metadata, and the tables in it that must be cleared."""
+
+    database: RocksDatabase
+    metadata: StoreMetadata
+    reasons: dict[str, RebuildReason]
+
+
+def open_or_rebuild_store(
+    directory: StoreDirectory,
+    identity: StoreIdentity,
+    tables: Sequence[str],
+    budget: StoreMemoryBudget,
+    *,
+    now_ms: int,
+    trusted_for_ms: int,
+) -> OpenedStoreDatabase:
+    """Open the store in a directory, or replace it with an empty one if it cannot be trusted.
+
+    Raises:
+        ConfigError: RocksDB finds the store open elsewhere.
+    """
+    reason = directory.find_rebuild_reason()
+    if reason is None:
+        try:
+            database, metadata = _open_database_and_metadata(directory, tables, budget)
+        except TaskCorrupted as error:
+            reason = RebuildReason(RebuildCause.CORRUPT, str(error))
+        else:
+            reasons = find_rebuild_reasons(
+                metadata, identity, tables, now_ms=now_ms, trusted_for_ms=trusted_for_ms
+            )
+            if WHOLE_STORE not in reasons:
+                return OpenedStoreDatabase(database, metadata, reasons)
+            reason = reasons[WHOLE_STORE]
+            database.close()
+    directory.wipe()
+    database = RocksDatabase(directory.path, tables, budget)
+    return OpenedStoreDatabase(database, StoreMetadata(), {WHOLE_STORE: reason})
+
+
+def _open_database_and_metadata(
+    directory: StoreDirectory, tables: Sequence[str], budget: StoreMemoryBudget
+) -> tuple[RocksDatabase, StoreMetadata]:
+    database = RocksDatabase(directory.path, tables, budget)
+    try:
+        metadata = decode_metadata(database.read_metadata_rows())
+        _check_column_families_exist(metadata, database)
+    except TaskCorrupted:
+        database.close()
+        raise
+    return database, metadata
+
+
+def _check_column_families_exist(metadata: StoreMetadata, database: RocksDatabase) -> None:
+    """Raise `TaskCorrupted` if a table has a changelog position but no column family. Its rows
+    would otherwise never be restored.
+    """
+    lost = sorted(metadata.positions.keys() & database.created_tables)
+    if lost:
+        raise TaskCorrupted(
+            f"The state store {database.path} has changelog offsets for {lost}, but not the "
+            "entries of these tables. It must be wiped and restored from the changelog."
+        )

@@ -1,0 +1,142 @@
+"""The row format of tables that store timers or session windows.
+
+The store keys have the layout of windowed tables (`keys`). Each table key has a main row, which
+holds its timers or sessions (`decisions.event_time.timer_index`). The window in the main row's
+store key sorts after all real times. Each table key also has one timer index entry. This is an
+empty row, whose window is the time at which to check the main row. So all index entries come first
+in the store, sorted by time.
+
+The main row starts with a line of JSON, ``[index time, [first, last, bytes], ...]``, with times in
+milliseconds since 1970. The encoded values follow, one after the other. A type hint for the key may
+precede the line. ``bytes`` is 0 if there is no value, and -1 if the encoded value is empty.
+
+A key with many sessions has further rows, called *pages*. Each page has its own index entry. The
+JSON line of the main row then ends with ``{"pages": [last, ...]}``. The key of a page is written as
+``{"": last, "of": key}``. This cannot collide with a table key, because no table key is a JSON
+object with an empty name.
+"""
+
+from __future__ import annotations
+
+import re
+from operator import itemgetter
+
+import orjson
+
+from onceflow.decisions.event_time.timer_index import TimerOrSession, TimerOrSessionRow
+from onceflow.state.key_encoding import (
+    BOUNDS_BYTES,
+    END_OF_TIME_S,
+    decode_sortable_seconds,
+    encode_sortable_seconds,
+    encode_window_bounds,
+    from_changelog_key,
+    split_window_key,
+)
+
+ROWS_FROM = encode_window_bounds(END_OF_TIME_S, END_OF_TIME_S)
+"""The prefix of the store keys of all rows that hold timers or sessions.
+
+All timer index entries sort before this prefix.
+"""
+
+LEGACY_INDEX_VALUE = b"1"
+"""The value that earlier versions of onceflow stored in timer index entries.
+
+This value does not identify the kind of table.
+"""
+
+_EMPTY = -1
+_PAGE = re.compile(rb'\{"":-?\d+,"of":(.*)\}', re.DOTALL)
+
+
+def session_page_key(row_key: bytes, last_ms: int) -> bytes:
+    """Return the store key of an additional row (page) of a key's sessions. ``row_key`` is the
+    store key of the key's main row.
+    """
+    return b'%b{"":%d,"of":%b}' % (ROWS_FROM, last_ms, row_key[BOUNDS_BYTES:])
+
+
+def to_main_row_key(store_key: bytes) -> bytes:
+    """Return the store key of the main row that a page of sessions belongs to.
+
+    A table key with many sessions has a main row and additional rows (pages). The store key of a
+    main row is returned unchanged.
+    """
+    page = _PAGE.fullmatch(store_key, BOUNDS_BYTES)
+    return store_key if page is None else store_key[:BOUNDS_BYTES] + page[1]
+
+
+def timer_index_key(row_key: bytes, index_time_ms: int) -> bytes:
+    """Return the store key of the timer index entry for a row.
+
+    The entry schedules a check of the row at ``index_time_ms``.
+    """
+    encoded_time = encode_sortable_seconds(index_time_ms / 1000)
+    return encoded_time + encoded_time + row_key[BOUNDS_BYTES:]
+
+
+def is_timer_index_key(store_key: bytes) -> bool:
+    """Return whether a store key belongs to a timer index entry.
+
+    In the key of such an entry, the window start equals the window end.
+    """
+    return store_key[:8] == store_key[8:BOUNDS_BYTES]
+
+
+def split_timer_index_key(store_key: bytes) -> tuple[int, bytes]:
+    """Return the time of a timer index entry, and the store key of its row."""
+    return round(decode_sortable_seconds(store_key[:8]) * 1000), ROWS_FROM + store_key[
+        BOUNDS_BYTES:
+    ]
+
+
+def extract_table_key_json(changelog_key: bytes) -> bytes:
+    """Extract the table key, as JSON, from a changelog key.
+
+    The changelog key may belong to a row of timers or sessions, or to a timer index entry.
+    """
+    return split_window_key(to_main_row_key(from_changelog_key(changelog_key))).inner
+
+
+def due_timers_end_key(watermark_ms: int) -> bytes:
+    """Return the store key at which a scan for due timers stops.
+
+    The timer index entries before this key are due at the given watermark.
+    """
+    return encode_sortable_seconds((watermark_ms + 1) / 1000)
+
+
+def pack_timer_or_session_row(timed: TimerOrSessionRow) -> bytes:
+    """Encode the timers or sessions of one key as a row."""
+    spans = "".join(
+        [
+            f",[{first},{last},{0 if row is None else len(row) or _EMPTY}]"
+            for first, last, row in timed.spans
+        ]
+    )
+    if timed.pages:
+        spans += f',{{"pages":[{",".join(map(str, timed.pages))}]}}'
+    return b"".join(
+        [f"[{timed.index_time_ms}{spans}]\n".encode(), *[row or b"" for _, _, row in timed.spans]]
+    )
+
+
+def unpack_timer_or_session_row(row: bytes) -> TimerOrSessionRow:
+    """Decode a row into the timers or sessions of one key.
+
+    A type hint at the start of the row is skipped.
+    """
+    head, _, values = row.lstrip().partition(b"\n")
+    index_time_ms, *heads = orjson.loads(head)
+    pages = tuple(heads.pop()["pages"]) if heads[-1].__class__ is dict else ()
+    spans: list[TimerOrSession] = []
+    start = 0
+    for first_ms, last_ms, size in heads:
+        if size > 0:
+            spans.append(TimerOrSession(first_ms, last_ms, values[start : start + size]))
+            start += size
+        else:
+            spans.append(TimerOrSession(first_ms, last_ms, b"" if size == _EMPTY else None))
+    spans.sort(key=itemgetter(1))  # Earlier versions had them in the order of their first times.
+    return TimerOrSessionRow(index_time_ms, tuple(spans), pages)

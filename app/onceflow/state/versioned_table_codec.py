@@ -1,0 +1,124 @@
+"""The row format of versioned tables, which keep the past values of each key.
+
+The versions of a key form a tree with a head, inner nodes and leaves. Each of these is one row. The
+store keys have the layout of windowed tables (`keys`).
+
+`decisions.event_time.versioned_values` determines the rows of a key. Each is a window that begins
+when its last version ends, so that old rows come first in the store. The window's end is a small
+number that stands for the level. The head's window sorts after all real times.
+
+A row is a line of JSON with times in milliseconds since 1970, and then the encoded values, one
+after the other. A type hint for the key may precede the head.
+
+    head    [since, bytes, [end, ...], ...]      bytes: null for a key that is deleted
+    leaf    [[end, since, bytes], ...]
+    node    [end, ...]
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Final
+
+import orjson
+
+from onceflow.decisions.event_time.versioned_values import (
+    TOMBSTONE_LEVEL,
+    ValueVersion,
+    VersionNode,
+    VersionNodeAddress,
+    VersionTreeHead,
+)
+from onceflow.state.key_encoding import (
+    BOUNDS_BYTES,
+    END_OF_TIME_S,
+    decode_sortable_seconds,
+    encode_sortable_seconds,
+    encode_window_bounds,
+)
+
+HEADS_FROM: Final = encode_window_bounds(END_OF_TIME_S, 0.0)
+"""The prefix of the store keys of the rows that hold each key's latest version.
+
+These rows are the heads of the version trees. All other rows sort before this prefix.
+"""
+
+
+@lru_cache(maxsize=4096)
+def _encode_version_node_address(address: VersionNodeAddress) -> bytes:
+    """Encode the address of a version tree node as the window bounds of a store key.
+
+    The result is cached, because the nodes of many table keys have the same address.
+    """
+    return encode_window_bounds(address.end_ms / 1000, -1.0 - address.level)
+
+
+def build_version_node_key(address: VersionNodeAddress, text: bytes) -> bytes:
+    """Return the store key of a node in the tree that holds a table key's past versions.
+
+    ``text`` is the table key as JSON.
+    """
+    return _encode_version_node_address(address) + text
+
+
+def split_version_node_key(store_key: bytes) -> tuple[VersionNodeAddress, bytes]:
+    """Split the store key of a version tree node into its address and its JSON table key."""
+    end_s, level = (
+        decode_sortable_seconds(store_key[:8]),
+        decode_sortable_seconds(store_key[8:BOUNDS_BYTES]),
+    )
+    return VersionNodeAddress(round(end_s * 1000), round(-1.0 - level)), store_key[BOUNDS_BYTES:]
+
+
+_LEVELS: Final = frozenset(
+    encode_sortable_seconds(-1.0 - level) for level in range(TOMBSTONE_LEVEL, 32)
+)
+
+
+def is_version_node_key(store_key: bytes) -> bool:
+    """Return whether a store key belongs to a node of a version tree.
+
+    In such a key, the window end encodes a tree level instead of a time.
+    """
+    return store_key[8:BOUNDS_BYTES] in _LEVELS
+
+
+def _size_or_none(row: bytes | None) -> int | None:
+    return None if row is None else len(row)
+
+
+def pack_version_row(content: VersionTreeHead | VersionNode) -> bytes:
+    """Encode the head or a node of a key's version tree as a row."""
+    if isinstance(content, VersionTreeHead):
+        since_ms, row = content.latest
+        head = [since_ms, _size_or_none(row), *content.levels]
+        return orjson.dumps(head) + b"\n" + (row or b"")
+    if not content.versions:
+        return orjson.dumps(content.ends_ms)
+    ends_ms, versions = content.ends_ms, content.versions
+    head = [
+        (end_ms, since_ms, _size_or_none(row))
+        for end_ms, (since_ms, row) in zip(ends_ms, versions, strict=True)
+    ]
+    return b"".join([orjson.dumps(head), b"\n", *[row for _, row in versions if row]])
+
+
+def unpack_version_row(packed: bytes) -> VersionTreeHead | VersionNode:
+    """Decode a row into the head or a node of a key's version tree.
+
+    A type hint at the start of the row is skipped.
+    """
+    first, _, values = packed.lstrip().partition(b"\n")
+    entries = orjson.loads(first)
+    if entries and entries[-1].__class__ is list and entries[0].__class__ is int:
+        since_ms, size, *levels = entries
+        return VersionTreeHead(ValueVersion(since_ms, None if size is None else values), levels)
+    if not entries or entries[0].__class__ is int:
+        return VersionNode(entries)
+    versions: list[ValueVersion] = []
+    start = 0
+    for _, since_ms, size in entries:
+        row = None if size is None else values[start : start + size]
+        versions.append(ValueVersion(since_ms, row))
+        start += size or 0
+    return VersionNode([end_ms for end_ms, _, _ in entries], versions)
