@@ -40,8 +40,20 @@ from onceflow_consensus import legacy_imports
 
 if TYPE_CHECKING:
     from onceflow.columns.record_batch import RecordBatch
+    from onceflow.engine.adapter.agent import Agent
     from onceflow.engine.adapter.app import App
+    from onceflow.engine.adapter.joins import Pairs
     from onceflow.engine.adapter.stream import Stream
+    from onceflow.engine.adapter.topic import Topic
+    from onceflow.engine.api_types import Duration
+    from onceflow.engine.event_time.windowed_table import WindowSet, WindowWrapper
+    from onceflow.engine.execution.record_event import RecordEvent
+    from onceflow.engine.stores.table_lookup import Found, FoundRow
+    from onceflow.engine.tables.global_table import GlobalTable
+    from onceflow.engine.tables.set_table import SetGlobalTable, SetTable
+    from onceflow.engine.tables.table import Table
+    from onceflow.engine.tables.timers import Timer, Timers
+    from onceflow.engine.tables.versioned_table import KeyVersions, VersionedTable
     from onceflow.engine.tables.windowed_aggregate import (
         Output,
         Sessions,
@@ -53,22 +65,56 @@ if TYPE_CHECKING:
     __version__: str
 
 __all__ = [
+    "Agent",
     "App",
+    "Duration",
+    "Found",
+    "FoundRow",
+    "GlobalTable",
+    "KeyVersions",
     "Output",
+    "Pairs",
     "RecordBatch",
+    "RecordEvent",
     "Sessions",
+    "SetGlobalTable",
+    "SetTable",
     "Stream",
+    "Table",
+    "Timer",
+    "Timers",
+    "Topic",
+    "VersionedTable",
+    "WindowSet",
+    "WindowWrapper",
     "WindowedAggregate",
     "Windows",
     "simulate",
 ]
 
 _MODULE_OF_EXPORT = {
+    "Agent": "onceflow.engine.adapter.agent",
     "App": "onceflow.engine.adapter.app",
+    "Duration": "onceflow.engine.api_types",
+    "Found": "onceflow.engine.stores.table_lookup",
+    "FoundRow": "onceflow.engine.stores.table_lookup",
+    "GlobalTable": "onceflow.engine.tables.global_table",
+    "KeyVersions": "onceflow.engine.tables.versioned_table",
     "Output": "onceflow.engine.tables.windowed_aggregate",
+    "Pairs": "onceflow.engine.adapter.joins",
     "RecordBatch": "onceflow.columns.record_batch",
+    "RecordEvent": "onceflow.engine.execution.record_event",
     "Sessions": "onceflow.engine.tables.windowed_aggregate",
+    "SetGlobalTable": "onceflow.engine.tables.set_table",
+    "SetTable": "onceflow.engine.tables.set_table",
     "Stream": "onceflow.engine.adapter.stream",
+    "Table": "onceflow.engine.tables.table",
+    "Timer": "onceflow.engine.tables.timers",
+    "Timers": "onceflow.engine.tables.timers",
+    "Topic": "onceflow.engine.adapter.topic",
+    "VersionedTable": "onceflow.engine.tables.versioned_table",
+    "WindowSet": "onceflow.engine.event_time.windowed_table",
+    "WindowWrapper": "onceflow.engine.event_time.windowed_table",
     "WindowedAggregate": "onceflow.engine.tables.windowed_aggregate",
     "Windows": "onceflow.engine.tables.windowed_aggregate",
     "simulate": "onceflow.operate.simulation.seed_sweep",

@@ -27,6 +27,7 @@ from mode.utils.types.trees import NodeT
 
 from onceflow.engine.adapter.reply_consumer import get_reply_reader
 from onceflow.engine.adapter.topic import Topic
+from onceflow.engine.api_types import Delivery
 from onceflow.engine.execution.record_event import (
     DELIVERY_HEADER,
     AgentContextMarker,
@@ -522,7 +523,7 @@ class Agent(faust.Agent):
         headers: Any = None,
         reply_to: Any = None,
         correlation_id: str | None = None,
-        delivery: str = "exactly_once",
+        delivery: Delivery = "exactly_once",
     ) -> Any:
         """Send a request to the agent and return the value that the agent yields in reply.
 

@@ -3,38 +3,74 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Literal, cast
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from functools import wraps
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, Unpack, cast, overload
 
 import faust
 from faust.types import StreamT
+from faust.types.windows import WindowT
 from mode.utils.aiter import aiter as each_of
 
 from onceflow.engine.adapter import joins
+from onceflow.engine.adapter.agent import Agent
+from onceflow.engine.adapter.app_options import AppOptions
+from onceflow.engine.adapter.declaration_options import (
+    AgentOptions,
+    FaustAgentOptions,
+    JoinOptions,
+    PlainTableOptions,
+    RareAgentOptions,
+    RareSetTableOptions,
+    RareTableOptions,
+    RareTopicOptions,
+    SetTableOptions,
+    TableOptions,
+    TopicOptions,
+)
 from onceflow.engine.adapter.faust_settings import check_argument_spelling
+from onceflow.engine.adapter.keyword_arguments import with_checked_arguments
 from onceflow.engine.adapter.repartition import declare_group_by
+from onceflow.engine.adapter.stream import Stream
 from onceflow.engine.adapter.topic import Topic
+from onceflow.engine.api_types import (
+    Clock,
+    DeclaredType,
+    Duration,
+    ErrorPolicy,
+    JoinType,
+    K,
+    Right,
+    V,
+)
 from onceflow.engine.clients.topic_creation import REPARTITION_CONFIG, ROWS_SUFFIX
 from onceflow.engine.clients.worker_context import get_context
 from onceflow.engine.event_time.idle_timeout import set_idle_timeout
+from onceflow.engine.event_time.windowed_table import WindowWrapper
 from onceflow.engine.execution.timestamp_extraction import (
     EventTimeExtractionSpec,
     register_time_source,
 )
+from onceflow.engine.execution.topic_subscription import SubscribedTopic
 from onceflow.engine.intake.async_io import AsyncCallSpec
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.sink_row_codec import SinkRowCodec, split_yielded_rows
-from onceflow.engine.tables import table, timers
+from onceflow.engine.tables import global_table, set_table, table, timers
 from onceflow.engine.tables.table import Table
 from onceflow.engine.tables.timers import Timers
 from onceflow.engine.tables.versioned_table import VersionedTable
-from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
+from onceflow.engine.tables.windowed_aggregate import Sessions, WindowedAggregate, Windows
 from onceflow.errors import ConfigError
 from onceflow.observe.redaction import redact_text
 from onceflow.output_name_suffix import add_name_suffix, has_name_suffix
 from onceflow.settings import KAFKA_PREFIX, SETTING_NAMES, Source, resolve_aliases
 
 _SCHEMES = ("kafka", "aiokafka", "confluent")
+
+AgentDecorator: TypeAlias = Callable[
+    [Callable[[Stream[V]], Awaitable[object] | AsyncIterable[object]]], Agent
+]
+"""The result of `App.agent`: a decorator for a function that reads values of type ``V``."""
 
 
 def attach_table_sinks(table: Table, sinks: Any) -> None:
@@ -55,7 +91,7 @@ def attach_table_sinks(table: Table, sinks: Any) -> None:
         config=REPARTITION_CONFIG,
     )
     get_runtime(app).context.repartition_topics.update(rows.topics)
-    has_window = not isinstance(table, Timers)
+    has_window = not isinstance(table, Timers) and table.kind.ttl_ms is None
 
     async def send_callback_rows(key: Any, value: Any) -> None:
         async for found in each_of(callback(key, value)):
@@ -89,23 +125,20 @@ class App(faust.App):
 
     The app declares topics, agents, tables, timers and joins. Its workers commit output records,
     state and input offsets in one Kafka transaction. `App` is a subclass of `faust.App`. Creating
-    it does not connect to Kafka; `onceflow worker MODULE:app` runs it.
+    it does not connect to Kafka; `onceflow worker MODULE:app` runs it. Every onceflow setting, such
+    as `commit_interval_ms` or `on_error`, is also a keyword argument.
 
     Args:
         id: The application id. It is also the consumer group and the prefix of changelog topics, so
             an application with a new id starts without offsets and state.
-        **options: The Kafka brokers, as `broker="onceflow://host:port"` (the default is
-            `localhost:9092`; `kafka://host:port`, `host:port` and lists are also accepted). Any
-            onceflow setting, such as `commit_interval_ms` or `on_error`. Any argument of
-            `faust.App`, such as `topic_partitions`, `version` or `datadir`.
+        broker: The Kafka brokers, as `"onceflow://host:port"`. `kafka://host:port`, `host:port` and
+            lists are also accepted.
+        **options: Any argument of `faust.App`, such as `topic_partitions`, `version` or `datadir`.
 
     Raises:
         ConfigError: The broker URL has an unknown scheme, or the name of a setting is misspelt.
 
     Inherited from Faust:
-        GlobalTable(name, **options): Declares a table of which every worker holds a full copy.
-        SetTable(name, **options): Declares a table whose values are sets.
-        SetGlobalTable(name, **options): Declares a global table whose values are sets.
         send(channel, key=None, value=None, ...): Sends a record to a topic or a topic name; see
             `Topic.send`. Must be awaited.
         channel(): Creates an in-memory channel. A crash loses the values that wait in it.
@@ -131,74 +164,72 @@ class App(faust.App):
         ```
     """
 
-    if TYPE_CHECKING:
+    def __init__(  # noqa: PLR0913 - a test compares it with the settings
+        self,
+        id: str,  # noqa: A002 - Faust's argument
+        *,
+        broker: Any = "onceflow://localhost:9092",
+        commit_interval_ms: int = 100,
+        commit_interval_max_ms: int = 2_000,
+        commit_early_ms: int = 20,
+        commit_records: int = 100_000,
+        commit_bytes: int | str = "64MiB",
+        on_error: ErrorPolicy = "retry",
+        on_retries_exhausted: Literal["dead_letter", "stop", "skip"] = "dead_letter",
+        retries_max: int = 3,
+        retry_backoff_ms: int = 100,
+        record_timeout_s: float = 15,
+        revoke_timeout_s: float = 5,
+        session_timeout_ms: int = 10_000,
+        worker_id: str | None = None,
+        on_stop: Literal["leave", "stay"] | None = None,
+        upgrade_from: str | None = None,
+        rebuild: Iterable[str] = (),
+        after: str | None = None,
+        renamed: str | None = None,
+        shadow_calls: Literal["refuse", "allow"] = "refuse",
+        state_history: str = "off",
+        group_protocol: Literal["classic", "consumer"] = "classic",
+        http: str = "127.0.0.1:9464",
+        http_tls_cert: str | None = None,
+        http_tls_key: str | None = None,
+        http_token: str | None = None,
+        http_token_file: str | None = None,
+        http_exposure: Literal["refuse", "allow"] = "refuse",
+        http_state_token_file: str | None = None,
+        http_tls_ca: str | None = None,
+        http_advertised: str | None = None,
+        idle_after_ms: int = 5_000,
+        clock_ahead_ms: int = 3_600_000,
+        state_memory_bytes: int | str = "256MiB",
+        in_flight_records: int = 200_000,
+        in_flight_bytes: int | str = "128MiB",
+        run_records: int = 2_000,
+        coordinator: str | None = None,
+        coordinator_cluster: str = "onceflow",
+        coordinator_tls: str | None = None,
+        coordinator_token_file: str | None = None,
+        schema_registry: str | None = None,
+        schema_registry_token: str | None = None,
+        schema_registry_tls: str | None = None,
+        schema_subjects: Literal["topic", "record", "topic-record"] = "topic",
+        schema_registration: Literal["refuse", "allow"] = "refuse",
+        typed_keys: Literal["auto", "plain", "quoted"] = "auto",
+        topic_ids: Literal["required", "optional"] = "required",
+        verify_state_history: Literal["on", "off"] = "on",
+        log_format: Literal["auto", "json", "console"] = "auto",
+        processes: int = 1,
+        crash_point: str | None = None,
+        kafka: Mapping[str, object] = {},
+        **options: Unpack[AppOptions],
+    ) -> None:
+        """Create the app. `App` describes the arguments."""
 
-        def __init__(  # noqa: PLR0913 - a test compares it with the settings
-            self,
-            id: str,  # noqa: A002 - Faust's argument
-            *,
-            broker: Any = "onceflow://localhost:9092",
-            commit_interval_ms: int = 100,
-            commit_interval_max_ms: int = 2_000,
-            commit_early_ms: int = 20,
-            commit_records: int = 100_000,
-            commit_bytes: int | str = "64MiB",
-            on_error: Literal["retry", "wait", "dead_letter", "stop", "skip"] = "retry",
-            on_retries_exhausted: Literal["dead_letter", "stop", "skip"] = "dead_letter",
-            retries_max: int = 3,
-            retry_backoff_ms: int = 100,
-            record_timeout_s: float = 15,
-            revoke_timeout_s: float = 5,
-            session_timeout_ms: int = 10_000,
-            worker_id: str | None = None,
-            on_stop: Literal["leave", "stay"] | None = None,
-            upgrade_from: str | None = None,
-            rebuild: Iterable[str] = (),
-            after: str | None = None,
-            renamed: str | None = None,
-            shadow_calls: Literal["refuse", "allow"] = "refuse",
-            state_history: str = "off",
-            group_protocol: Literal["classic", "consumer"] = "classic",
-            http: str = "127.0.0.1:9464",
-            http_tls_cert: str | None = None,
-            http_tls_key: str | None = None,
-            http_token: str | None = None,
-            http_token_file: str | None = None,
-            http_exposure: Literal["refuse", "allow"] = "refuse",
-            http_state_token_file: str | None = None,
-            http_tls_ca: str | None = None,
-            http_advertised: str | None = None,
-            idle_after_ms: int = 5_000,
-            clock_ahead_ms: int = 3_600_000,
-            state_memory_bytes: int | str = "256MiB",
-            in_flight_records: int = 200_000,
-            in_flight_bytes: int | str = "128MiB",
-            run_records: int = 2_000,
-            coordinator: str | None = None,
-            coordinator_cluster: str = "onceflow",
-            coordinator_tls: str | None = None,
-            coordinator_token_file: str | None = None,
-            schema_registry: str | None = None,
-            schema_registry_token: str | None = None,
-            schema_registry_tls: str | None = None,
-            schema_subjects: Literal["topic", "record", "topic-record"] = "topic",
-            schema_registration: Literal["refuse", "allow"] = "refuse",
-            typed_keys: Literal["auto", "plain", "quoted"] = "auto",
-            topic_ids: Literal["required", "optional"] = "required",
-            verify_state_history: Literal["on", "off"] = "on",
-            log_format: Literal["auto", "json", "console"] = "auto",
-            processes: int = 1,
-            crash_point: str | None = None,
-            kafka: Mapping[str, object] = {},
-            **options: Any,
-        ) -> None:
-            """Show the settings to editors. ``options`` are Faust's arguments."""
-            ...
-
-    else:
-
+    if not TYPE_CHECKING:
+        # Only the arguments that were passed may override the environment and the settings file.
+        @wraps(__init__)
         def __init__(self, id: str, **options: Any) -> None:  # noqa: A002 - Faust's argument
-            check_argument_spelling(options)
+            check_argument_spelling(options, self.Settings)
             arguments = {
                 name: options.pop(name)
                 for name in list(options)
@@ -210,15 +241,32 @@ class App(faust.App):
             )
             super().__init__(add_name_suffix(id), **options)
 
+    @overload
+    def agent(
+        self,
+        channel: SubscribedTopic[Any, V],
+        *,
+        ahead: None = None,
+        **options: Unpack[AgentOptions],
+    ) -> AgentDecorator[V]: ...
+    @overload
+    def agent(
+        self,
+        channel: object = None,
+        *,
+        ahead: Callable[[Any], Awaitable[object]] | None = None,
+        **options: Unpack[AgentOptions],
+    ) -> AgentDecorator[Any]: ...
+    @with_checked_arguments(FaustAgentOptions, rare=RareAgentOptions, creates="Agent")
     def agent(  # noqa: PLR0913 - what decorators of agents take
         self,
         channel: Any = None,
         *,
-        on_error: str | None = None,
+        on_error: ErrorPolicy | None = None,
         retries_max: int | None = None,
         retry_backoff_ms: int | None = None,
         after: Any = (),
-        wait: Any = 5,
+        wait: Duration = 5,
         ahead: Any = None,
         at_once: int = 100,
         batch: int | None = None,
@@ -226,7 +274,7 @@ class App(faust.App):
         call_timeout_s: float | None = None,
         call_bound_s: float | None = None,
         **options: Any,
-    ) -> Any:
+    ) -> AgentDecorator[Any]:
         """Return a decorator that declares an agent: a function that processes a stream.
 
         The decorated `async` function receives a `Stream`. The records that it sends, its table
@@ -257,10 +305,11 @@ class App(faust.App):
                 With None, all calls may run concurrently.
             call_timeout_s: The timeout of one call of `ahead`, in seconds. None means 60.
             call_bound_s: The original name of `call_timeout_s`.
-            **options: Arguments of `faust.App.agent`. `sink` is a list of sinks, topics, agents or
-                functions that receive the values that the agent yields. `name` replaces the default
-                name, which consists of the module and function names. `concurrency` is the number
-                of instances of the function in each worker.
+            name: The agent's name. None uses the names of the module and the function.
+            sink: A list of sinks, topics, agents or functions that receive the values that the
+                agent yields.
+            concurrency: The number of instances of the function in each worker.
+            **options: Other arguments of `faust.App.agent`.
 
         Example:
             ```python
@@ -283,7 +332,7 @@ class App(faust.App):
             ahead = AsyncCallSpec(ahead, at_once, batch, in_order, timeout_s)
             ahead.validate()
         retrying = {"retries_max": retries_max, "retry_backoff_ms": retry_backoff_ms}
-        return super().agent(
+        decorator = super().agent(
             *(channel,),
             error_policy=on_error,
             after=after,
@@ -292,10 +341,30 @@ class App(faust.App):
             **retrying,
             **options,
         )
+        return cast("AgentDecorator[Any]", decorator)
 
+    @overload
+    def Table(
+        self,
+        name: str,
+        *,
+        history: None = None,
+        window: None = None,
+        sink: Any = None,
+        **options: Unpack[PlainTableOptions[K, V]],
+    ) -> table.Table[K, V]: ...
+    @overload
+    def Table(
+        self, name: str, *, history: Duration, **options: Unpack[TableOptions[K, V]]
+    ) -> VersionedTable[K, V]: ...
+    @overload
+    def Table(
+        self, name: str, *, window: WindowT, sink: Any = None, **options: Unpack[TableOptions[K, V]]
+    ) -> WindowWrapper[K, V]: ...
+    @with_checked_arguments(PlainTableOptions, rare=RareTableOptions, creates="Table")
     def Table(  # noqa: N802 - Faust's name
-        self, name: str, *, history: Any = None, sink: Any = None, **options: Any
-    ) -> table.Table:
+        self, name: str, *, history: Duration | None = None, sink: Any = None, **options: Any
+    ) -> table.Table | WindowWrapper:
         """Declare a table: key-value state that is stored in RocksDB and a changelog topic.
 
         Args:
@@ -304,13 +373,21 @@ class App(faust.App):
             history: Makes this a `VersionedTable` that keeps replaced values for this length of
                 event time, in seconds or as a `timedelta`. A versioned table must be materialized
                 from a topic with `follow`.
-            sink: A sink, or a list of sinks, for the rows that `on_window_close` yields.
-            **options: `default` is a function, such as `int`, that returns the value of a missing
-                key. `key_type` and `value_type` are the types of keys and values. `partitions` is
-                the partition count, which must equal that of the input topics. `on_window_close` is
-                a function that is called with `(key, (start, end))` and the value when a window
-                closes. `late` is the topic for late records of windows with a grace period. Other
-                arguments of `faust.App.Table` are accepted, except `use_partitioner` and
+            sink: A sink, or a list of sinks, for the rows that `on_window_close` or `on_expire`
+                yields.
+            default: A function, such as `int`, that returns the value of a missing key.
+            key_type: The type of the keys.
+            value_type: The type of the values.
+            partitions: The partition count, which must equal that of the input topics.
+            on_window_close: A function that is called with `(key, (start, end))` and the value when
+                a window closes.
+            late: The topic for late records of windows with a grace period.
+            ttl: How long an entry lives after its last write, in seconds or as a `timedelta`. With
+                None, entries never expire.
+            ttl_clock: `"event"` measures `ttl` in event time, and `"wall"` in processing time.
+            on_expire: A function that is called with the key and the value of an entry that
+                expires. Its effects are committed together with the deletion of the entry.
+            **options: Other arguments of `faust.App.Table`, except `use_partitioner` and
                 `on_changelog_event`.
 
         Returns:
@@ -341,15 +418,82 @@ class App(faust.App):
         self.tables.add(versioned)
         return versioned
 
+    @overload
+    def GlobalTable(
+        self, name: str, *, window: None = None, **options: Unpack[TableOptions[K, V]]
+    ) -> global_table.GlobalTable[K, V]: ...
+    @overload
+    def GlobalTable(
+        self, name: str, *, window: WindowT, **options: Unpack[TableOptions[K, V]]
+    ) -> WindowWrapper[K, V]: ...
+    @with_checked_arguments(TableOptions, rare=RareTableOptions, creates="GlobalTable")
+    def GlobalTable(self, name: str, **options: Any) -> global_table.GlobalTable:  # noqa: N802
+        """Declare a `GlobalTable`: a table of which every worker holds a full copy.
+
+        Args:
+            name: The table's name, unique in the application.
+            default: A function, such as `int`, that returns the value of a missing key.
+            key_type: The type of the keys.
+            value_type: The type of the values.
+            partitions: The partition count, which must equal that of the input topics.
+            on_window_close: A function that is called when a window expires; see `App.Table`.
+            late: Not supported, because the windows of a global table have no grace period.
+            **options: Other arguments of `faust.App.GlobalTable`.
+        """
+        return cast("global_table.GlobalTable", super().GlobalTable(name, **options))
+
+    @overload
+    def SetTable(
+        self, name: str, *, window: None = None, **options: Unpack[SetTableOptions[K, V]]
+    ) -> set_table.SetTable[K, V]: ...
+    @overload
+    def SetTable(
+        self, name: str, *, window: WindowT, **options: Unpack[SetTableOptions[K, V]]
+    ) -> Any: ...
+    @with_checked_arguments(SetTableOptions, rare=RareSetTableOptions, creates="SetTable")
+    def SetTable(self, name: str, **options: Any) -> set_table.SetTable:  # noqa: N802
+        """Declare a `SetTable`: a table whose values are sets.
+
+        Args:
+            name: The table's name, unique in the application.
+            key_type: The type of the keys.
+            value_type: The type of the members of the sets.
+            partitions: The partition count, which must equal that of the input topics.
+            **options: Other arguments of `faust.App.SetTable`.
+        """
+        return cast("set_table.SetTable", super().SetTable(name, **options))
+
+    @overload
+    def SetGlobalTable(
+        self, name: str, *, window: None = None, **options: Unpack[SetTableOptions[K, V]]
+    ) -> set_table.SetGlobalTable[K, V]: ...
+    @overload
+    def SetGlobalTable(
+        self, name: str, *, window: WindowT, **options: Unpack[SetTableOptions[K, V]]
+    ) -> Any: ...
+    @with_checked_arguments(SetTableOptions, rare=RareSetTableOptions, creates="SetGlobalTable")
+    def SetGlobalTable(self, name: str, **options: Any) -> set_table.SetGlobalTable:  # noqa: N802
+        """Declare a `SetGlobalTable`: a global table whose values are sets.
+
+        Args:
+            name: The table's name, unique in the application.
+            key_type: The type of the keys.
+            value_type: The type of the members of the sets.
+            partitions: The partition count, which must equal that of the input topics.
+            **options: Other arguments of `faust.App.SetGlobalTable`.
+        """
+        return cast("set_table.SetGlobalTable", super().SetGlobalTable(name, **options))
+
+    @with_checked_arguments(TopicOptions, rare=RareTopicOptions, creates="Topic")
     def topic(
         self,
         *topics: str,
         time: str | Callable[[Any], Any] | None = None,
         time_unit: Literal["s", "ms", "us", "ns"] | None = None,
         time_zone: str = "UTC",
-        idle_after: Any = None,
-        **options: Any,
-    ) -> Topic:
+        idle_after: Duration | None = None,
+        **options: Unpack[TopicOptions[K, V]],
+    ) -> Topic[K, V]:
         """Declare a Kafka topic, or several topics that are read as one stream.
 
         A worker creates a missing topic when it starts, unless `topic_allow_declare` is false.
@@ -365,12 +509,21 @@ class App(faust.App):
             idle_after: The idle timeout in seconds. When a partition has received no record for
                 this long, its watermark advances with the wall clock. With None, the worker
                 estimates a timeout from the delay of the records, of at least `idle_after_ms`.
-            **options: Arguments of `faust.App.topic`. `key_type` and `value_type` are the types
-                into which keys and values are decoded. `key_serializer` and `value_serializer` name
-                codecs, such as `"json"`, `"raw"` or `"avro"`. `allow_empty=True` accepts tombstones
-                although `value_type` is a model. `partitions`, `replicas`, `retention`,
-                `compacting`, `deleting` and `config` apply when the topic is created. `pattern` is
-                not supported.
+            key_type: The type into which keys are decoded.
+            value_type: The type into which values are decoded.
+            key_serializer: The codec of the keys, such as `"json"`, `"raw"` or `"avro"`.
+            value_serializer: The codec of the values.
+            schema: A `faust.Schema` that specifies the types and codecs together.
+            allow_empty: Whether to accept tombstones although `value_type` is a model.
+            partitions: The partition count with which the topic is created.
+            replicas: The replication factor with which the topic is created.
+            retention: The retention with which the topic is created, in seconds or as a
+                `timedelta`.
+            compacting: Whether the topic is created with the cleanup policy `compact`.
+            deleting: Whether the topic is created with the cleanup policy `delete`.
+            config: Further Kafka settings with which the topic is created.
+            internal: Whether the topic belongs to this application alone.
+            **options: Other arguments of `faust.App.topic`, except `pattern`.
 
         Returns:
             A `Topic`.
@@ -383,7 +536,7 @@ class App(faust.App):
             rides = app.topic("rides", key_type=str, value_serializer="json", time="started_at")
             ```
         """
-        made = cast("Topic", super().topic(*topics, **options))
+        made = cast("Topic", super().topic(*topics, **cast("Any", options)))
         if time is not None or time_unit is not None or time_zone != "UTC":
             times = get_runtime(self).topic_registry.time_extractors
             register_time_source(
@@ -393,18 +546,19 @@ class App(faust.App):
             set_idle_timeout(get_context(self), made.topics, idle_after)
         return made
 
+    @with_checked_arguments()
     def Timers(  # noqa: N802 - as Faust's Table
         self,
         name: str,
         *,
-        on_due: Any,
-        grace: Any = 0,
-        clock: str = "event",
+        on_due: Callable[[K, V], object],
+        grace: Duration = 0,
+        clock: Clock = "event",
         sink: Any = None,
-        key_type: Any = None,
-        value_type: Any = None,
+        key_type: DeclaredType[K] = None,
+        value_type: DeclaredType[V] = None,
         partitions: int | None = None,
-    ) -> timers.Timers:
+    ) -> timers.Timers[K, V]:
         """Declare per-key timers that are stored as state and fire exactly once.
 
         Args:
@@ -464,18 +618,59 @@ class App(faust.App):
             attach_table_sinks(made, sink)
         return made
 
+    @overload
     def join(
         self,
-        left: Any,
-        right: Any,
+        left: SubscribedTopic[K, V] | str,
+        right: SubscribedTopic[Any, Right] | str,
         *,
-        within: tuple[Any, Any],
-        grace: Any = 0,
-        how: str = "inner",
-        late: Any = None,
+        within: tuple[Duration, Duration],
+        how: Literal["inner"] = "inner",
+        **options: Unpack[JoinOptions],
+    ) -> joins.Pairs[K, tuple[V, Right]]: ...
+    @overload
+    def join(
+        self,
+        left: SubscribedTopic[K, V] | str,
+        right: SubscribedTopic[Any, Right] | str,
+        *,
+        within: tuple[Duration, Duration],
+        how: Literal["left"],
+        **options: Unpack[JoinOptions],
+    ) -> joins.Pairs[K, tuple[V, Right | None]]: ...
+    @overload
+    def join(
+        self,
+        left: SubscribedTopic[K, V] | str,
+        right: SubscribedTopic[Any, Right] | str,
+        *,
+        within: tuple[Duration, Duration],
+        how: Literal["right"],
+        **options: Unpack[JoinOptions],
+    ) -> joins.Pairs[K, tuple[V | None, Right]]: ...
+    @overload
+    def join(
+        self,
+        left: SubscribedTopic[K, V] | str,
+        right: SubscribedTopic[Any, Right] | str,
+        *,
+        within: tuple[Duration, Duration],
+        how: JoinType,
+        **options: Unpack[JoinOptions],
+    ) -> joins.Pairs[K, tuple[V | None, Right | None]]: ...
+    @with_checked_arguments()
+    def join(
+        self,
+        left: SubscribedTopic | str,
+        right: SubscribedTopic | str,
+        *,
+        within: tuple[Duration, Duration],
+        grace: Duration = 0,
+        how: JoinType = "inner",
+        late: SubscribedTopic | str | None = None,
         name: str | None = None,
         partitions: int | None = None,
-    ) -> Any:
+    ) -> joins.Pairs:
         """Declare a stream-stream join (interval join) of two co-partitioned topics.
 
         The join emits each pair of records that have equal keys and whose event times lie within
@@ -520,7 +715,15 @@ class App(faust.App):
         arguments = joins.JoinArguments(within, grace, how, late, name, partitions)
         return joins.declare_join(self, left, right, arguments)
 
-    def group_by(self, topic: Any, key: Any, *, name: str, partitions: int | None = None) -> Any:
+    @with_checked_arguments()
+    def group_by(
+        self,
+        topic: SubscribedTopic[Any, V] | str,
+        key: Callable[[V], object] | object,
+        *,
+        name: str,
+        partitions: int | None = None,
+    ) -> Topic[Any, V]:
         """Repartition a topic by a new key, through an internal repartition topic.
 
         Unlike `Stream.group_by`, this method returns a topic, which can be joined, materialized as
@@ -574,19 +777,42 @@ class App(faust.App):
             has_name_suffix() or runtime.context.upgrade.is_shadow or runtime.call_guard.is_replay
         )
 
-    def windowed_aggregate(self, name: str, windows: Any, **options: Any) -> WindowedAggregate:
+    @with_checked_arguments()
+    def windowed_aggregate(
+        self,
+        name: str,
+        windows: Windows | Sessions | Duration,
+        *,
+        key: str | None = None,
+        value: str | None = None,
+        aggregates: tuple[str, ...] = ("count",),
+        output: Any = None,
+        partitions: int | None = None,
+    ) -> WindowedAggregate:
         """Declare a columnar windowed aggregation for agents that process batches.
 
         Args:
             name: The name of the aggregate's state.
             windows: `Windows`, `Sessions`, or the size of tumbling windows in seconds.
-            **options: `key`, `value`, `aggregates`, `output` and `partitions`, as described for
-                `WindowedAggregate`.
+            key: The JSON field to group by. None groups by the record key.
+            value: The numeric JSON field to aggregate. With None, records can only be counted.
+            aggregates: Any of `"count"`, `"sum"`, `"min"`, `"max"` and `"mean"`.
+            output: A topic or an `Output` for the results, as described for `WindowedAggregate`.
+            partitions: The partition count, which must equal that of the input topic.
 
         Returns:
             A `WindowedAggregate`.
         """
-        return WindowedAggregate(self, name, windows, **options)
+        return WindowedAggregate(
+            self,
+            name,
+            windows,
+            key=key,
+            value=value,
+            aggregates=aggregates,
+            output=output,
+            partitions=partitions,
+        )
 
 
 def normalize_broker_url(broker: Any) -> Any:

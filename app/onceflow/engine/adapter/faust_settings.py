@@ -6,7 +6,6 @@ environment, and values that were changed afterwards. Faust's defaults are ignor
 
 from __future__ import annotations
 
-import difflib
 import ssl
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
@@ -20,12 +19,14 @@ from faust.types import AppT
 from yarl import URL
 
 from onceflow.decisions.commit.partition_takeover import OffsetResetPolicy
+from onceflow.engine.adapter.app_options import FaustAppOptions
+from onceflow.engine.adapter.keyword_arguments import check_spelling
 from onceflow.errors import ConfigError
 from onceflow.kafka.oauth_tokens import parse_token_expiry
 from onceflow.limits import RECORD_BOUND_S_MAX
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.settings import PREFERRED_NAMES, SETTING_NAMES, SIMILAR
+from onceflow.settings import SETTING_NAMES
 
 log = EventLogger(__name__)
 
@@ -146,17 +147,14 @@ _OLD_NAMES = {
 """Deprecated names that Faust still accepts."""
 
 
-def check_argument_spelling(names: Iterable[str]) -> None:
-    """Raise `ConfigError` for a misspelt onceflow setting, which Faust would ignore."""
-    for name in names:
-        if name in SETTING_NAMES or name in faust.Settings.SETTINGS:
-            continue
-        similar = difflib.get_close_matches(name, SETTING_NAMES, n=1, cutoff=SIMILAR)
-        if similar and name not in _OLD_NAMES.values():
-            raise ConfigError(
-                f"onceflow.App has no argument {name}. Nothing was started. "
-                f"Did you mean {PREFERRED_NAMES.get(similar[0], similar[0])}?"
-            )
+def check_argument_spelling(names: Iterable[str], settings: type = faust.Settings) -> None:
+    """Raise `ConfigError` for a misspelt argument of `App`, which Faust would ignore.
+
+    A program's own ``settings`` class may take further arguments that resemble those of Faust.
+    """
+    of_faust = {*FaustAppOptions.__annotations__, "broker"}
+    known = SETTING_NAMES if settings is not faust.Settings else (*SETTING_NAMES, *of_faust)
+    check_spelling("onceflow.App", (name for name in names if name not in of_faust), known)
 
 
 def is_setting_explicit(app: AppT, name: str, conf: Any = None) -> bool:

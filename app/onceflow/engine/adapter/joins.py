@@ -26,6 +26,7 @@ from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.joins.stream_join import JoinInterval, JoinKind, JoinSide
 from onceflow.engine.adapter.record_field_columns import build_record_batch
 from onceflow.engine.adapter.topic import Topic
+from onceflow.engine.api_types import K, V
 from onceflow.engine.clients.topic_creation import PAIRS_SUFFIX, REPARTITION_CONFIG
 from onceflow.engine.clients.worker_context import DeclaredJoin, get_context
 from onceflow.engine.execution.record_event import RecordEvent, current_record
@@ -164,7 +165,7 @@ class LazilyDecodedJoinPair(Sequence[Any]):
         return value
 
 
-class Pairs(Topic):
+class Pairs(Topic[K, V]):
     """The output topic of a stream-stream join. `App.join` returns it.
 
     Its values are `(left value, right value)` tuples, each side decoded by the codec of its input
@@ -203,7 +204,7 @@ class Pairs(Topic):
             right, *place, rights, *times
         )
 
-    def at_once(self) -> Topic:
+    def at_once(self) -> Topic[K, V]:
         """Return an input that delivers the pairs to one agent without an intermediate topic.
 
         This is faster, with three restrictions. Only one agent may read the join. That agent must

@@ -15,7 +15,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from functools import cache
 from inspect import isawaitable
 from types import GeneratorType, MethodType
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 from weakref import ref
 
 import faust
@@ -26,10 +26,12 @@ from faust.types.models import FieldDescriptorT
 from mode.utils.times import want_seconds
 
 from onceflow.columns.record_batch import RecordBatch
+from onceflow.engine.adapter.keyword_arguments import with_checked_arguments
 from onceflow.engine.adapter.repartition import Repartitioner, derive_repartition_topic
 from onceflow.engine.adapter.sensor_hooks import SensorHooks
 from onceflow.engine.adapter.stream_take import TakeBuffer
 from onceflow.engine.adapter.topic import Topic
+from onceflow.engine.api_types import Duration, V_co
 from onceflow.engine.execution.processing_gate import SubscriptionCursor
 from onceflow.engine.execution.record_event import (
     FILTERED,
@@ -83,12 +85,13 @@ async def wait_until_cancelled() -> None:
     await asyncio.get_running_loop().create_future()
 
 
-class Stream(faust.Stream):
+class Stream(faust.Stream[V_co]):
     """The records of an agent's input, as an async iterator of decoded values.
 
     Each agent receives a stream as its argument; programs use this class only in type annotations.
     Records of one partition arrive in order. A record counts as processed when the agent asks for
-    the next one, so finish all sends and table updates for a record within one iteration.
+    the next one, so finish all sends and table updates for a record within one iteration. In
+    `Stream[V]`, `V` is the type of the values.
 
     Args:
         *args: Positional arguments of `faust.Stream`, which the agent supplies.
@@ -132,7 +135,13 @@ class Stream(faust.Stream):
         self.reader = StreamReader(self._get_last_delivered_records)
         self._turn_ends_s = 0.0
 
-    def clone(self, **options: Any) -> StreamT:
+    if TYPE_CHECKING:  # Faust's annotations of these methods lose the type of the values.
+
+        def items(self) -> AsyncIterator[tuple[Any, V_co]]: ...
+        def filter(self, fun: Callable[[V_co], object]) -> Self: ...
+        def noack(self) -> Self: ...
+
+    def clone(self, **options: Any) -> Stream[V_co]:
         """Return a copy that shares this stream's records: each record goes to one of the two.
 
         Args:
@@ -153,7 +162,7 @@ class Stream(faust.Stream):
         stream.reader.is_restarted = self.reader.is_restarted
         return stream
 
-    def __aiter__(self) -> AsyncIterator[Any]:
+    def __aiter__(self) -> AsyncIterator[V_co]:
         if not isinstance(self.channel, Topic):
             return super().__aiter__()
         iterator = self._iterate_records(self.channel)
@@ -316,7 +325,7 @@ class Stream(faust.Stream):
             return FILTERED
         return value
 
-    async def events(self) -> AsyncGenerator[EventT, None]:
+    async def events(self) -> AsyncGenerator[RecordEvent[V_co], None]:
         """Iterate over `RecordEvent` objects, which have the key, value, headers and timestamp.
 
         Raises:
@@ -331,7 +340,7 @@ class Stream(faust.Stream):
             async for _ in self:
                 if self.current_event is None:
                     raise self._missing_events_error("events() and items()")
-                yield self.current_event
+                yield cast("RecordEvent[V_co]", self.current_event)
 
     async def batches(self) -> AsyncGenerator[RecordBatch, None]:
         """Iterate over `RecordBatch` objects: consecutive records of one partition, as columns.
@@ -487,7 +496,9 @@ class Stream(faust.Stream):
             f"{operation} on the topic's own stream, or iterate over the values."
         )
 
-    async def take(self, max_: int, within: Any) -> AsyncGenerator[Sequence[Any], None]:  # pyright: ignore[reportIncompatibleMethodOverride]
+    async def take(
+        self, max_: int, within: Duration | None
+    ) -> AsyncGenerator[Sequence[V_co], None]:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Iterate over lists of values. All values of a list come from one partition.
 
         Records in an incomplete list count as unread, so a crash does not lose them.
@@ -499,13 +510,15 @@ class Stream(faust.Stream):
         """
         if not isinstance(self.channel, Topic) and not get_runtime(self.app).inbox.is_running:
             # Unit tests only: in a worker, Faust's buffer would lose its values at an abort.
-            async for values in super().take(max_, within):
+            async for values in super().take(max_, cast("Duration", within)):
                 yield values
             return
         async for events in self._iterate_event_lists(max_, within):
             yield [event.value for event in events]
 
-    async def take_events(self, max_: int, within: Any) -> AsyncGenerator[Sequence[EventT], None]:  # pyright: ignore[reportIncompatibleMethodOverride]
+    async def take_events(
+        self, max_: int, within: Duration | None
+    ) -> AsyncGenerator[Sequence[RecordEvent[V_co]], None]:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Iterate over lists of `RecordEvent` objects, as `take` does for values.
 
         Args:
@@ -513,11 +526,11 @@ class Stream(faust.Stream):
             within: How long to wait for a list to fill, as for `take`.
         """
         async for events in self._iterate_event_lists(max_, within):
-            yield cast("Sequence[EventT]", events)
+            yield events
 
     async def take_with_timestamp(  # pyright: ignore[reportIncompatibleMethodOverride]
-        self, max_: int, within: Any, timestamp_field_name: str
-    ) -> AsyncGenerator[Sequence[Any], None]:
+        self, max_: int, within: Duration | None, timestamp_field_name: str
+    ) -> AsyncGenerator[Sequence[V_co], None]:
         """Iterate over lists of values, and add the record timestamp to each value that is a dict.
 
         Args:
@@ -531,7 +544,9 @@ class Stream(faust.Stream):
                     event.value[timestamp_field_name] = event.timestamp
             yield [event.value for event in events]
 
-    async def noack_take(self, max_: int, within: Any) -> AsyncGenerator[Sequence[Any], None]:  # pyright: ignore[reportIncompatibleMethodOverride]
+    async def noack_take(
+        self, max_: int, within: Duration | None
+    ) -> AsyncGenerator[Sequence[RecordEvent[V_co]], None]:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Iterate over lists of events that the agent finishes itself with `RecordEvent.ack`.
 
         Args:
@@ -586,7 +601,7 @@ class Stream(faust.Stream):
                 hooks.on_records_out(is_done=all(event.acked for event in handed_out))
             await self._stop_reading(channel, started_here=started_here)
 
-    def echo(self, *channels: str | ChannelT) -> StreamT:
+    def echo(self, *channels: str | ChannelT[Any]) -> Stream[V_co]:
         """Copy each value to other topics, with the record's key, timestamp and headers.
 
         Args:
@@ -607,7 +622,7 @@ class Stream(faust.Stream):
         self.add_processor(echo_value)
         return self
 
-    def through(self, channel: str | ChannelT) -> StreamT:
+    def through(self, channel: str | ChannelT[Any]) -> Stream[V_co]:
         """Forward each record to another topic, and return a stream that reads that topic.
 
         Args:
@@ -628,9 +643,15 @@ class Stream(faust.Stream):
         forwarding(forward)
         return derived
 
+    @with_checked_arguments()
     def group_by(
-        self, key: Any, *, name: str | None = None, topic: Any = None, partitions: int | None = None
-    ) -> StreamT:
+        self,
+        key: Callable[[V_co], object] | object,
+        *,
+        name: str | None = None,
+        topic: Topic | None = None,
+        partitions: int | None = None,
+    ) -> Stream[V_co]:
         """Repartition the stream by a new key, and return the repartitioned stream.
 
         Records pass through a repartition topic and keep their headers and timestamps. Use this
@@ -729,7 +750,7 @@ class Stream(faust.Stream):
             return self.channel.derive()
         return derive_repartition_topic(self.channel, name, partitions, self.prefix)
 
-    def _chain_through_topic(self, target: Any, operation: str) -> tuple[StreamT, Any]:
+    def _chain_through_topic(self, target: Any, operation: str) -> tuple[Stream, Any]:
         """Return the stream that reads ``target``, and a function that sets the forwarding step.
 
         Restarted actors reuse the subscription, so that they read through the same cursor.

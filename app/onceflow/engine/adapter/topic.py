@@ -16,6 +16,7 @@ from mode.utils.times import want_seconds
 from onceflow.columns.record_batch import RecordBatch
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.engine.adapter.record_field_columns import build_record_batch
+from onceflow.engine.api_types import Delivery, K, V
 from onceflow.engine.clients.json_key_quoting import get_key_quoting
 from onceflow.engine.clients.topic_creation import TopicCreationPlan, get_topic_plans
 from onceflow.engine.clients.worker_context import get_context
@@ -87,10 +88,11 @@ def register_topic_plan(topic: Topic) -> None:
             plans[name] = plan
 
 
-class Topic(SubscribedTopic):
+class Topic(SubscribedTopic[K, V]):
     """A Kafka topic with the codecs for its keys and values. `App.topic` returns it.
 
-    Pass a topic to `App.agent` to consume it, and call `send` to produce to it.
+    Pass a topic to `App.agent` to consume it, and call `send` to produce to it. In
+    `Topic[K, V]`, `K` is the type of the keys and `V` is the type of the values.
 
     Inherited from Faust:
         get_topic_name(): Returns the name of the topic.
@@ -132,8 +134,8 @@ class Topic(SubscribedTopic):
     async def send(  # noqa: C901, PLR0913 - Faust's signature; one function, as it runs per record
         self,
         *,
-        key: Any = None,
-        value: Any = None,
+        key: K | bytes | None = None,
+        value: V | bytes | None = None,
         partition: int | None = None,
         timestamp: float | None = None,
         headers: Any = None,
@@ -142,7 +144,7 @@ class Topic(SubscribedTopic):
         value_serializer: Any = None,
         callback: Any = None,
         force: bool = False,
-        delivery: str = "exactly_once",
+        delivery: Delivery = "exactly_once",
     ) -> Awaitable[RecordMetadata]:
         """Send a record to the topic.
 
@@ -243,9 +245,9 @@ class Topic(SubscribedTopic):
 
     async def send_batch(
         self,
-        values: Iterable[Any],
+        values: Iterable[V | bytes | None],
         *,
-        keys: Iterable[Any] | None = None,
+        keys: Iterable[K | bytes | None] | None = None,
         timestamps: Iterable[int] | None = None,
     ) -> list[Awaitable[RecordMetadata]]:
         """Send one record per value, in order, with the guarantees of `send` at a lower cost.

@@ -9,13 +9,14 @@ window's start, so that expired rows lie together.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, KeysView
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, cast
 
 from faust.tables.wrappers import WindowSet as FaustWindowSet
 from faust.tables.wrappers import WindowWrapper as FaustWindowWrapper
 from faust.types import EventT
+from faust.types.tables import WindowSetT
 from faust.utils import iso8601
 from mode.utils.times import want_seconds
 
@@ -25,6 +26,7 @@ from onceflow.columns.timestamp_parsing import (
     parse_timestamp_ms,
 )
 from onceflow.decisions.event_time.grace_period import ExpiringWindows
+from onceflow.engine.api_types import ConsistencyLevel, Duration, Instant, K, V
 from onceflow.engine.event_time.due_entry_scan import MORE_DUE_KEY, ClosedWindowCollector
 from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerCallbackArgs
 from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
@@ -32,7 +34,7 @@ from onceflow.engine.execution.worker_event_loop import WrongThreadError
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior
 from onceflow.engine.stores.table_codec import UnwindowedTableCodec
-from onceflow.engine.stores.table_lookup import WindowWrapperLookupMixin
+from onceflow.engine.stores.table_lookup import Found, WindowWrapperLookupMixin
 from onceflow.engine.stores.table_partition import KeyConflict, TablePartition
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.errors import DeserializationError
@@ -190,7 +192,7 @@ class DueExpiredWindows(ClosedWindowCollector):
                     of_index.delete(cell)
 
 
-class WindowSet(FaustWindowSet):
+class WindowSet(FaustWindowSet[Any, V]):
     """The windows of one key. `table[key]` of a windowed table returns it.
 
     Operators such as `+=` update the windows that contain the current record. Use `value` to read.
@@ -236,7 +238,7 @@ class WindowSet(FaustWindowSet):
             f"{name}[key].value(), modify it, and assign it back: {name}[key] = value"
         )
 
-    def apply(self, op: Callable[[Any, Any], Any], value: Any, event: Any = None) -> Any:
+    def apply(self, op: Callable[[V, Any], V], value: Any, event: Any = None) -> Self:
         """Update the key in every open window that contains the record.
 
         Args:
@@ -274,12 +276,12 @@ class WindowSet(FaustWindowSet):
             self.cell, self.part, self.panes = cells[-1], part, panes
         return self
 
-    def now(self) -> Any:
+    def now(self) -> V:
         """Return the value of the window at the current wall-clock time."""
         table: Any = self.table
         return self._get_value_at_time(table._relative_now())  # noqa: SLF001 - Faust's own
 
-    def value(self, event: Any = None) -> Any:
+    def value(self, event: Any = None) -> V:
         """Return the value of the record's window.
 
         If the table uses `relative_to_field` or `relative_to_now`, that time selects the window.
@@ -290,7 +292,7 @@ class WindowSet(FaustWindowSet):
         wrapper: Any = self.wrapper
         return self._get_value_at_time(wrapper.get_timestamp(event or self.event))
 
-    def current(self, event: Any = None) -> Any:
+    def current(self, event: Any = None) -> V:
         """Return the value of the window at the record's timestamp, ignoring `relative_to_*`.
 
         Args:
@@ -304,7 +306,7 @@ class WindowSet(FaustWindowSet):
         table: Any = self.table
         return self._get_value_at_time(table._relative_event(event or self.event))  # noqa: SLF001 - Faust's own
 
-    def delta(self, d: Any, event: Any = None) -> Any:
+    def delta(self, d: Duration, event: Any = None) -> V:
         """Return the value of an earlier window, if that window is still stored.
 
         Args:
@@ -331,7 +333,7 @@ class WindowSet(FaustWindowSet):
         return table[place]
 
 
-class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
+class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V]):
     """A windowed table. `Table.tumbling` and `Table.hopping` return it.
 
     `table[key]` returns a `WindowSet`. `table[key] += value` and `table[key] = value` update every
@@ -356,6 +358,26 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
 
     ValueType = WindowSet
 
+    if TYPE_CHECKING:  # The inherited annotations lose the types of the keys and values.
+
+        def relative_to(self, ts: Any) -> Self: ...
+        def relative_to_field(self, field: object) -> Self: ...
+        def relative_to_now(self) -> Self: ...
+        def relative_to_stream(self) -> Self: ...
+        def keys(self) -> KeysView[K]: ...
+        def __iter__(self) -> Iterator[K]: ...
+        def __delitem__(self, key: K) -> None: ...
+        async def lookup(  # pyright: ignore[reportIncompatibleMethodOverride] - a property
+            self,
+            key: K,
+            *,
+            read: ConsistencyLevel = "weak",
+            window: Instant | None = None,
+            at: Instant | None = None,
+            after: str = "",
+            wait: float = 2.0,
+        ) -> Found[V]: ...
+
     def __init__(self, table: Any, **options: Any) -> None:
         super().__init__(table, **options)
         self._ranges: dict[int, list[tuple[float, float]]] = {}
@@ -371,7 +393,7 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
         self._record: Any = None
         self._last: Any = None
 
-    def __getitem__(self, key: Any) -> Any:
+    def __getitem__(self, key: K) -> WindowSet[V]:
         reference = get_current_ref(None)
         last = self._last
         if reference is not None and reference is self._record and last.key is key:
@@ -470,7 +492,7 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
     def __contains__(self, key: Any) -> bool:
         return (key, self.find_latest_window(self.get_timestamp())) in self.table
 
-    def __setitem__(self, key: Any, value: Any) -> None:
+    def __setitem__(self, key: K, value: V | WindowSetT[Any, Any]) -> None:
         if isinstance(value, WindowSet):
             return
         table: Any = self.table

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, Generic
 from weakref import ref
 
 import faust.streams
@@ -17,6 +17,7 @@ from faust import Event
 from faust.events import USE_EXISTING_HEADERS, USE_EXISTING_KEY, USE_EXISTING_VALUE
 from faust.types import AppT, ChannelT, Message, RecordMetadata
 
+from onceflow.engine.api_types import V_co
 from onceflow.engine.execution.savepoints import RecordUndoLog
 from onceflow.engine.execution.stream_reader import (
     InFlightBatch,
@@ -58,7 +59,7 @@ FILTERED = object()
 """The placeholder for a value that a stream processor filtered out."""
 
 
-class RecordEvent(Event):
+class RecordEvent(Event, Generic[V_co]):
     """One input record with its metadata.
 
     `Stream.events` yields these objects, and `faust.current_event()` returns the current one.
@@ -100,6 +101,7 @@ class RecordEvent(Event):
     has_effects: bool | RecordUndoLog
     index: int
     live: bool | None
+    value: V_co
 
     def __init__(
         self, channel: SubscribedTopic, batch: InFlightBatch, index: int, value: Any

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from operator import attrgetter
 from reprlib import repr as shown
-from typing import Any, cast
+from typing import Any, Generic, cast
 
 from faust import Topic as FaustTopic
 from faust.exceptions import ValueDecodeError
@@ -16,6 +16,7 @@ from faust.types import TP, AppT, HeadersArg, Message
 from faust.types.tuples import ConsumerMessage
 
 from onceflow.columns.json_parsing import read_json
+from onceflow.engine.api_types import K, V
 from onceflow.engine.execution.processing_gate import SubscriptionCursor, get_delivery_gate
 from onceflow.engine.serde.json_codec import is_json_serializer
 from onceflow.engine.serde.key_codecs import KEY_HEADER, decode_key_header
@@ -80,7 +81,7 @@ class LazyMessages:
 _values_of: Callable[[RecordRun], list[bytes | None]] = attrgetter("values")
 
 
-class SubscribedTopic(FaustTopic):
+class SubscribedTopic(FaustTopic, Generic[K, V]):
     """A Faust topic whose records arrive in batches. Its streams share one `SubscriptionCursor`."""
 
     _cursor: SubscriptionCursor | None = None

@@ -23,6 +23,7 @@ from faust import Table as FaustTable
 from faust.types import AppT, TopicT
 from mode.utils.times import want_seconds
 
+from onceflow.engine.api_types import K, MaybeNone, V
 from onceflow.engine.clients.worker_context import WorkerContext, get_context
 from onceflow.engine.execution.processing_gate import get_delivery_gate
 from onceflow.engine.execution.record_event import (
@@ -63,7 +64,7 @@ if TYPE_CHECKING:
     from onceflow.decisions.event_time.fixed_windows import HoppingWindows
 
 
-class TableMapping(FaustTable):
+class TableMapping(FaustTable[K, V]):
     """The mapping interface of a table, implemented over its partitions."""
 
     parts: dict[int, TablePartition]
@@ -84,11 +85,11 @@ class TableMapping(FaustTable):
             return wrong.loop.call(self.found, key)
         return part.get_value(key) if part is not None else self.committed(key)
 
-    def __getitem__(self, key: Any) -> Any:
+    def __getitem__(self, key: K) -> V:
         value = self.found(key)
         return self.__missing__(key) if value is ABSENT else value
 
-    def __setitem__(self, key: Any, value: Any) -> None:
+    def __setitem__(self, key: K, value: V) -> None:
         try:
             part = self.part_for_write()
         except WrongThreadError as wrong:
@@ -97,7 +98,7 @@ class TableMapping(FaustTable):
         part.write(part.cell_to_write(key), value)
 
     @callable_from_any_thread
-    def __delitem__(self, key: Any) -> None:
+    def __delitem__(self, key: K) -> None:
         part = self.part_for_write()
         cell = part.cell_to_write(key)
         value = cell.value if cell.fresh else part.decode_cell(cell)
@@ -128,13 +129,13 @@ class TableMapping(FaustTable):
             return iter(wrong.loop.call(lambda: list(self._iter_items())))
         return self._iter_items()
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[K]:
         return (key for key, _ in self._iter_items_any_thread())
 
     def __len__(self) -> int:
         return sum(1 for _ in self._iter_items_any_thread())
 
-    def get(self, key: Any, default: Any = ABSENT) -> Any:
+    def get(self, key: K, default: Any = ABSENT) -> V | MaybeNone:
         """Return the value of a key, or a default if the key is missing.
 
         Args:
@@ -150,7 +151,7 @@ class TableMapping(FaustTable):
         return None if self.default is None else self.default()
 
     @callable_from_any_thread
-    def pop(self, key: Any, *default: Any) -> Any:
+    def pop(self, key: K, *default: Any) -> V | MaybeNone:
         """Delete a key and return its value.
 
         Args:
@@ -167,7 +168,7 @@ class TableMapping(FaustTable):
         part.delete(cell)
         return value
 
-    def setdefault(self, key: Any, default: Any = None) -> Any:
+    def setdefault(self, key: K, default: V | None = None) -> V | MaybeNone:
         """Return the value of a key, after storing a default if the key is missing.
 
         Args:
@@ -176,7 +177,7 @@ class TableMapping(FaustTable):
         """
         if key in self:
             return self[key]
-        self[key] = default
+        self[key] = cast("V", default)
         return default
 
     def update(self, *args: Any, **kwargs: Any) -> None:
@@ -196,23 +197,23 @@ class TableMapping(FaustTable):
         for key, _ in list(part.items()):
             part.delete(part.cell_to_write(key))
 
-    def keys(self) -> KeysView[Any]:
+    def keys(self) -> KeysView[K]:
         """Return an unordered list of keys. Like `items`, this scans the state store."""
-        return cast("KeysView[Any]", [key for key, _ in self._iter_items_any_thread()])
+        return cast("KeysView[K]", [key for key, _ in self._iter_items_any_thread()])
 
-    def values(self) -> ValuesView[Any]:
+    def values(self) -> ValuesView[V]:
         """Return an unordered list of values. Like `items`, this scans the state store."""
-        return cast("ValuesView[Any]", [value for _, value in self._iter_items_any_thread()])
+        return cast("ValuesView[V]", [value for _, value in self._iter_items_any_thread()])
 
-    def items(self) -> ItemsView[Any, Any]:
+    def items(self) -> ItemsView[K, V]:
         """Return an unordered list of `(key, value)` pairs by scanning the state store.
 
         In an agent, the list covers the partition of the current record. Elsewhere it covers the
         committed entries of this worker's partitions. A global table lists all partitions.
         """
-        return cast("ItemsView[Any, Any]", list(self._iter_items_any_thread()))
+        return cast("ItemsView[K, V]", list(self._iter_items_any_thread()))
 
-    def copy(self) -> dict[Any, Any]:
+    def copy(self) -> dict[K, V]:
         """Return the entries of `items` as a dict."""
         return dict(self._iter_items_any_thread())
 
@@ -287,6 +288,7 @@ class TableKindBehavior(NamedTuple):
         due: the `DueEntryCollector` subclass that finds a partition's due rows.
         text_of: extracts the user's key from a changelog key, for log messages.
         window_type: describes the windows to queries and operational tools.
+        ttl_ms: the lifetime of an entry after its last write; None if the table has no TTL.
     """
 
     part: Callable[[Any, int, Any], TablePartition] = TablePartition
@@ -297,9 +299,10 @@ class TableKindBehavior(NamedTuple):
     due: Callable[[Any, Any, int], Any] | None = None
     text_of: Callable[[bytes], bytes] = bytes
     window_type: WindowType = WindowType()
+    ttl_ms: int | None = None
 
 
-class StoredTable(TableMapping):
+class StoredTable(TableMapping[K, V]):
     """A Faust table whose writes belong to epochs.
 
     Attributes:
@@ -373,6 +376,12 @@ class StoredTable(TableMapping):
 
     def set_kind(self, kind: TableKindBehavior) -> None:
         """Change the table's kind."""
+        if self.kind.ttl_ms is not None:
+            raise ConfigError(
+                f"Table {self.name}: ttl= applies only to plain tables, not to windowed, set or "
+                "versioned tables, or to tables in a join. No records were processed. Remove ttl=. "
+                "Windows expire through grace= or expires=. See app/docs/state-ttl.md."
+            )
         self.kind = kind
         self.context.has_event_time |= self.follows_clock
 
@@ -398,6 +407,12 @@ class StoredTable(TableMapping):
                 f"Table {self.name} follows {', '.join(sorted(self.materialized_topics))}, but a "
                 "windowed table or set table cannot be materialized from a topic. No records were "
                 "processed. Follow the topic with a plain table, or write this table from an agent."
+            )
+        if self.materialized_topics and self.kind.ttl_ms is not None:
+            raise ConfigError(
+                f"Table {self.name} follows {', '.join(sorted(self.materialized_topics))}, but a "
+                "table with ttl= cannot be materialized from a topic. No records were processed. "
+                "Write the table from an agent instead. See app/docs/state-ttl.md."
             )
         if self.late is not None and not self.follows_clock:
             raise ConfigError(
@@ -586,7 +601,7 @@ class StoredTable(TableMapping):
                 return cell.value if cell.fresh else part.decode_cell(cell)
         return super().found(key)
 
-    def __getitem__(self, key: Any) -> Any:
+    def __getitem__(self, key: K) -> V:
         # Fast path that skips `found`, for a cached number or string.
         reference = get_current_ref(None)
         record: Any = reference() if reference is not None else None
@@ -598,7 +613,7 @@ class StoredTable(TableMapping):
         value = self.found(key)
         return self.__missing__(key) if value is ABSENT else value
 
-    def __setitem__(self, key: Any, value: Any) -> None:
+    def __setitem__(self, key: K, value: V) -> None:
         # Fast path for a cached row when the checks in `part_for_write` would pass.
         reference = get_current_ref(None)
         record: Any = reference() if reference is not None else None
@@ -682,6 +697,10 @@ class StoredTable(TableMapping):
         callback = self._on_window_close
         found = ObjectsUsedByCode() if callback is None else find_objects_used_by(callback)
         return found if self.rows is None else replace(found, objects=[*found.objects, self.rows])
+
+    def set_callback(self, name: str, function: Any) -> None:
+        """Set the function to call for due entries, and the name under which errors refer to it."""
+        self.callback, self._on_window_close = name, function
 
     def route_callback_rows(self, rows: TopicT, send: Any) -> None:
         """Make the callback's result rows go to the topic ``rows``, by installing ``send``."""

@@ -7,17 +7,18 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, cast
+from typing import Any, Generic, NamedTuple, Protocol, cast
 
 from faust.types import AppT
 
+from onceflow.engine.api_types import ConsistencyLevel, Instant, K, MaybeNone, V, V_co
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.execution.record_event import current_record
 from onceflow.engine.execution.worker_event_loop import WorkerEventLoop
 from onceflow.errors import OutsideRecord
 
 
-class FoundRow(NamedTuple):
+class FoundRow(NamedTuple, Generic[V_co]):
     """One entry in the result of `Table.lookup`.
 
     Attributes:
@@ -27,13 +28,13 @@ class FoundRow(NamedTuple):
         partition: The partition that holds the entry.
     """
 
-    value: Any
+    value: V_co
     window: tuple[float, float] | None
     partition: int
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class Found(Generic[V_co]):
     """The result of `Table.lookup`. It is false if the key has no entry.
 
     Attributes:
@@ -44,14 +45,14 @@ class Found:
         value: The value of the first entry, or None if there is no entry.
     """
 
-    rows: tuple[FoundRow, ...]
+    rows: tuple[FoundRow[V_co], ...]
     after: str
 
     def __bool__(self) -> bool:
         return bool(self.rows)
 
     @property
-    def value(self) -> Any:
+    def value(self) -> V_co | MaybeNone:
         """The value of the first row, None if there is none."""
         return self.rows[0].value if self.rows else None
 
@@ -104,19 +105,19 @@ class WindowWrapperLookupMixin:
         return self.table.lookup
 
 
-class LookupMixin:
+class LookupMixin(Generic[K, V]):
     """Adds `lookup` to tables and aggregates."""
 
     async def lookup(
         self,
-        key: Any,
+        key: K,
         *,
-        read: str = "weak",
-        window: Any = None,
-        at: Any = None,
+        read: ConsistencyLevel = "weak",
+        window: Instant | None = None,
+        at: Instant | None = None,
         after: str = "",
         wait: float = 2.0,
-    ) -> Found:
+    ) -> Found[V]:
         """Run an interactive query: read the committed state of a key from the worker that has it.
 
         Call this from web views, tasks, `@app.timer` functions or `ahead=` functions. Queries that

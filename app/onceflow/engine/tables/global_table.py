@@ -24,6 +24,7 @@ from typing import Any
 from faust.tables.globaltable import GlobalTable as FaustGlobalTable
 from faust.types import AppT
 
+from onceflow.engine.api_types import K, V
 from onceflow.engine.execution.worker_event_loop import WrongThreadError, callable_from_any_thread
 from onceflow.engine.serde.key_equality import KeyEncodingCount
 from onceflow.engine.stores.cache_entry import ABSENT
@@ -62,7 +63,7 @@ def list_non_global_changelogs(state_registry: StatefulOperatorRegistry) -> froz
     return frozenset(str(each.changelog_topic_name) for each in own)
 
 
-class ReplicatedTable(Table):
+class ReplicatedTable(Table[K, V]):
     """A table whose reads fall back to this worker's other partitions and then to the replica."""
 
     def __init__(self, app: AppT, **options: Any) -> None:
@@ -194,7 +195,7 @@ class ReplicatedTable(Table):
         )
 
 
-class GlobalTable(FaustGlobalTable, ReplicatedTable):
+class GlobalTable(FaustGlobalTable, ReplicatedTable[K, V]):
     """A `Table` that every worker can read in full. `app.GlobalTable(name, ...)` returns it.
 
     Each worker keeps a replica of the committed entries of all partitions, so an agent can read any

@@ -14,11 +14,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, MutableSet
 from functools import partial
-from typing import Any, NoReturn, cast
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, cast
 
 from faust.tables import sets as faust_sets
 from faust.types import AppT, TopicT
 
+from onceflow.engine.api_types import K, V
 from onceflow.engine.event_time.windowed_table import WindowSet, WindowWrapper
 from onceflow.engine.execution.worker_event_loop import callable_from_any_thread
 from onceflow.engine.serde.json_codec import is_json_serializer
@@ -238,7 +239,7 @@ class SetTablePartition(TablePartition):
                 yield store_key
 
 
-class TableBackedSet(MutableSet[Any]):
+class TableBackedSet(MutableSet[V]):
     """The mutable set that a set table holds for one key.
 
     Changes are committed with the current transaction. Operators such as ``|`` return ordinary
@@ -258,7 +259,7 @@ class TableBackedSet(MutableSet[Any]):
     def __contains__(self, member: object) -> bool:
         return self._table.found((self._key, member)) is not ABSENT
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[V]:
         return iter(self._table.members(self._key))
 
     def __len__(self) -> int:
@@ -272,20 +273,20 @@ class TableBackedSet(MutableSet[Any]):
         return part, part.cell_to_write((self._key, member))
 
     @callable_from_any_thread
-    def add(self, value: Any) -> None:
+    def add(self, value: V) -> None:
         """Add a member."""
         part, cell = self._get_member_cell(value)
         if cell.fresh and cell.value is ABSENT:
             part.write(cell, True)
 
     @callable_from_any_thread
-    def discard(self, value: Any) -> None:
+    def discard(self, value: V) -> None:
         """Remove a member if it is present."""
         part, cell = self._get_member_cell(value)
         if not (cell.fresh and cell.value is ABSENT):
             part.delete(cell)
 
-    def update(self, *others: Iterable[Any]) -> None:
+    def update(self, *others: Iterable[V]) -> None:
         """Add all members of ``others``."""
         for other in others:
             for member in list(other):
@@ -332,7 +333,7 @@ class TableBackedSet(MutableSet[Any]):
         """Return whether all members of ``other`` are in this set."""
         return set(self).issuperset(other)
 
-    def copy(self) -> set[Any]:
+    def copy(self) -> set[V]:
         """Return the members as an ordinary set."""
         return set(self)
 
@@ -363,7 +364,7 @@ class WindowedSetTableWrapper(WindowWrapper):
     ValueType = WindowedSetsOfKey
 
 
-class _SetTable(Table):
+class _SetTable(Table[K, Any], Generic[K, V]):
     """The base class of set tables and global set tables."""
 
     WindowWrapper = WindowedSetTableWrapper
@@ -373,6 +374,10 @@ class _SetTable(Table):
     windowed = TableKindBehavior(
         SetTablePartition, partial(SetTableCodec, is_windowed=True), StoreKeyLayout.WINDOWED_SETS
     )
+
+    if TYPE_CHECKING:  # The windows of a set have the methods of a set, which `WindowSet` lacks.
+        tumbling: Callable[..., Any]
+        hopping: Callable[..., Any]
 
     def __init__(self, app: AppT, **options: Any) -> None:
         if options.get("on_window_close") is not None:
@@ -433,7 +438,7 @@ class _SetTable(Table):
             for row in each.store.scan_keys(self.name, prefix, build_set_key_range_end(prefix))
         ]
 
-    def __getitem__(self, key: Any) -> TableBackedSet:
+    def __getitem__(self, key: K) -> TableBackedSet[V]:
         return TableBackedSet(self, key)
 
     def get(self, key: Any, default: Any = ABSENT) -> Any:
@@ -491,7 +496,7 @@ class _SetTable(Table):
 
 
 class SetTable(  # pyright: ignore[reportIncompatibleMethodOverride, reportIncompatibleVariableOverride]
-    _SetTable, faust_sets.SetTable
+    _SetTable[K, V], faust_sets.SetTable
 ):
     """A `Table` whose values are sets. `app.SetTable(name, ...)` returns it.
 
@@ -503,7 +508,7 @@ class SetTable(  # pyright: ignore[reportIncompatibleMethodOverride, reportIncom
 
 
 class SetGlobalTable(  # pyright: ignore[reportIncompatibleMethodOverride, reportIncompatibleVariableOverride]
-    _SetTable, ReplicatedTable, faust_sets.SetGlobalTable
+    _SetTable[K, V], ReplicatedTable[K, Any], faust_sets.SetGlobalTable
 ):
     """A `SetTable` that every worker can read in full. `app.SetGlobalTable` returns it.
 

@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, ClassVar, Final, NoReturn, Self
+from typing import Any, ClassVar, Final, Literal, NoReturn, Self, overload
 
-from faust.types import AppT
+from faust.types import AppT, TopicT
 from faust.types.windows import WindowT
 from faust.windows import HoppingWindow, TumblingWindow
 
 from onceflow.decisions.event_time.fixed_windows import HoppingWindows
+from onceflow.engine.api_types import Clock, Duration, JoinType, K, Right, V
+from onceflow.engine.event_time import windowed_table
 from onceflow.engine.event_time.grace_window_table import configure_grace_period
 from onceflow.engine.event_time.session_table import SessionWindowType, configure_sessions
 from onceflow.engine.event_time.sliding_table import SlidingWindowType, configure_sliding_windows
+from onceflow.engine.event_time.ttl_table import TtlOptions, configure_ttl
 from onceflow.engine.event_time.windowed_table import (
     WINDOWED_KIND,
     WindowWrapper,
     with_window_expiry,
 )
+from onceflow.engine.execution.topic_subscription import SubscribedTopic
 from onceflow.engine.joins.foreign_key_join import JoinOptions, join_tables
 from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior
 from onceflow.engine.stores.table_lookup import LookupMixin
@@ -34,13 +38,13 @@ Tools use this when they have only a table's stored description, not the applica
 """
 
 
-class Table(LookupMixin, StoredTable):
+class Table(LookupMixin[K, V], StoredTable[K, V]):
     """Partitioned key-value state with the interface of a dict. `App.Table` returns it.
 
     Use `table[key]`, `table[key] = value`, `del table[key]`, `key in table` and `len(table)`. An
     agent reads and writes only the partition of the record that it is processing, and its updates
     are committed with that record. A value that is changed in place is stored only when it is
-    assigned again.
+    assigned again. In `Table[K, V]`, `K` is the type of the keys and `V` is the type of the values.
 
     Tasks, web views and `@app.timer` functions can read the committed entries of their own worker,
     or use `lookup` to query any worker. A write outside an agent, a window callback or an `on_due`
@@ -53,8 +57,17 @@ class Table(LookupMixin, StoredTable):
     WindowWrapper = WindowWrapper
     windowed: ClassVar[TableKindBehavior] = WINDOWED_KIND
 
-    def __init__(self, app: AppT, **options: Any) -> None:
+    def __init__(
+        self,
+        app: AppT,
+        *,
+        ttl: Duration | None = None,
+        ttl_clock: Clock = "event",
+        on_expire: Callable[[K, V], object] | None = None,
+        **options: Any,
+    ) -> None:
         super().__init__(app, **options)
+        configure_ttl(self, TtlOptions(ttl, ttl_clock, on_expire))
         if self.window is not None:
             self._set_window(self.window)
 
@@ -69,7 +82,9 @@ class Table(LookupMixin, StoredTable):
             with_window_expiry(self.windowed, windows) if windows.expires_s else self.windowed
         )
 
-    def using_window(self, window: WindowT, *, key_index: bool = False) -> Any:
+    def using_window(
+        self, window: WindowT, *, key_index: bool = False
+    ) -> windowed_table.WindowWrapper[K, V]:
         """Return a windowed view of the table for one of Faust's window objects.
 
         Args:
@@ -91,12 +106,12 @@ class Table(LookupMixin, StoredTable):
 
     def tumbling(  # pyright: ignore[reportIncompatibleMethodOverride] - one argument more
         self,
-        size: Any,
-        expires: Any = None,
+        size: Duration,
+        expires: Duration | None = None,
         key_index: bool = False,  # noqa: FBT001, FBT002 - Faust's argument
         *,
-        grace: Any = None,
-    ) -> Any:
+        grace: Duration | None = None,
+    ) -> windowed_table.WindowWrapper[K, V]:
         """Return a view of the table with tumbling windows, which do not overlap.
 
         Without `grace` and `expires`, windows are kept forever.
@@ -140,13 +155,13 @@ class Table(LookupMixin, StoredTable):
 
     def hopping(  # pyright: ignore[reportIncompatibleMethodOverride] - one argument more
         self,
-        size: Any,
-        step: Any,
-        expires: Any = None,
+        size: Duration,
+        step: Duration,
+        expires: Duration | None = None,
         key_index: bool = False,  # noqa: FBT001, FBT002 - Faust's argument
         *,
-        grace: Any = None,
-    ) -> Any:
+        grace: Duration | None = None,
+    ) -> windowed_table.WindowWrapper[K, V]:
         """Return a view of the table with hopping windows, which may overlap.
 
         Args:
@@ -170,7 +185,9 @@ class Table(LookupMixin, StoredTable):
             HoppingWindow(size, step, expires), grace, key_index=key_index
         )
 
-    def sliding(self, size: Any, *, merge: Callable[[Any, Any], Any], grace: Any = 0) -> Any:
+    def sliding(
+        self, size: Duration, *, merge: Callable[[V, V], V], grace: Duration = 0
+    ) -> windowed_table.WindowWrapper[K, V]:
         """Return a view of the table with sliding windows, which end at each record.
 
         `table[key].value()` merges the values that were written in the last `size` seconds up to
@@ -202,7 +219,9 @@ class Table(LookupMixin, StoredTable):
         self.using_window(window)
         return configure_grace_period(self, grace, has_key_index=key_index)
 
-    def session(self, gap: Any, *, merge: Callable[[Any, Any], Any], grace: Any = 0) -> Any:
+    def session(
+        self, gap: Duration, *, merge: Callable[[V, V], V], grace: Duration = 0
+    ) -> windowed_table.WindowWrapper[K, V]:
         """Return a view of the table with session windows.
 
         A session consists of the records of one key that are at most `gap` apart. It ends `gap`
@@ -221,7 +240,7 @@ class Table(LookupMixin, StoredTable):
         """
         return configure_sessions(self, gap, grace, merge)
 
-    def follow(self, topic: Any) -> Self:
+    def follow(self, topic: TopicT | str) -> Self:
         """Materialize a topic in this table: keep the latest value of each key.
 
         The last record of a key wins, regardless of its timestamp, and a tombstone deletes the key.
@@ -252,9 +271,45 @@ class Table(LookupMixin, StoredTable):
         materialize_topic(self, topic, write_latest_values)
         return self
 
+    @overload
+    def join(
+        self,
+        other: Table[Any, Right],
+        *,
+        by: Callable[[V], object] | object = None,
+        how: Literal["inner"] = "inner",
+        name: str | None = None,
+    ) -> SubscribedTopic[K, tuple[V, Right] | None]: ...
+    @overload
+    def join(
+        self,
+        other: Table[Any, Right],
+        *,
+        by: Callable[[V], object] | object = None,
+        how: Literal["left"],
+        name: str | None = None,
+    ) -> SubscribedTopic[K, tuple[V, Right | None] | None]: ...
+    @overload
+    def join(
+        self,
+        other: Table[Any, Right],
+        *,
+        by: Callable[[V], object] | object = None,
+        how: Literal["right"],
+        name: str | None = None,
+    ) -> SubscribedTopic[K, tuple[V | None, Right] | None]: ...
+    @overload
+    def join(
+        self,
+        other: Table[Any, Right],
+        *,
+        by: Callable[[V], object] | object = None,
+        how: JoinType,
+        name: str | None = None,
+    ) -> SubscribedTopic[K, tuple[V | None, Right | None] | None]: ...
     def join(  # pyright: ignore[reportIncompatibleMethodOverride] - Faust's does nothing
-        self, other: Any, *, by: Any = None, how: str = "inner", name: str | None = None
-    ) -> Any:
+        self, other: Table, *, by: object = None, how: JoinType = "inner", name: str | None = None
+    ) -> SubscribedTopic:
         """Declare a table-table join, which emits an update whenever either side changes.
 
         Args:

@@ -7,11 +7,12 @@ either the watermark, like windows with a grace period, or the wall clock.
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, NamedTuple, NoReturn, cast
+from typing import Any, Generic, NamedTuple, NoReturn, cast
 
 from faust.types import AppT
 
 from onceflow.decisions.event_time.timer_index import TimerOrSession, timer_due_ms
+from onceflow.engine.api_types import Clock, Duration, Instant, K, V, V_co
 from onceflow.engine.event_time.timer_table_partition import (
     TimerOrSessionCodec,
     TimerOrSessionPartition,
@@ -21,7 +22,7 @@ from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerC
 from onceflow.engine.event_time.windowed_table import to_unix_seconds
 from onceflow.engine.execution.worker_event_loop import callable_from_any_thread
 from onceflow.engine.stores.table_base import parse_duration_ms
-from onceflow.engine.stores.window_expiry import ExpiryTimeSource
+from onceflow.engine.stores.window_expiry import TIME_SOURCES_BY_CLOCK
 from onceflow.engine.tables.table import Table
 from onceflow.errors import ConfigError
 
@@ -29,11 +30,7 @@ _TIMESTAMP_S_MAX = 253_402_300_800.0
 """The year 10000 in Unix seconds. A larger timestamp is probably in milliseconds."""
 
 
-_TIME_SOURCES = {"event": ExpiryTimeSource.TASK, "wall": ExpiryTimeSource.WALL}
-"""The time sources of timers, by the name that users pass as ``clock=``."""
-
-
-class Timer(NamedTuple):
+class Timer(NamedTuple, Generic[V_co]):
     """A pending timer, as `Timers` returns it.
 
     Attributes:
@@ -42,7 +39,7 @@ class Timer(NamedTuple):
     """
 
     at: float
-    value: Any
+    value: V_co
 
 
 class TimerPartition(TimerOrSessionPartition):
@@ -80,7 +77,7 @@ class TimerPartition(TimerOrSessionPartition):
         return key, Timer(span.first_ms / 1000, self._decode_value(span))
 
 
-class Timers(Table):
+class Timers(Table[K, Timer[V]]):
     """Per-key timers that are stored as state. `App.Timers` returns this object.
 
     Each key has at most one timer. Change timers with `set` and `cancel`. Read them as in a `Table`
@@ -94,7 +91,7 @@ class Timers(Table):
     firing_rank = 1
 
     def __init__(
-        self, app: AppT, *, grace: Any, clock: str, ahead_ms: int = 0, **options: Any
+        self, app: AppT, *, grace: Duration, clock: Clock, ahead_ms: int = 0, **options: Any
     ) -> None:
         super().__init__(app, **options)
         if not self.closes_windows():
@@ -103,7 +100,7 @@ class Timers(Table):
                 "processed. Pass a callback that takes the timer's key and value."
             )
         self._ahead_ms, self._grace_ms = ahead_ms, parse_duration_ms(self.name, grace=grace)
-        time_source = _TIME_SOURCES.get(str(clock))
+        time_source = TIME_SOURCES_BY_CLOCK.get(str(clock))
         if time_source is None:
             raise ConfigError(
                 f"Timers {self.name}: clock={clock!r} is not a valid clock. No records were "
@@ -134,7 +131,7 @@ class Timers(Table):
         )
 
     @callable_from_any_thread
-    def set(self, key: Any, at: Any, value: Any = None) -> None:
+    def set(self, key: K, at: Instant, value: V | None = None) -> None:
         """Set the timer of a key, replacing any pending timer of that key.
 
         Args:
@@ -169,7 +166,7 @@ class Timers(Table):
         return TimerOrSession(at_ms, due_ms, None if value is None else part.codec.row_of(value))
 
     @callable_from_any_thread
-    def cancel(self, key: Any) -> None:
+    def cancel(self, key: K) -> None:
         """Delete the pending timer of a key, if there is one.
 
         Args:

@@ -11,9 +11,9 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, cast
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, Self, cast
 
-from faust.types import AppT
+from faust.types import AppT, TopicT
 from mode.utils.times import want_seconds
 
 from onceflow.decisions.event_time.versioned_values import (
@@ -27,6 +27,7 @@ from onceflow.decisions.event_time.versioned_values import (
     VersionTreeWriter,
     find_version_at,
 )
+from onceflow.engine.api_types import Duration, Instant, K, MaybeNone, V, V_co
 from onceflow.engine.clients.faust_internals import get_table_current_time_s
 from onceflow.engine.event_time.due_entry_scan import ClosedWindowCollector
 from onceflow.engine.event_time.grace_window_table import GraceWindowPartition, is_part_of_batch
@@ -287,7 +288,7 @@ def _floor_to_ms(at_s: float) -> int:
     return at_ms - 1 if at_ms / 1000 - at_s > _INEXACT_S else at_ms
 
 
-class KeyVersions:
+class KeyVersions(Generic[V_co]):
     """The current and past values of one key. `table[key]` of a `VersionedTable` returns it."""
 
     __slots__ = ("_key", "_table")
@@ -296,7 +297,7 @@ class KeyVersions:
         self._table = table
         self._key = key
 
-    def at(self, moment: Any) -> Any:
+    def at(self, moment: Instant) -> V_co | MaybeNone:
         """Return the value that the key had at a time.
 
         If the key had no value, the result is the table's default, or None.
@@ -311,15 +312,15 @@ class KeyVersions:
         """
         return self._table.value_at(self._key, moment)
 
-    def value(self) -> Any:
+    def value(self) -> V_co | MaybeNone:
         """Return the value at the current record's event time. Outside an agent, see `now`."""
         return self.at(self._table.moment())
 
-    def now(self) -> Any:
+    def now(self) -> V_co | MaybeNone:
         """Return the value at the current wall-clock time."""
         return self.at(get_table_current_time_s(self._table))
 
-    def delta(self, d: Any) -> Any:
+    def delta(self, d: Duration) -> V_co | MaybeNone:
         """Return the value at an earlier time.
 
         Args:
@@ -328,7 +329,7 @@ class KeyVersions:
         return self.at(self._table.moment() - want_seconds(d))
 
 
-class VersionedTable(Table):
+class VersionedTable(Table[K, V]):
     """A table that keeps past values, for temporal (as-of) joins.
 
     `app.Table(name, history=...)` returns it. The table is written only by the topic that is passed
@@ -353,7 +354,7 @@ class VersionedTable(Table):
         ```
     """
 
-    def __init__(self, app: AppT, *, history: Any, **options: Any) -> None:
+    def __init__(self, app: AppT, *, history: Duration, **options: Any) -> None:
         super().__init__(app, **options)
         if self.late is not None or self.closes_windows():
             raise ConfigError(
@@ -393,7 +394,7 @@ class VersionedTable(Table):
             "processed. Use a separate table for the windows."
         )
 
-    def follow(self, topic: Any) -> Self:
+    def follow(self, topic: TopicT | str) -> Self:
         """Materialize a topic in this table, with each record as a version at its event time.
 
         Args:
@@ -412,7 +413,11 @@ class VersionedTable(Table):
         )
         super().settle()
 
-    def __getitem__(self, key: Any) -> KeyVersions:
+    if TYPE_CHECKING:
+
+        def get(self, key: K, default: Any = ABSENT) -> KeyVersions[V] | MaybeNone: ...
+
+    def __getitem__(self, key: K) -> KeyVersions[V]:  # pyright: ignore[reportIncompatibleMethodOverride] - all versions
         return KeyVersions(self, key)
 
     def found(self, key: Any) -> Any:

@@ -32,6 +32,7 @@ from onceflow.columns.record_batch import RecordBatch
 from onceflow.columns.session_aggregation import INDEX_VALUE_PREFIX, encode_timer_index_value
 from onceflow.columns.windowed_aggregation import ColumnarWindowAggregator
 from onceflow.decisions.event_time.session_windows import SessionWindows
+from onceflow.engine.api_types import Duration
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.worker_context import get_context
 from onceflow.engine.execution.processing_gate import get_delivery_gate
@@ -86,11 +87,11 @@ class Windows:
             counted and dropped.
     """
 
-    size: Any
-    step: Any = None
-    expires: Any = None
+    size: Duration
+    step: Duration | None = None
+    expires: Duration | None = None
     timestamp: str = RECORD_TIMESTAMP
-    grace: Any = None
+    grace: Duration | None = None
     late: Any = None
 
 
@@ -106,8 +107,8 @@ class Sessions:
             counted and dropped.
     """
 
-    gap: Any
-    grace: Any = 0
+    gap: Duration
+    grace: Duration = 0
     late: Any = None
 
 
@@ -168,7 +169,7 @@ class WindowedAggregate(LookupMixin):
         self,
         app: Any,
         name: str,
-        windows: Any,
+        windows: Windows | Sessions | Duration,
         *,
         key: str | None = None,
         value: str | None = None,

@@ -1,0 +1,139 @@
+"""Shows the keyword arguments of `App`'s methods by name, and rejects misspelt ones."""
+
+from __future__ import annotations
+
+import difflib
+import inspect
+from collections.abc import Callable, Collection, Iterable
+from functools import wraps
+from typing import Any, ForwardRef, TypeVar, cast
+
+import faust
+
+from onceflow.engine.tables.table import Table
+from onceflow.errors import ConfigError
+from onceflow.settings import PREFERRED_NAMES, SIMILAR
+
+Method = TypeVar("Method", bound=Callable[..., Any])
+
+_KNOWN_PACKAGES = frozenset({"onceflow", "faust", "mode", "abc", "builtins", "typing"})
+"""The packages whose classes have no arguments other than those in their signatures."""
+
+
+class UnknownArgumentError(ConfigError, TypeError):
+    """A call has an unknown keyword argument. Like Python's own error, it is a `TypeError`."""
+
+
+def check_spelling(call: str, names: Iterable[str], known: Collection[str]) -> None:
+    """Raise `UnknownArgumentError` if a name is not known, but resembles one that is."""
+    for name in names:
+        if name not in known and difflib.get_close_matches(name, known, n=1, cutoff=SIMILAR):
+            raise _build_error(call, name, known)
+
+
+def _build_error(call: str, name: str, known: Collection[str]) -> UnknownArgumentError:
+    nearest = difflib.get_close_matches(name, known, n=1)
+    advice = (
+        f"Did you mean {PREFERRED_NAMES.get(nearest[0], nearest[0])}?"
+        if nearest
+        else f"See help({call}) for its arguments."
+    )
+    return UnknownArgumentError(f"{call} has no argument {name}. Nothing was started. {advice}")
+
+
+def has_custom_method(classes: Iterable[type], name: str) -> bool:
+    """Return whether a class of the program or of another library defines the method."""
+    return any(
+        name in vars(each) and each.__module__.partition(".")[0] not in _KNOWN_PACKAGES
+        for each in classes
+    )
+
+
+def with_checked_arguments(
+    named: Any = None, *, rare: Any = None, creates: str | None = None
+) -> Callable[[Method], Method]:
+    """Return a decorator that makes a method reject unknown keyword arguments.
+
+    The method receives exactly the arguments that the caller passed.
+
+    Args:
+        named: the ``TypedDict`` of the method's ``**options``. Its keys become parameters of the
+            signature that `help` and `inspect.signature` show.
+        rare: a base of ``named``, whose keys are accepted but stay under ``**options``.
+        creates: the Faust setting that names the class to which the options are passed on.
+    """
+
+    def decorate(method: Method) -> Method:
+        signature = inspect.signature(method)
+        known = set(_list_keyword_names(method))
+        if named is not None:
+            known |= named.__annotations__.keys()
+            signature = _add_named_options(signature, method.__name__, named, rare)
+
+        @wraps(method)
+        def call(self: Any, *args: Any, **options: Any) -> Any:
+            if unknown := [name for name in options if name not in known]:
+                _check_unknown_options(self, method, unknown, known, creates)
+            return method(self, *args, **options)
+
+        cast("Any", call).__signature__ = signature
+        return cast("Method", call)
+
+    return decorate
+
+
+def _check_unknown_options(
+    app: Any, method: Callable[..., Any], names: list[str], known: set[str], creates: str | None
+) -> None:
+    """Raise `UnknownArgumentError`, unless some class that gets the options may know them."""
+    call = f"onceflow.{method.__qualname__}"
+    if creates is None:
+        raise _build_error(call, names[0], known)
+    bases = type(app).__mro__
+    ours = max(n for n, each in enumerate(bases) if each.__module__.startswith("onceflow."))
+    # An agent passes the options that it does not know to the topic that it creates.
+    settings = (creates, "Topic") if creates == "Agent" else (creates,)
+    created = [getattr(app.conf, each) for each in settings]
+    if not all(map(inspect.isclass, created)):
+        return  # a factory function of the program
+    classes = [base for each in created for base in each.__mro__]
+    if has_custom_method(bases[ours + 1 :], method.__name__) or has_custom_method(
+        classes, "__init__"
+    ):
+        return
+    known = known.union(*(_list_keyword_names(each.__init__) for each in classes))
+    if creates == "Agent":
+        # Faust ignores the unknown options of an agent that reads an existing topic object.
+        check_spelling(call, names, known)
+    elif unknown := [name for name in names if name not in known]:
+        raise _build_error(call, unknown[0], known)
+
+
+def _list_keyword_names(function: Callable[..., Any]) -> list[str]:
+    return [
+        each.name
+        for each in inspect.signature(function).parameters.values()
+        if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY) and each.name != "self"
+    ]
+
+
+def _add_named_options(
+    signature: inspect.Signature, method: str, named: Any, rare: Any
+) -> inspect.Signature:
+    """Return a signature with one more parameter per option. The defaults are inherited."""
+    *own, options = signature.parameters.values()
+    inherited = {
+        **inspect.signature(Table.__init__).parameters,
+        **inspect.signature(vars(faust.App)[method]).parameters,
+    }
+    added = [
+        inspect.Parameter(
+            name,
+            inspect.Parameter.KEYWORD_ONLY,
+            default=inherited[name].default if name in inherited else None,
+            annotation=cast("ForwardRef", annotation).__forward_arg__,
+        )
+        for name, annotation in named.__annotations__.items()
+        if name not in rare.__annotations__ and name not in signature.parameters
+    ]
+    return signature.replace(parameters=[*own, *added, options.replace(annotation="Any")])
