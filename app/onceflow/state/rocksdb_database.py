@@ -389,6 +389,18 @@ class RocksDatabase:
         self.is_open = True
         env.register_database(self)
 
+    def add_table(self, table: str, budget: StoreMemoryBudget) -> ColumnFamily:
+        """Create a table's column family unless it exists, and return its handle."""
+        if table not in self.handles:
+            name = _TABLE_PREFIX + table
+            try:
+                family = self._rdict.create_column_family(name, budget.build_rocksdb_options())
+            except Exception as error:
+                raise translate_rocksdb_error(error, self.path) from error
+            self.families[table] = family
+            self.handles[table] = self._rdict.get_column_family_handle(name)
+        return self.handles[table]
+
     def read_metadata_rows(self) -> list[tuple[bytes, bytes]]:
         """Return all rows of the metadata column family."""
         try:

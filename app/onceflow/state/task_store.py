@@ -23,15 +23,17 @@ Not thread-safe: opened, used and closed by the event loop's thread. Imports no 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from rocksdict import WriteBatch
 
 from onceflow.errors import TaskCorrupted, invariant
-from onceflow.limits import STORE_FLUSH_MS
+from onceflow.limits import RESTORE_CHUNK_RECORDS, STORE_FLUSH_MS
+from onceflow.state import ttl_index
 from onceflow.state.committed_reads import StoreReader
 from onceflow.state.rocksdb_database import StoreMemoryBudget
 from onceflow.state.store_directory import (
@@ -51,6 +53,7 @@ from onceflow.state.store_directory import (
     encode_number,
     open_or_rebuild_store,
 )
+from onceflow.state.ttl_codec import build_index_keys
 
 __all__ = [
     "FORMAT_VERSION",
@@ -68,11 +71,15 @@ class TableChanges(NamedTuple):
     ``deleted_ranges`` are key ranges ``[start, stop)``, which are deleted first. ``rows`` are then
     written. Each row is a store key and a value; a value of None deletes the key. ``position`` is
     the next changelog offset after these changes, or None if the offset does not change.
+
+    ``ttl_index_keys`` matters only for a table with a TTL index. It lists the index entries that
+    the rows need. If it is None, every row gets an entry.
     """
 
     rows: Collection[tuple[bytes, bytes | None]]
     deleted_ranges: Sequence[tuple[bytes, bytes]] = ()
     position: int | None = None
+    ttl_index_keys: Sequence[bytes] | None = None
 
 
 class TaskStore(StoreReader):
@@ -93,6 +100,7 @@ class TaskStore(StoreReader):
         self._metadata = files.metadata
         self._budget = budget
         self._tables: frozenset[str] = frozenset()
+        self._ttl_tables: set[str] = set()
         self._dirty_since_ms: int | None = None
         self._closed = False
         budget.register(self.flush, self.flush_if_old)
@@ -222,8 +230,48 @@ class TaskStore(StoreReader):
         last = self.last_key(table)
         if last is not None:
             batch.delete_range(b"", last + b"\x00", self._database.handles[table])
+        if (index := self._database.handles.get(ttl_index.ttl_index_name(table))) is not None:
+            ttl_index.stage_index_removal(batch, index)
         self._write(batch, {}, None)
         self._metadata.positions.pop(table, None)
+
+    def open_ttl_index(self, table: str, *, now_ms: int) -> Iterator[None]:
+        """Maintain a table's TTL index from now on, after rebuilding the index if it is outdated.
+
+        The rebuild yields after each chunk of rows, so that the event loop can run. Raises the same
+        errors as ``apply``.
+        """
+        name = ttl_index.ttl_index_name(table)
+        index = self._database.add_table(name, self._budget)
+        offset = ttl_index.encode_changelog_offset(self._metadata.positions.get(table))
+        if self.get(name, ttl_index.CHANGELOG_OFFSET_KEY) != offset:
+            batch, start = WriteBatch(raw_mode=True), b""
+            ttl_index.stage_index_removal(batch, index)
+            while rows := [*islice(self.scan(table, start or None), RESTORE_CHUNK_RECORDS)]:
+                ttl_index.stage_index_keys(batch, index, build_index_keys(rows))
+                self._write(batch, {}, now_ms)
+                self._budget.flush_stores_if_needed(now_ms)
+                batch, start = WriteBatch(raw_mode=True), rows[-1][0] + b"\x00"
+                yield
+            batch.put(ttl_index.CHANGELOG_OFFSET_KEY, offset, index)
+            self._write(batch, {}, now_ms)
+        self._ttl_tables.add(table)
+
+    def delete_ttl_index(self, table: str) -> None:
+        """Delete the TTL index of a table that no longer has a TTL, if there is such an index."""
+        name = ttl_index.ttl_index_name(table)
+        if name in self._families and self.first_key(name) is not None:
+            batch = WriteBatch(raw_mode=True)
+            ttl_index.stage_index_removal(batch, self._database.handles[name])
+            self._write(batch, {}, None)
+
+    def replace_ttl_index_range(self, table: str, stop: bytes, keys: Sequence[bytes]) -> None:
+        """Delete a table's TTL index entries before ``stop``, and then add ``keys``, atomically."""
+        batch = WriteBatch(raw_mode=True)
+        index = self._database.handles[ttl_index.ttl_index_name(table)]
+        batch.delete_range(b"", stop, index)
+        ttl_index.stage_index_keys(batch, index, keys)
+        self._write(batch, {}, None)
 
     def flush(self) -> None:
         """Start flushing all tables, atomically and in the background, if anything is unflushed."""
@@ -313,6 +361,17 @@ class TaskStore(StoreReader):
                 position=position,
             )
             batch.put(build_changelog_offset_key(table), encode_number(position))
+        if table in self._ttl_tables:
+            self._stage_ttl_index(batch, table, change)
+
+    def _stage_ttl_index(self, batch: WriteBatch, table: str, change: TableChanges) -> None:
+        index, keys = self._database.handles[ttl_index.ttl_index_name(table)], change.ttl_index_keys
+        ttl_index.stage_index_keys(
+            batch, index, build_index_keys(change.rows) if keys is None else keys
+        )
+        if change.position is not None:
+            offset = ttl_index.encode_changelog_offset(change.position)
+            batch.put(ttl_index.CHANGELOG_OFFSET_KEY, offset, index)
 
     def _write(
         self, batch: WriteBatch, changes: Mapping[str, TableChanges], now_ms: int | None

@@ -27,8 +27,10 @@ from onceflow.engine.event_time.per_record_watermarks import (
     get_finished_offset,
     min_reader_watermark_ms,
 )
-from onceflow.engine.event_time.timer_queues import DueTimeQueue, create_due_queue
+from onceflow.engine.event_time.timer_queues import DueTimeQueue, TimerQueue, WindowQueue
 from onceflow.engine.event_time.timer_table_partition import TimerOrSessionPartition
+from onceflow.engine.event_time.ttl_expiry import TtlQueue
+from onceflow.engine.event_time.ttl_partition import TtlCallbackPartition
 from onceflow.engine.event_time.window_and_timer_callbacks import (
     FailedCallbackTracker,
     WindowAndTimerCallbackRunner,
@@ -355,7 +357,9 @@ class DueCallbackPunctuator:
             self._callbacks = WindowAndTimerCallbackRunner(
                 context, self.state, self.sender, self.watermarks.tasks, self.skipped
             )
-        await self._callbacks.run_callback(due.table, due.part, arguments, arguments.timestamp_ms)
+        await self._callbacks.run_callback(
+            due.table, due.part, arguments, arguments.timestamp_ms, due_ms
+        )
 
     def _end_epoch_if_callback_skipped(self) -> bool:
         """End the epoch if ``on_error="skip"`` skipped a callback; return whether it ends.
@@ -455,7 +459,7 @@ class DueCallbackPunctuator:
             start_ms = watermarks.limit_to_active_version(
                 table, task, task.watermarks.table_watermark_ms(feeds)
             )
-            queue = create_due_queue(part) if _has_event_time_callback(table) else None
+            queue = _create_due_queue(part) if _has_event_time_callback(table) else None
             start_ms = UNKNOWN_MS if start_ms is None else start_ms
             tables.append(_TableCallbackSchedule(table, part, queue, readers, start_ms))
         return _TaskCallbackSchedule(task, tables, [*times.values()])
@@ -486,4 +490,12 @@ def _has_event_time_callback(table: StoredTable) -> bool:
 
 
 def _is_timer_table(table: StoredTable) -> bool:
-    return table.callback == "on_due"
+    """Return whether records can cancel or postpone a table's callbacks: timers, or a TTL."""
+    return table.callback == "on_due" or table.kind.ttl_ms is not None
+
+
+def _create_due_queue(part: TablePartition) -> DueTimeQueue:
+    """Return a queue for a partition of timers, sessions, windows or entries with a TTL."""
+    if isinstance(part, TtlCallbackPartition):
+        return TtlQueue(part)
+    return TimerQueue(part) if isinstance(part, TimerOrSessionPartition) else WindowQueue(part)

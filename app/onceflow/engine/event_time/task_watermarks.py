@@ -9,7 +9,7 @@ windows. Each table uses the watermark of the topics that feed it, according to
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
@@ -27,8 +27,10 @@ from onceflow.decisions.event_time.watermarks import (
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.event_time.late_record_warnings import LateRecordWarner
+from onceflow.engine.event_time.per_record_watermarks import UNKNOWN_MS
 from onceflow.engine.event_time.window_close_delay import get_window_timing
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
+from onceflow.engine.execution.uncommitted_records import MaxEventTimeScanner
 from onceflow.environment import env
 from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
 from onceflow.observe import metric_definitions
@@ -38,6 +40,8 @@ if TYPE_CHECKING:
     from onceflow.engine.event_time.upstream_watermarks import UpstreamWatermarks
     from onceflow.engine.execution.consumer_lag_tracker import ReadProgress
     from onceflow.engine.execution.input_partition import InputPartition
+    from onceflow.engine.execution.processing_gate import SubscriptionCursor
+    from onceflow.engine.execution.record_event import RecordEvent
     from onceflow.engine.stores.task import OpenTasks, Task
     from onceflow.engine.stores.window_expiry import EventTimeTable, ExpiringPartition
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
@@ -62,6 +66,14 @@ class WatermarkStatus(NamedTuple):
     partition: Partition
     watermark_s: float | None
     waits_for: str
+
+
+@dataclass(slots=True)
+class _StreamTime:
+    """The highest event time that one subscription has passed in one input partition."""
+
+    scanner: MaxEventTimeScanner | None
+    time_ms: int
 
 
 class TaskWatermarks(EpochListener):
@@ -108,6 +120,7 @@ class TaskWatermarks(EpochListener):
         commit.
         """
         self._committed_ms = 0
+        self._stream_times: dict[tuple[SubscriptionCursor, Partition], _StreamTime] = {}
         self._counted: list[tuple[InputPartition, int]] = []
         """Event times that had been withheld from the watermark until this epoch applied them. If
         the epoch aborts, they are withheld again.
@@ -192,6 +205,28 @@ class TaskWatermarks(EpochListener):
         topic, context = at.partition.topic, self._context
         is_own = topic in self._graph.origins or topic in self._graph.find_internal_topic_sources()
         return not (is_own or context.pending_repartitions or context.is_event_time_frozen)
+
+    def get_stream_time_ms(self, record: RecordEvent) -> int:
+        """Return the highest event time that precedes a record in its input partition.
+
+        The result is `UNKNOWN_MS` if there is none, or if the partition's watermark does not follow
+        its own records. It does not depend on where epochs end.
+        """
+        batch, cursor = record.batch, record.channel.cursor
+        reader = self._stream_times.get((cursor, batch.partition))
+        if reader is None:
+            task, at = self._find_task(batch.partition), self.progress.inputs.get(batch.partition)
+            known = None if task is None else task.watermarks.inputs.get(batch.partition)
+            if at is None or known is None or not self.is_watermark_record_driven(at):
+                start_ms, latest = UNKNOWN_MS, None
+            else:
+                limit_ms = self.wall_ms() + self._context.settings.clock_ahead_ms
+                start_ms = UNKNOWN_MS if known.watermark_ms is None else known.watermark_ms
+                latest = MaxEventTimeScanner(at.event_times, limit_ms)
+            reader = self._stream_times[cursor, batch.partition] = _StreamTime(latest, start_ms)
+        if reader.scanner is not None:
+            reader.time_ms = reader.scanner.advance(batch.run.offsets[record.index], reader.time_ms)
+        return reader.time_ms
 
     def record_punctuation(self, table: Any, task: Task, watermark_ms: int) -> None:
         """Record that callbacks have run at this watermark. The epoch will commit a watermark that
@@ -526,6 +561,7 @@ class TaskWatermarks(EpochListener):
             part.mark_nothing_due(watermark_ms)
         self._searched.clear()
         self._counted.clear()
+        self._stream_times.clear()
         for task in self.tasks.values():
             task.punctuated.clear()
             if task.pending is not None:

@@ -84,7 +84,7 @@ class DueTimeQueue(ABC):
         part, until_ms = self.part, watermark_ms + self._lookahead_ms
         stop, keys = part.horizon_key(until_ms), list[bytes]()
         if self._scan_from < stop:
-            found = part.store.scan_keys(part.codec.name, self._scan_from or None, stop)
+            found = part.store.scan_keys(part.expiry.table, self._scan_from or None, stop)
             keys += islice(found, _SCAN_KEYS)
         for each in keys:
             heappush(self._heap, self._to_heap_item(each))
@@ -168,8 +168,3 @@ class WindowQueue(DueTimeQueue):
         arguments = build_window_close_arguments(part, key, cell.row or cell.mark, value)
         part.delete(cell)
         return arguments
-
-
-def create_due_queue(part: TablePartition) -> DueTimeQueue:
-    """Return a queue for a partition of timers, sessions or windows."""
-    return TimerQueue(part) if isinstance(part, TimerOrSessionPartition) else WindowQueue(part)

@@ -32,6 +32,7 @@ from onceflow.errors import ProcessingError, StaleAttempt
 from onceflow.ids import AttemptId, Partition, TaskId
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import CLOSING_S_MAX, CLOSING_SHARE, CLOSING_TIMES_BOUNDED
+from onceflow.observe import metric_definitions
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.settings import OnError
@@ -70,13 +71,14 @@ class WindowOrTimerCallbackArgs(NamedTuple):
     set_ms: int = 0
 
 
-class _CallbackBatch(InFlightBatch):
+class CallbackBatch(InFlightBatch):
     """A batch of one synthetic record, which stands in for the input of a callback.
 
-    The record has no real offset that could identify it.
+    The record has no real offset that could identify it. ``due_ms`` is the time at which the
+    callback's window, timer or entry became due.
     """
 
-    __slots__ = ("_arguments", "_table")
+    __slots__ = ("_arguments", "_table", "due_ms")
 
     def __init__(
         self,
@@ -84,8 +86,10 @@ class _CallbackBatch(InFlightBatch):
         attempt_id: AttemptId,
         table: StoredTable,
         arguments: WindowOrTimerCallbackArgs,
+        due_ms: int,
     ) -> None:
         super().__init__(run, attempt_id, 1)
+        self.due_ms = due_ms
         self._table = table
         self._arguments = arguments
 
@@ -182,6 +186,7 @@ class WindowAndTimerCallbackRunner:
         self.call_count = 0
         closing = [each for each in state.list_tables() if each.closes_windows()]
         self._changed = sum(len(part.dirty) for each in closing for part in each.parts.values())
+        self._ttl_tables = [each for each in closing if each.kind.ttl_ms is not None]
         self._sources: dict[TablePartition, tuple[Partition, Any]] = {}
 
     def _choose_partition_for_callback(
@@ -217,12 +222,42 @@ class WindowAndTimerCallbackRunner:
         part: TablePartition,
         arguments: WindowOrTimerCallbackArgs,
         timestamp_ms: int,
+        due_ms: int,
     ) -> None:
         """Run a table's callback, subject to the processing timeout.
 
         It runs like an agent with a record of the partition, so that its sends and writes join the
-        epoch.
+        epoch. ``timestamp_ms`` is that record's event time.
         """
+        await self._run_single_callback(table, part, arguments, timestamp_ms, due_ms)
+        if self._ttl_tables:
+            await self.expire_overwritten_entries()
+
+    async def expire_overwritten_entries(self) -> None:
+        """Run ``on_expire`` for the expired entries that writes have replaced in this epoch.
+
+        These calls cannot wait for a later epoch, because the entries are no longer stored.
+        """
+        while waiting := [
+            (table, part)
+            for table in self._ttl_tables
+            for part in table.parts.values()
+            if part.overwritten
+        ]:
+            for table, part in waiting:
+                arguments = part.overwritten.popleft()
+                self.context.metrics.update(metric_definitions.WINDOWS_CLOSED, 1, table.name)
+                expired_ms = arguments.timestamp_ms
+                await self._run_single_callback(table, part, arguments, expired_ms, expired_ms)
+
+    async def _run_single_callback(
+        self,
+        table: StoredTable,
+        part: TablePartition,
+        arguments: WindowOrTimerCallbackArgs,
+        timestamp_ms: int,
+        due_ms: int,
+    ) -> None:
         self.call_count += 1
         target = WindowOrTimerId(table.name, part.number, arguments.text, arguments.set_ms)
         if self.skipped.skip_if_failed_before(target):
@@ -231,7 +266,8 @@ class WindowAndTimerCallbackRunner:
         run = RecordRun(
             partition, [0], [arguments.text], [arguments.row], [timestamp_ms], None, 0, 0
         )
-        event = RecordEvent(topic, _CallbackBatch(run, self.attempt_id, table, arguments), 0, None)
+        batch = CallbackBatch(run, self.attempt_id, table, arguments, due_ms)
+        event = RecordEvent(topic, batch, 0, None)
         token = current_event_ref.set(CurrentRecordWeakRef(event))
         try:
             failure = await self._invoke_callback(table, arguments)

@@ -35,6 +35,8 @@ from onceflow.decisions.event_time.end_of_input import (
 from onceflow.decisions.event_time.timer_firing_order import FiringQueue
 from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.event_time.due_entry_scan import MORE_DUE_KEY, DueEntryCollector
+from onceflow.engine.event_time.ttl_expiry import purge_expired_entries
+from onceflow.engine.event_time.ttl_partition import TtlPartition
 from onceflow.engine.event_time.window_and_timer_callbacks import (
     WindowAndTimerCallbackRunner,
     WindowOrTimerCallbackArgs,
@@ -61,6 +63,7 @@ async def close_due_entries(
         ProcessingError: a callback failed; the worker stops and nothing of the epoch is committed.
         StaleAttempt: the epoch was aborted while a callback ran.
     """
+    await callbacks.expire_overwritten_entries()
     expired = await _close_expired_windows(callbacks)
     timers = get_wall_clock_timers(callbacks.context, callbacks.state)
     by_wall = _DueWindowAndTimerCloser(list(_iter_due_wall_timers(timers, watermarks.wall_ms())))
@@ -72,6 +75,33 @@ async def close_due_entries(
         await _close_entries_at_end_of_input(watermarks.closing, callbacks, watermarks)
     for due in expired:  # rows that callbacks wrote into them since are left to the next epoch
         due.finish(callbacks)
+    _purge_ttl_tables(callbacks, watermarks, timers)
+
+
+def _purge_ttl_tables(
+    callbacks: WindowAndTimerCallbackRunner,
+    watermarks: TaskWatermarks,
+    wall_clock_tables: Iterable[StoredTable],
+) -> None:
+    """Delete the expired entries of the tables that have a TTL but no ``on_expire``.
+
+    A task with callbacks left for the next epoch is skipped, because they may read the entries.
+    """
+    context, wall_ms = callbacks.context, watermarks.wall_ms()
+    due: list[tuple[StoredTable, object, int | None]] = [
+        (table, part, wall_ms) for table in wall_clock_tables for part in table.parts.values()
+    ]
+    due += [
+        (table, part, watermarks.pending_watermark_ms(table, task.id.number))
+        for task in watermarks.tasks_with_pending_watermarks()
+        if not task.has_due_left
+        for table, part in watermarks.event_time_tables(task)
+        if isinstance(table, StoredTable) and table.kind.ttl_ms is not None
+    ]
+    for table, part, watermark_ms in due:
+        if isinstance(part, TtlPartition) and table.kind.due is None and watermark_ms is not None:
+            purged = purge_expired_entries(part, watermark_ms)
+            context.metrics.update(metric_definitions.WINDOWS_CLOSED, purged, table.name)
 
 
 async def _close_due_entries_of_all_tasks(
@@ -212,7 +242,11 @@ class _DueWindowAndTimerCloser:
             for each, watermark_ms in zip(parts, self._watermarks_ms, strict=True):
                 each.part.set_watermark(min(watermark_ms, each.watermark_ms))
         await callbacks.run_callback(
-            due_rows.table, due_rows.part, arguments, due_rows.callback_time_ms(arguments)
+            due_rows.table,
+            due_rows.part,
+            arguments,
+            due_rows.callback_time_ms(arguments),
+            queue.now.due_ms,
         )
         for each, watermark_ms in zip(parts, self._watermarks_ms, strict=True):
             each.requeue_written_rows(watermark_ms)

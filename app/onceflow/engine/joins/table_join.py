@@ -111,6 +111,12 @@ class JoinResultProducer:
 def check_tables_joinable(name: str, *tables: Any) -> None:
     """Raise `ConfigError` unless all these tables are plain and not global."""
     for table in tables:
+        if table.kind.ttl_ms is not None:
+            raise ConfigError(
+                f"Join {name}: {table.name} has ttl=, and such a table cannot be joined. No "
+                "records were processed. Look up its keys in an agent instead. See "
+                "app/docs/state-ttl.md."
+            )
         if table.is_global or table.layout is not StoreKeyLayout.PLAIN:
             raise ConfigError(
                 f"Join {name}: {table.name} is not a plain table. Windowed, set, versioned and "

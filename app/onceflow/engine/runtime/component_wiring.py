@@ -113,6 +113,7 @@ class EngineComponents:
             self.stores,
             self.replicas,
             self.intake.waits,
+            self.tasks.watermarks,
         )
 
     def _create_clients(

@@ -73,6 +73,7 @@ from onceflow.engine.serde.object_serialization import (
     restore_from_state,
 )
 from onceflow.engine.serde.scalar_serialization import get_zone_name
+from onceflow.state.ttl_codec import strip_write_time
 
 _STRICT = (
     orjson.OPT_PASSTHROUGH_SUBCLASS
@@ -221,10 +222,10 @@ def decode_typed_value(row: bytes, given: type[Any] | None = None) -> Any:
     except NestedTooDeepError:
         raise
     except ValueError:
-        return row
+        return strip_write_time(row)
     if value.__class__ is int:
         return value
-    if has_type_hint(row):
+    if has_type_hint(row) and has_type_hint(row := strip_write_time(row)):
         found, hint = apply_stored_state_hint(row, _BY_ROW), read_trailing_hint(row)
         if found is not None:
             return restore_from_state(found[0], _get_state_hint_codec(value, found[0], given))

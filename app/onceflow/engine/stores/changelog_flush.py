@@ -29,9 +29,17 @@ class PartitionRowChanges:
         deleted_ranges: store keys ``[start, stop)`` to delete before the rows are written.
         changelog_keys: keys of the changelog records.
         changelog_values: values of the changelog records; None if they equal ``values``.
+        ttl_index_keys: the entries to add to the table's TTL index; see `TableChanges`.
     """
 
-    __slots__ = ("changelog_keys", "changelog_values", "deleted_ranges", "store_keys", "values")
+    __slots__ = (
+        "changelog_keys",
+        "changelog_values",
+        "deleted_ranges",
+        "store_keys",
+        "ttl_index_keys",
+        "values",
+    )
 
     def __init__(self) -> None:
         self.store_keys: list[bytes] = []
@@ -39,6 +47,7 @@ class PartitionRowChanges:
         self.values: list[bytes | None] = []
         self.changelog_values: list[bytes | None] | None = None
         self.deleted_ranges: list[tuple[bytes, bytes]] = []
+        self.ttl_index_keys: list[bytes] | None = None
 
     def __len__(self) -> int:
         return len(self.changelog_keys)
@@ -122,7 +131,9 @@ async def produce_epoch_changelogs(
         for number, rows in source.seal().items():
             where = (source.name, number)
             sealed.changes[where] = TableChanges(
-                list(zip(rows.store_keys, rows.values, strict=True)), tuple(rows.deleted_ranges)
+                list(zip(rows.store_keys, rows.values, strict=True)),
+                tuple(rows.deleted_ranges),
+                ttl_index_keys=rows.ttl_index_keys,
             )
             sealed.records[source.changelog_topic_name] = sealed.records.get(
                 source.changelog_topic_name, 0

@@ -378,9 +378,9 @@ class StoredTable(TableMapping[K, V]):
         """Change the table's kind."""
         if self.kind.ttl_ms is not None:
             raise ConfigError(
-                f"Table {self.name}: ttl= applies only to plain tables, not to windowed, set or "
-                "versioned tables, or to tables in a join. No records were processed. Remove ttl=. "
-                "Windows expire through grace= or expires=. See app/docs/state-ttl.md."
+                f"Table {self.name}: ttl= applies only to plain tables, not to windowed or "
+                "versioned tables. No records were processed. Remove ttl=. Windows expire through "
+                "grace= or expires=. See app/docs/state-ttl.md."
             )
         self.kind = kind
         self.context.has_event_time |= self.follows_clock

@@ -10,6 +10,7 @@ commit, because that cannot fail.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from itertools import filterfalse, repeat
@@ -178,6 +179,8 @@ class TablePartition(ExpiringPartition):
 
     The value identifies the table kind, so every row needs an index entry.
     """
+    overwritten: deque[Any]
+    """Only in tables with ``on_expire``: the callback arguments of replaced, expired entries."""
     is_undoable = True
     """Whether savepoints are supported. Subclasses must opt in.
 

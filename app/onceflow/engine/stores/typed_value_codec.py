@@ -57,6 +57,7 @@ from onceflow.engine.serde.typed_json import (
     write_with_type_hint,
 )
 from onceflow.errors import ConfigError
+from onceflow.state.ttl_codec import WRITE_TIME_SUFFIX, strip_write_time
 
 _VALIDATION_ERRORS: Final = (
     ValueError,
@@ -137,6 +138,8 @@ class TypedValueCodec:
 
     def decode_value(self, row: bytes) -> Any:
         """Return the value of a row."""
+        if row.endswith(WRITE_TIME_SUFFIX):
+            row = strip_write_time(row)
         found = apply_stored_state_hint(row, BY_TYPE)
         if found is not None:
             return restore_from_state(found[0], self.form)

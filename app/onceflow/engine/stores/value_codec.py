@@ -26,6 +26,7 @@ from onceflow.engine.serde.typed_json import (
     read_trailing_hint,
 )
 from onceflow.engine.stores.typed_value_codec import create_typed_codec
+from onceflow.state.ttl_codec import WRITE_TIME_SUFFIX, strip_write_time
 
 if TYPE_CHECKING:
     from faust.tables.table import Table
@@ -85,6 +86,8 @@ class ValueCodec:
         return b"null" if encoded is None else encoded, None
 
     def _decode_typed(self, row: bytes) -> Any:
+        if row.endswith(WRITE_TIME_SUFFIX) and self._json_values:
+            row = strip_write_time(row)
         if self._is_json_model and has_hints_or_nested_models(row):
             return decode_typed_value(row, self.value_type)
         if self._json_values and row.endswith(b"null"):
@@ -109,6 +112,7 @@ def canonicalize_row(row: bytes) -> bytes:
     The order of fields and of set members, the spelling of numbers and the names of Faust's models
     do not count. A row that is not JSON is returned unchanged.
     """
+    row = strip_write_time(row)
     try:
         text = _CLASS_NAME.sub(b"", row)
         if not has_type_hint(row):

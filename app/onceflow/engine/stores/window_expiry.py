@@ -39,6 +39,10 @@ class ExpiryTimeSource(Enum):
     WALL = "the time of day"
 
 
+TIME_SOURCES_BY_CLOCK = {"event": ExpiryTimeSource.TASK, "wall": ExpiryTimeSource.WALL}
+"""The time sources by the name that users pass as ``clock=`` or ``ttl_clock=``."""
+
+
 class ExpiringPartition:
     """A table partition whose entries expire or fire (become *due*) as time advances."""
 
@@ -170,6 +174,17 @@ class ExpiryScanner:
         self.backlog = len(rows) == rows_max
         self._found_up_to = rows[-1][0] + b"\x00" if self.backlog else horizon
         return rows
+
+    def scan_expired_keys(self, horizon: bytes, extra: int) -> list[bytes]:
+        """Return the keys that `scan_expired` would, with a limit that is higher by ``extra``."""
+        if horizon <= self.floor:
+            self.backlog = False
+            return []
+        keys_max = env.limit("scanned_rows", EXPIRED_ROWS_PER_EPOCH + extra)
+        keys = [*islice(self.store.scan_keys(self.table, self.floor or None, horizon), keys_max)]
+        self.backlog = len(keys) == keys_max
+        self._found_up_to = keys[-1] + b"\x00" if self.backlog else horizon
+        return keys
 
     def has_rows_before(self, horizon: bytes) -> bool:
         """Return whether a row is stored before ``horizon``."""

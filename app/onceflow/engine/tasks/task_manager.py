@@ -20,7 +20,9 @@ from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.event_time.task_watermarks import TaskWatermarks
 from onceflow.engine.event_time.upstream_watermarks import UpstreamWatermarks
+from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.task import OpenTasks, Task
+from onceflow.engine.stores.window_expiry import EventTimeTable
 from onceflow.engine.tables.interactive_query_reads import has_keys_in_wrong_partition
 from onceflow.engine.tables.row_layouts import RowDecoder, create_row_decoder
 from onceflow.engine.tasks.table_backfill import TableBackfill
@@ -228,6 +230,7 @@ class TaskManager:
             self.open[task].store = store
             for name, table in tables.items():
                 changelog = Partition(table.changelog_topic_name, task.number)
+                await _prepare_ttl_index(store, table)
                 loader = RestoreLoader(store, name, table.layout)
                 restoring[changelog] = _TablePartitionBeingRestored(task, name, loader, store)
         if restoring:
@@ -504,3 +507,12 @@ class ChangelogRestoreJob:
     def _update_remaining_offsets(self, reader: ChangelogReader) -> None:
         high = reader.high_watermarks
         self._left = {p: max(0, high[p] - reader.position(p)) for p in self._positions}
+
+
+async def _prepare_ttl_index(store: TaskStore, table: EventTimeTable) -> None:
+    """Open the TTL index of a table with a TTL. Delete that of a table whose TTL was removed."""
+    if not isinstance(table, StoredTable) or table.kind.ttl_ms is None:
+        store.delete_ttl_index(table.name)
+        return
+    for _ in store.open_ttl_index(table.name, now_ms=wall_ms()):
+        await asyncio.sleep(0)

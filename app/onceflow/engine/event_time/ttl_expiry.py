@@ -1,0 +1,193 @@
+"""Finds and deletes the expired entries of tables with a TTL.
+
+An entry of a table with ``on_expire`` behaves like a timer. It takes its turn in the firing order,
+between records (`TtlQueue`) or at the end of an epoch (`DueTtlEntries`). In other tables nothing
+observes the deletion, so `purge_expired_entries` deletes the entries in bulk, after all callbacks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from typing import cast
+
+from onceflow.engine.event_time.due_entry_scan import MORE_DUE_KEY, DueEntryCollector
+from onceflow.engine.event_time.timer_queues import DueTimeQueue
+from onceflow.engine.event_time.ttl_partition import TtlCallbackPartition, TtlPartition
+from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerCallbackArgs
+from onceflow.engine.stores.cache_entry import TableCacheEntry
+from onceflow.engine.stores.table_base import StoredTable
+from onceflow.state.ttl_codec import (
+    TIME_DIGITS,
+    WRITE_TIME_BYTES,
+    WRITE_TIME_SUFFIX,
+    build_index_keys,
+    encode_write_time,
+    read_write_time_ms,
+    split_index_key,
+)
+
+_SCANNED_PER_WRITE = 2
+"""The number of index entries that an epoch may handle per entry that it changed.
+
+This is in addition to the fixed limit. It lets expiry keep up with any rate of writes.
+"""
+
+
+def _scan_due_index_keys(part: TtlPartition, watermark_ms: int) -> list[bytes]:
+    """Return the oldest stored index keys that are due at a watermark, up to the epoch's limit."""
+    extra = _SCANNED_PER_WRITE * len(part.dirty)
+    return part.expiry.scan_expired_keys(part.horizon_key(watermark_ms), extra)
+
+
+def purge_expired_entries(part: TtlPartition, watermark_ms: int) -> int:
+    """Delete the stored entries that have expired at a watermark, and return their number."""
+    index_keys = _scan_due_index_keys(part, watermark_ms)
+    cutoff, purged = encode_write_time(watermark_ms - part.ttl_ms), 0
+    remaining: list[tuple[bytes, bytes]] = []
+    for store_key, row, cell in _read_indexed_rows(part, index_keys):
+        if not row.endswith(WRITE_TIME_SUFFIX) or row[-WRITE_TIME_BYTES:] > cutoff:
+            remaining.append((store_key, row))
+            continue
+        purged += 1
+        if cell is None:
+            part.purged_keys.append(store_key)
+        else:
+            part.delete(cell)
+    _finish_index_range(part, index_keys, remaining, watermark_ms)
+    return purged
+
+
+def _read_indexed_rows(
+    part: TtlPartition, index_keys: Sequence[bytes]
+) -> Iterator[tuple[bytes, bytes, TableCacheEntry | None]]:
+    """Yield the store key, current row and cache entry of each indexed entry that still exists."""
+    store_keys = [*dict.fromkeys([each[TIME_DIGITS:] for each in index_keys])]
+    stored = part.store.get_many(part.codec.name, store_keys) if store_keys else []
+    cells = map(part.by_store_key.get, store_keys)
+    for store_key, stored_row, cell in zip(store_keys, stored, cells, strict=True):
+        row = stored_row if cell is None else cell.row
+        if row is not None:
+            yield store_key, row, cell
+
+
+def _finish_index_range(
+    part: TtlPartition,
+    index_keys: Sequence[bytes],
+    remaining: Sequence[tuple[bytes, bytes]],
+    watermark_ms: int,
+) -> None:
+    """Schedule the removal of handled index entries, and index the remaining rows again.
+
+    A row without a write time predates the TTL. Its TTL starts at the watermark.
+    """
+    if not index_keys:
+        return
+    part.index_stop = index_keys[-1] + b"\x00"
+    for store_key, row in remaining:
+        if read_write_time_ms(row) is None:
+            cell = cast("TableCacheEntry", part.find_cache_entry_by_store_key(store_key))
+            part.start_ttl(cell, watermark_ms)
+        else:
+            part.postponed += build_index_keys([(store_key, row)])
+
+
+def _pop_entry(part: TtlCallbackPartition, store_key: bytes) -> WindowOrTimerCallbackArgs:
+    return part.pop_entry(cast("TableCacheEntry", part.find_cache_entry_by_store_key(store_key)))
+
+
+class DueTtlEntries(DueEntryCollector):
+    """The entries of one partition with ``on_expire`` that have expired at a watermark."""
+
+    part: TtlCallbackPartition
+
+    def __init__(self, table: StoredTable, part: TtlCallbackPartition, watermark_ms: int) -> None:
+        self._seen = len(part.unindexed)
+        """The number of newly created entries that are already in the queue."""
+        self._last_visited: tuple[int, bytes] | None = None
+        super().__init__(table, part, watermark_ms)
+
+    def read_due_rows(self) -> dict[bytes, bytes]:
+        """Return the stored index entries that are due, up to the epoch's limit."""
+        return dict.fromkeys(_scan_due_index_keys(self.part, self.watermark_ms), b"")
+
+    def parse_index_key(self, store_key: bytes) -> tuple[int, bytes]:
+        """Return the earliest time at which an index entry's row expires, and the row's key."""
+        written_ms, row_key = split_index_key(store_key)
+        return written_ms + self.part.ttl_ms, row_key
+
+    def due_index_keys(self) -> set[bytes]:
+        """Return the due index keys, including those of entries that this epoch created."""
+        created = (each for each in self.part.build_new_index_keys() if each < self.horizon)
+        return {*self.stored, *created}
+
+    def iter_index_entries(self) -> Iterator[tuple[int, bytes]]:
+        """Iterate over the due index entries, and remember how far the epoch got."""
+        for entry in self.index_entries:
+            if entry[1] != MORE_DUE_KEY:
+                self._last_visited = entry
+            yield entry
+
+    def get_due_ms(self, row_key: bytes) -> int | None:
+        """Return when an entry expires; None if it is missing or has no write time."""
+        return self.part.get_due_ms(row_key)
+
+    def pop_due(self, row_key: bytes) -> WindowOrTimerCallbackArgs:
+        """Delete an expired entry, and return the arguments of its callback."""
+        self.closed_count += 1
+        return _pop_entry(self.part, row_key)
+
+    def requeue_written_rows(self, watermark_ms: int) -> None:
+        """Queue the entries that a callback created, if they expire after this watermark."""
+        created = self.part.unindexed
+        for cell in created[self._seen :]:
+            if (self.get_due_ms(cell.store_key) or watermark_ms) > watermark_ms:
+                self.entries.requeue(cell.store_key)
+        self._seen = len(created)
+
+    def finish(self, *, is_left: bool) -> None:
+        """Replace the index entries that were visited. Leave the others to the next epoch."""
+        del is_left
+        part, last = self.part, self._last_visited
+        visited = [each for each in self.stored if last and self.parse_index_key(each) <= last]
+        remaining = [(key, row) for key, row, _ in _read_indexed_rows(part, visited)]
+        _finish_index_range(part, visited, remaining, self.watermark_ms)
+        for each in islice(self.stored, len(visited), len(visited) + 1):
+            part.expiry.resume_next_scan_at(each)
+
+
+class TtlQueue(DueTimeQueue):
+    """Orders the entries of one partition with ``on_expire`` by the time at which they expire."""
+
+    part: TtlCallbackPartition
+
+    def __init__(self, part: TtlCallbackPartition) -> None:
+        super().__init__(part)
+        self._seen = 0
+        """The number of newly created entries that were already pushed onto the heap."""
+
+    def first_due_ms(self, watermark_ms: int) -> int | None:
+        """Return when the next entry expired. An overwritten entry is due at any watermark."""
+        overwritten = self.part.overwritten
+        return overwritten[0].timestamp_ms if overwritten else super().first_due_ms(watermark_ms)
+
+    def pop(self) -> WindowOrTimerCallbackArgs:
+        """Delete the entry that `first_due_ms` found, and return its callback's arguments."""
+        overwritten = self.part.overwritten
+        return overwritten.popleft() if overwritten else super().pop()
+
+    def _to_heap_item(self, store_key: bytes) -> tuple[int, bytes]:
+        written_ms, row_key = split_index_key(store_key)
+        return written_ms + self.part.ttl_ms, row_key
+
+    def _push_written_entries(self) -> None:
+        created = self.part.unindexed
+        seen, self._seen = self._seen, len(created)
+        for cell in created[seen:]:
+            self._push_at_due_time(cell.store_key)
+
+    def _get_due_ms(self, key: bytes) -> int | None:
+        return self.part.get_due_ms(key)
+
+    def _delete_entry(self, key: bytes) -> WindowOrTimerCallbackArgs:
+        return _pop_entry(self.part, key)

@@ -1,0 +1,353 @@
+"""One partition of a table whose entries expire: ``app.Table(..., ttl=...)``.
+
+Whether an entry is readable depends only on its write time and on the reader's time. It does not
+depend on whether the entry was deleted yet, and so not on when epochs end. The reader's time is:
+
+- for a record, its timestamp or the stream time of its input partition, whichever is later;
+- for a window or timer callback, the time at which it became due;
+- outside of records, the committed watermark.
+
+Entries are deleted by the table's watermark, which is never ahead of these times. `ttl_expiry`
+finds the entries to delete. With ``ttl_clock="wall"``, the wall clock replaces all of these times.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Any
+
+from onceflow.engine.event_time.grace_window_table import is_part_of_batch
+from onceflow.engine.event_time.window_and_timer_callbacks import (
+    CallbackBatch,
+    WindowOrTimerCallbackArgs,
+)
+from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
+from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
+from onceflow.engine.stores.table_partition import TableCodec, TablePartition
+from onceflow.engine.stores.window_expiry import ExpiryScanner, ExpiryTimeSource
+from onceflow.errors import ConfigError, invariant
+from onceflow.state.ttl_codec import (
+    INDEX_END,
+    WRITE_TIME_BYTES,
+    WRITE_TIME_SUFFIX,
+    build_index_keys,
+    encode_write_time,
+    index_end_key,
+    is_row_expired,
+    read_write_time_ms,
+    strip_write_time,
+)
+from onceflow.state.ttl_index import ttl_index_name
+
+if TYPE_CHECKING:
+    from onceflow.decisions.event_time.end_of_input import DueTimeRange
+    from onceflow.engine.event_time.task_watermarks import TaskWatermarks
+    from onceflow.engine.stores.changelog_flush import PartitionRowChanges
+    from onceflow.state.task_store import TaskStore
+
+_NO_TIMESTAMP = -1
+"""The timestamp that Kafka reports for a record without one."""
+
+
+class TtlPartition(TablePartition, is_undoable=True):
+    """A table partition whose rows end with their write time, and expire ``ttl_ms`` later.
+
+    Fields:
+        ttl_ms: the lifetime of an entry after its last write.
+        watermark_ms: the table's watermark; None if it is unknown.
+        unindexed: the entries that this epoch created, which need an index entry.
+        purged_keys: the store keys of expired rows that this epoch deletes without caching them.
+        index_stop: the end of the index range that this epoch has handled; b"" if there is none.
+        postponed: the index keys that replace handled entries whose rows still exist.
+    """
+
+    __slots__ = (
+        "_added_keys",
+        "_checked_batch",
+        "_checked_channel",
+        "_is_wall_clock",
+        "_watermarks",
+        "index_stop",
+        "postponed",
+        "purged_keys",
+        "ttl_ms",
+        "unindexed",
+        "watermark_ms",
+    )
+
+    def __init__(
+        self,
+        ttl_ms: int,
+        time_source: ExpiryTimeSource,
+        watermarks: TaskWatermarks,
+        codec: TableCodec,
+        number: int,
+        store: TaskStore,
+    ) -> None:
+        super().__init__(codec, number, store)
+        self.expiry = ExpiryScanner(store, ttl_index_name(codec.name))
+        self.ttl_ms = ttl_ms
+        self.watermark_ms: int | None = None
+        self.unindexed: list[TableCacheEntry] = []
+        self.purged_keys: list[bytes] = []
+        self.index_stop = b""
+        self.postponed: list[bytes] = []
+        self._is_wall_clock = time_source is ExpiryTimeSource.WALL
+        self._watermarks = watermarks
+        self._added_keys: list[bytes] = []
+        self._checked_batch: object = None
+        self._checked_channel: object = None
+
+    # -- time --
+
+    @property
+    def committed_time_ms(self) -> int | None:
+        """The time by which committed entries are expired for queries; None if it is unknown."""
+        return self._watermarks.wall_ms() if self._is_wall_clock else self.watermark_ms
+
+    def get_reader_time_ms(self) -> int | None:
+        """Return the time by which entries are expired for the running code."""
+        reference = get_current_ref(None)
+        record: Any = None if reference is None else reference()
+        if self._is_wall_clock or record.__class__ is not RecordEvent:
+            return self.committed_time_ms
+        batch = record.batch
+        if batch.__class__ is CallbackBatch:
+            return batch.due_ms
+        now_ms = self._watermarks.get_stream_time_ms(record)
+        watermark_ms = self.watermark_ms
+        if watermark_ms is not None and watermark_ms > now_ms:
+            now_ms = watermark_ms
+        record_ms = _get_event_time_ms(record)
+        if record_ms == _NO_TIMESTAMP:
+            return None if now_ms == _NO_TIMESTAMP else now_ms
+        return record_ms if now_ms == _NO_TIMESTAMP or record_ms > now_ms else now_ms
+
+    def get_write_time_ms(self) -> int:
+        """Return the time from which the TTL of a write counts.
+
+        Raises:
+            ConfigError: the agent received several records at once, so the time is ambiguous.
+        """
+        reference = get_current_ref(None)
+        record: Any = None if reference is None else reference()
+        if self._is_wall_clock or record.__class__ is not RecordEvent:
+            return self._watermarks.wall_ms()
+        if record.batch is not self._checked_batch or record.channel is not self._checked_channel:
+            self._check_single_record(record)
+        record_ms = _get_event_time_ms(record)
+        if record_ms != _NO_TIMESTAMP:
+            return record_ms
+        now_ms = self.get_reader_time_ms()
+        return self._watermarks.wall_ms() if now_ms is None else now_ms
+
+    def _check_single_record(self, record: RecordEvent) -> None:
+        if is_part_of_batch(record):
+            raise ConfigError(
+                f"Table {self.codec.name} has a TTL in event time and cannot be written from "
+                "take() or batches(), because their records have different timestamps. The "
+                "current transaction was not committed. Iterate over the stream itself, or set "
+                "ttl_clock='wall'. See app/docs/state-ttl.md."
+            )
+        self._checked_batch, self._checked_channel = record.batch, record.channel
+
+    def set_watermark(self, watermark_ms: int | None) -> None:
+        """Set the watermark, by which entries are expired for every reader."""
+        self.watermark_ms = watermark_ms
+
+    # -- reads --
+
+    def get_value(self, key: Any) -> Any:
+        """Return the value of ``key``, or ABSENT if it is missing or has expired."""
+        cell = self.cell_to_read(key)
+        row = cell.row
+        if row is None or is_row_expired(row, self.ttl_ms, self.get_reader_time_ms()):
+            return ABSENT
+        return cell.value if cell.fresh else self.decode_cell(cell)
+
+    def read_committed(self, key: Any) -> Any:
+        """Return the committed value of ``key``, or ABSENT if it is missing or has expired."""
+        row = self.store.get(self.codec.name, self.find_committed_key(key))
+        if row is None or is_row_expired(row, self.ttl_ms, self.committed_time_ms):
+            return ABSENT
+        return self.codec.decode_value(row)
+
+    def iter_pairs(self, rows: Iterable[tuple[bytes, bytes, Any]]) -> Iterator[tuple[Any, Any]]:
+        """Convert the rows that have not expired to (key, value) pairs."""
+        ttl_ms, now_ms = self.ttl_ms, self.get_reader_time_ms()
+        return super().iter_pairs(
+            each for each in rows if not is_row_expired(each[1], ttl_ms, now_ms)
+        )
+
+    # -- writes --
+
+    def cell_to_write(self, key: Any) -> TableCacheEntry:
+        """Return the cache entry for a write of ``key``. An expired entry is deleted first."""
+        cell = TablePartition.cell_to_write(self, key)
+        row = cell.row
+        if row is not None and is_row_expired(row, self.ttl_ms, self.get_reader_time_ms()):
+            self._evict_expired(cell)
+        return cell
+
+    def _evict_expired(self, cell: TableCacheEntry) -> None:
+        """Delete an expired entry that a write is about to replace."""
+        self.delete(cell)
+
+    def write(self, cell: TableCacheEntry, value: Any) -> None:
+        """Set the value of a cache entry, and restart its TTL."""
+        self.write_at(cell, value, self.get_write_time_ms())
+
+    def write_at(self, cell: TableCacheEntry, value: Any, time_ms: int) -> None:
+        """Set the value of a cache entry, which then expires ``ttl_ms`` after ``time_ms``.
+
+        An entry's write time never decreases, so an out-of-order record cannot shorten its life.
+        """
+        encoded, copy = self.codec.encode_with_copy(value)
+        write_time, before = encode_write_time(time_ms), cell.row
+        if before is None or not before.endswith(WRITE_TIME_SUFFIX):
+            self.unindexed.append(cell)
+        elif before[-WRITE_TIME_BYTES:] > write_time:
+            write_time = before[-WRITE_TIME_BYTES:]
+        self._replace_row(cell, cell.mark + encoded + write_time)
+        cls = value.__class__
+        cell.fresh = cls is not float and cls in self.codec.stable  # NaN is not read back as NaN.
+        cell.value = value if cell.fresh else copy
+
+    def start_ttl(self, cell: TableCacheEntry, time_ms: int) -> None:
+        """Give a write time to an entry that was written before the table had a TTL."""
+        self._replace_row(cell, (cell.row or b"") + encode_write_time(time_ms))
+        self.unindexed.append(cell)
+
+    def _replace_row(self, cell: TableCacheEntry, row: bytes) -> None:
+        if self.saved is not None:
+            self.saved.setdefault(cell, (cell.row, cell.value, cell.fresh))
+        if cell.dirty:
+            self.changed_bytes += len(row) - len(cell.row or b"")
+        else:
+            cell.dirty = True
+            self.dirty.append(cell)
+            self.changed_bytes += len(row) + len(cell.store_key)
+        cell.row = row
+
+    # -- the index --
+
+    def horizon_key(self, watermark_ms: int | None) -> bytes:
+        """Return the end of the index entries that are due at a watermark."""
+        return b"" if watermark_ms is None else index_end_key(watermark_ms - self.ttl_ms)
+
+    def has_pending_rows(self, timestamp_ms: int) -> bool:
+        """Return whether any stored entry has yet to expire."""
+        del timestamp_ms
+        return self.expiry.has_rows_before(INDEX_END)
+
+    def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
+        """Return None: the end of a bounded run does not advance time to expire entries."""
+        del timestamp_ms
+
+    def build_new_index_keys(self) -> list[bytes]:
+        """Return the index keys of the entries that this epoch has created so far."""
+        return build_index_keys([(cell.store_key, cell.row) for cell in self.unindexed])
+
+    # -- end of the epoch --
+
+    @property
+    def is_dirty(self) -> bool:
+        """Whether the epoch changed anything, or expired entries wait to be deleted."""
+        return bool(self.dirty or self.index_stop or self.expiry.backlog)
+
+    @property
+    def has_rows(self) -> bool:
+        """Whether the epoch has anything to write to the changelog."""
+        return bool(self.dirty or self.purged_keys)
+
+    def seal(self) -> PartitionRowChanges:
+        """Return the changed rows, the tombstones of expired rows, and the new index keys."""
+        rows = self.changed_rows()
+        rows.store_keys += self.purged_keys
+        rows.changelog_keys += self.purged_keys
+        rows.values += [None] * len(self.purged_keys)
+        rows.ttl_index_keys = self._added_keys = self.build_new_index_keys()
+        return rows
+
+    def on_commit(self) -> None:
+        """Replace the handled index entries, now that the store has the epoch's rows.
+
+        A crash in between is harmless: the old entries are then handled again.
+        """
+        kept, stop = self._added_keys, self.index_stop
+        if stop:
+            kept = [*self.postponed, *[each for each in kept if each < stop]]
+            self.store.replace_ttl_index_range(self.codec.name, stop, kept)
+            kept += self._added_keys
+        if kept:
+            self.expiry.rewind_scan_to(min(kept))
+        super().on_commit()
+
+    def clear_epoch_state(self) -> None:
+        """Clear the per-epoch state."""
+        self.unindexed, self.purged_keys, self.postponed, self._added_keys = [], [], [], []
+        self.index_stop, self._checked_batch = b"", None
+
+
+class TtlCallbackPartition(TtlPartition):
+    """A partition of a table with ``on_expire``.
+
+    A record may be ahead of the watermark and replace an expired entry whose callback has not run
+    yet. The old value then waits in ``overwritten``, and its callback runs in the same epoch.
+    """
+
+    __slots__ = ("overwritten",)
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.overwritten: deque[WindowOrTimerCallbackArgs] = deque()
+
+    def _evict_expired(self, cell: TableCacheEntry) -> None:
+        self.overwritten.append(self.pop_entry(cell))
+
+    def get_due_ms(self, store_key: bytes) -> int | None:
+        """Return when an entry expires; None if it is missing or has no write time."""
+        cell = self.find_cache_entry_by_store_key(store_key)
+        written_ms = None if cell is None or cell.row is None else read_write_time_ms(cell.row)
+        return None if written_ms is None else written_ms + self.ttl_ms
+
+    def pop_entry(self, cell: TableCacheEntry) -> WindowOrTimerCallbackArgs:
+        """Delete an expired entry, and return the arguments of its callback."""
+        row = cell.row or b""
+        expired_ms = (read_write_time_ms(row) or 0) + self.ttl_ms
+        arguments = WindowOrTimerCallbackArgs(
+            self.codec.decode_key(cell.store_key, row),
+            cell.value if cell.fresh else self.decode_cell(cell),
+            expired_ms,
+            cell.store_key,
+            strip_write_time(row),
+            expired_ms,
+        )
+        self.delete(cell)
+        return arguments
+
+    def seal(self) -> PartitionRowChanges:
+        """Return the epoch's changes; see `TtlPartition.seal`."""
+        invariant(
+            not self.overwritten,
+            "INV-TTL-2: on_expire must run in the epoch that removes the entry",
+            table=self.codec.name,
+        )
+        return super().seal()
+
+    def clear_epoch_state(self) -> None:
+        """Clear the per-epoch state."""
+        super().clear_epoch_state()
+        self.overwritten.clear()
+
+
+def _get_event_time_ms(record: RecordEvent) -> int:
+    """Return a record's event time, or `_NO_TIMESTAMP`.
+
+    If a topic's event time comes from its values, a tombstone has none.
+    """
+    run, index = record.batch.run, record.index
+    if run.values[index] is None and run.event_times is not run.kafka_timestamps:
+        return run.event_times[index] if record.batch.__class__ is CallbackBatch else _NO_TIMESTAMP
+    return run.event_times[index]
