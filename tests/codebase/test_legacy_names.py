@@ -158,8 +158,8 @@ def test_every_other_entry_leads_to_what_the_released_module_imported(releases, 
 @pytest.mark.parametrize(
     ("old", "wrong_module"),
     [
-        (Symbol("onceflow.cli.progress", "Progress"), "onceflow_consensus.raft.progress_tracker"),
-        (Symbol("onceflow.kafka.connection", "Connection"), "onceflow.cli.coordinator_options"),
+        (Symbol("onceflow.cli.progress", "Progress"), "onceflow_consensus.raft.tracker"),
+        (Symbol("onceflow.kafka.connection", "Connection"), "onceflow.cli.meta_options"),
         (Symbol("onceflow.engine.transactions", "Transactions"), "onceflow.coordinator.vocabulary"),
     ],
 )

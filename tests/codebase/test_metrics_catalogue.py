@@ -21,11 +21,11 @@ NAMES = {name: spec for name, spec in vars(metric_definitions).items() if spec i
 
 
 def updates(module: Module) -> Iterator[tuple[str, str]]:
-    """Each ``update(catalogue.NAME, value, *labels)``: the name, and what is wrong with it."""
+    """Each ``update(metric_definitions.NAME, value, *labels)``: the name, and what is wrong with it."""
     for node in nodes(module):
         if not isinstance(node, ast.Call) or not node.args:
             continue
-        name = dotted(node.args[0]).removeprefix("catalogue.")
+        name = dotted(node.args[0]).removeprefix("metric_definitions.")
         called = node.func.attr if isinstance(node.func, ast.Attribute) else dotted(node.func)
         if called == "update" and name in NAMES:
             given, wanted = node.args[2:], len(NAMES[name].labels)
@@ -43,10 +43,10 @@ def test_each_metric_is_updated_with_its_labels() -> None:
 
 def test_updates_are_recognised() -> None:
     sample = parse(
-        "self.metrics.update(catalogue.OFFSET_LAG, 1, topic)\n"
-        "update(catalogue.STALL_SECONDS, 1)\n"
-        "update(catalogue.TIME_LAG, 1, *partition)\n"
-        "print(catalogue.DEAD_LETTERS)\n"
+        "self.metrics.update(metric_definitions.OFFSET_LAG, 1, topic)\n"
+        "update(metric_definitions.STALL_SECONDS, 1)\n"
+        "update(metric_definitions.TIME_LAG, 1, *partition)\n"
+        "print(metric_definitions.DEAD_LETTERS)\n"
     )
     assert list(updates(sample)) == [
         ("OFFSET_LAG", "sample.py:1: OFFSET_LAG has 2 labels"),

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from harness.sampling import examples
 from onceflow.columns import windowed_aggregation
 from onceflow.columns.aggregate_row_codec import decode_window_start_ms
-from onceflow.columns.aggregate_spec import format_window_keys, format_windows_as_json
+from onceflow.columns.aggregate_spec import json_object, key_at_start
 from onceflow.columns.record_batch import RecordBatch
 from onceflow.columns.windowed_aggregation import AggregateSpec, ColumnarWindowAggregator
 
@@ -169,9 +169,7 @@ class Run:
             assert types == {name: type(number) for name, number in expected[key].items()}
         assert len(folded) == len(outputs)
         rows = dict(zip(folded.store_keys, folded.rows, strict=True))
-        *results, times_ms = self.fold.build_output_records(
-            rows, format_window_keys, format_windows_as_json
-        )
+        *results, times_ms = self.fold.build_output_records(rows, key_at_start, json_object)
         size_ms = self.spec.size_ms
         assert times_ms == [int(key.split(b"@")[1]) + size_ms - 1 for key in results[0]]
         assert dict(zip(*results, strict=True)) == dict(

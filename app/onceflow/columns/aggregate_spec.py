@@ -197,7 +197,7 @@ has one type, and integers stay exact.
 """
 
 
-def format_window_keys(windows: ChangedWindows) -> list[bytes]:
+def key_at_start(windows: ChangedWindows) -> list[bytes]:
     """Return the default output key of each window: ``key@start``, with the start in ms."""
     texts: list[bytes] = []
     for start_ms, first, end in windows.runs:
@@ -213,10 +213,10 @@ def format_session_keys(sessions: ChangedWindows) -> list[bytes]:
     session whose result was already emitted.
     """
     ends = sessions.ends_ms or ()
-    return [b"%b-%d" % each for each in zip(format_window_keys(sessions), ends, strict=True)]
+    return [b"%b-%d" % each for each in zip(key_at_start(sessions), ends, strict=True)]
 
 
-def format_windows_as_json(windows: ChangedWindows) -> list[bytes]:
+def json_object(windows: ChangedWindows) -> list[bytes]:
     """Return the default output value of each window, as a JSON object.
 
     An example is ``{"n":2,"sum":91.0}``. A session also has its end time, as in

@@ -37,8 +37,8 @@ from onceflow.columns.aggregate_spec import (
     ChangedWindows,
     OutputColumn,
     WindowSlice,
-    format_window_keys,
-    format_windows_as_json,
+    json_object,
+    key_at_start,
 )
 from onceflow.columns.column_extraction import (
     AggregateInputColumns,
@@ -155,8 +155,8 @@ class ColumnarWindowAggregator:
         self,
         spec: AggregateSpec,
         *,
-        output_keys: OutputColumn = format_window_keys,
-        output_values: OutputColumn = format_windows_as_json,
+        output_keys: OutputColumn = key_at_start,
+        output_values: OutputColumn = json_object,
         cached_rows_max: int = CACHED_WINDOW_ROWS_MAX,
     ) -> None:
         preload_arrow()

@@ -30,15 +30,15 @@ async def links():
 
 
 async def test_a_notice_waits_and_is_sent_once_it_has_waited_long_enough(links):
-    assert links.oldest_deferred_s is None
+    assert links.oldest_deferred_append_s is None
     links.queue(append_to(2))
-    since_s = links.oldest_deferred_s
+    since_s = links.oldest_deferred_append_s
     links.queue_deferred_appends(since_s - 0.001)
     links.flush()
-    assert (links.dropped_count, links.oldest_deferred_s) == (0, since_s)
+    assert (links.dropped_count, links.oldest_deferred_append_s) == (0, since_s)
     links.queue_deferred_appends(since_s)
     links.flush()
-    assert (links.dropped_count, links.oldest_deferred_s) == (1, None)
+    assert (links.dropped_count, links.oldest_deferred_append_s) == (1, None)
 
 
 async def test_entries_replace_the_deferred_notice_only_for_their_receiver(links):
@@ -47,16 +47,16 @@ async def test_entries_replace_the_deferred_notice_only_for_their_receiver(links
     links.queue(append_to(2, WITH_ENTRIES))
     links.flush()
     assert links.dropped_count == 1
-    links.queue_deferred_appends(links.oldest_deferred_s)
+    links.queue_deferred_appends(links.oldest_deferred_append_s)
     links.flush()
-    assert (links.dropped_count, links.oldest_deferred_s) == (2, None)
+    assert (links.dropped_count, links.oldest_deferred_append_s) == (2, None)
 
 
 async def test_a_later_notice_waits_no_longer_than_the_first_one_would_have(links):
     links.queue(append_to(2))
-    since_s = links.oldest_deferred_s
+    since_s = links.oldest_deferred_append_s
     links.queue(append_to(2))
-    assert links.oldest_deferred_s == since_s
+    assert links.oldest_deferred_append_s == since_s
     links.queue_deferred_appends(since_s)
     links.flush()
     assert links.dropped_count == 1

@@ -21,7 +21,7 @@ from weakref import ref
 import faust
 from faust.agents import current_agent
 from faust.exceptions import Skip
-from faust.types import ChannelT, EventT, StreamT
+from faust.types import ChannelT, EventT, StreamT, TopicT
 from faust.types.models import FieldDescriptorT
 from mode.utils.times import want_seconds
 
@@ -256,9 +256,7 @@ class Stream(faust.Stream[V_co]):
                     if gate.closed and not await gate.wait_until_record_allowed(cursor, batch):
                         continue
                     index = cursor.index
-                    if punctuator is not None and punctuator.should_pause_for_callbacks(
-                        cursor, batch, index
-                    ):
+                    if punctuator is not None and punctuator.must_pause(cursor, batch, index):
                         await punctuator.fire_callbacks_or_wait()
                         continue
                     attempt_id = batch.attempt_id
@@ -436,7 +434,7 @@ class Stream(faust.Stream[V_co]):
                 return None
             stop = cursor.gate.find_batch_read_limit(batch)
         punctuator = get_punctuator(self.app)
-        if punctuator is not None and punctuator.should_pause_for_callbacks(cursor, batch, start):
+        if punctuator is not None and punctuator.must_pause(cursor, batch, start):
             await punctuator.fire_callbacks_or_wait()
             return None
         cursor.in_progress += 1
@@ -496,9 +494,9 @@ class Stream(faust.Stream[V_co]):
             f"{operation} on the topic's own stream, or iterate over the values."
         )
 
-    async def take(
+    async def take(  # pyright: ignore[reportIncompatibleMethodOverride]
         self, max_: int, within: Duration | None
-    ) -> AsyncGenerator[Sequence[V_co], None]:  # pyright: ignore[reportIncompatibleMethodOverride]
+    ) -> AsyncGenerator[Sequence[V_co], None]:
         """Iterate over lists of values. All values of a list come from one partition.
 
         Records in an incomplete list count as unread, so a crash does not lose them.
@@ -516,9 +514,9 @@ class Stream(faust.Stream[V_co]):
         async for events in self._iterate_event_lists(max_, within):
             yield [event.value for event in events]
 
-    async def take_events(
+    async def take_events(  # pyright: ignore[reportIncompatibleMethodOverride]
         self, max_: int, within: Duration | None
-    ) -> AsyncGenerator[Sequence[RecordEvent[V_co]], None]:  # pyright: ignore[reportIncompatibleMethodOverride]
+    ) -> AsyncGenerator[Sequence[RecordEvent[V_co]], None]:
         """Iterate over lists of `RecordEvent` objects, as `take` does for values.
 
         Args:
@@ -544,9 +542,9 @@ class Stream(faust.Stream[V_co]):
                     event.value[timestamp_field_name] = event.timestamp
             yield [event.value for event in events]
 
-    async def noack_take(
+    async def noack_take(  # pyright: ignore[reportIncompatibleMethodOverride]
         self, max_: int, within: Duration | None
-    ) -> AsyncGenerator[Sequence[RecordEvent[V_co]], None]:  # pyright: ignore[reportIncompatibleMethodOverride]
+    ) -> AsyncGenerator[Sequence[RecordEvent[V_co]], None]:
         """Iterate over lists of events that the agent finishes itself with `RecordEvent.ack`.
 
         Args:
@@ -649,7 +647,7 @@ class Stream(faust.Stream[V_co]):
         key: Callable[[V_co], object] | object,
         *,
         name: str | None = None,
-        topic: Topic | None = None,
+        topic: TopicT | None = None,
         partitions: int | None = None,
     ) -> Stream[V_co]:
         """Repartition the stream by a new key, and return the repartitioned stream.
@@ -684,7 +682,9 @@ class Stream(faust.Stream[V_co]):
                 message = "group_by with callback must set name=topic_suffix"
                 raise TypeError(message)
             name = key.ident
-        target = topic if topic is not None else self._derive_repartition_topic(name, partitions)
+        target: Any = (
+            topic if topic is not None else self._derive_repartition_topic(name, partitions)
+        )
         derived, forwarding = self._chain_through_topic(target, "group_by")
         forwarding(self._build_repartition_step(target, key))
         return derived
@@ -719,7 +719,7 @@ class Stream(faust.Stream[V_co]):
             return False
         cursor, punctuator = channel.cursor, get_punctuator(self.app)
         start = cursor.index
-        if punctuator is not None and punctuator.should_pause_for_callbacks(cursor, batch, start):
+        if punctuator is not None and punctuator.must_pause(cursor, batch, start):
             await punctuator.fire_callbacks_or_wait()
             return True
         stop, keys, values, times_ms = repartitioner.rekey_records(batch, start)

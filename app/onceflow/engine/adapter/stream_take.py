@@ -69,9 +69,7 @@ class TakeBuffer:
                 except StopAsyncIteration:
                     return  # the subscription ended
                 continue
-            if punctuator and punctuator.should_pause_for_callbacks(
-                self.cursor, *self.held[partition].records[0]
-            ):
+            if punctuator and punctuator.must_pause(self.cursor, *self.held[partition].records[0]):
                 await punctuator.fire_callbacks_or_wait()
                 continue
             events = await self._take_due_events(partition)

@@ -59,10 +59,7 @@ offset after processing them.
 """
 
 OUTBOX_CONFIG = _RETAIN_FOREVER
-"""The config of outbox topics.
-
-Records never expire. The worker deletes them after it has written them to the sink.
-"""
+"""The config of outbox topics. Only the applier deletes records, once it has applied them."""
 
 _AFTER_MAX = "message.timestamp.after.max.ms"
 _BEFORE_MAX = "message.timestamp.before.max.ms"

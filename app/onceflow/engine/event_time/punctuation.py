@@ -143,7 +143,7 @@ class _TaskCallbackSchedule:
 class DueCallbackPunctuator:
     """Pauses processing between two records to run due timer and window callbacks.
 
-    A reader calls `should_pause_for_callbacks` before it takes a record. If that returns True, it
+    A reader calls `must_pause` before it takes a record. If that returns True, it
     awaits `fire_callbacks_or_wait` and starts over, because anything may have happened meanwhile.
 
     Fields:
@@ -199,12 +199,10 @@ class DueCallbackPunctuator:
 
     @property
     def is_needed(self) -> bool:
-        """Whether the readers of this application have to call `should_pause_for_callbacks`."""
+        """Whether the readers of this application have to call `must_pause`."""
         return bool(self._order_sensitive_tables)
 
-    def should_pause_for_callbacks(
-        self, cursor: SubscriptionCursor, batch: InFlightBatch, index: int
-    ) -> bool:
+    def must_pause(self, cursor: SubscriptionCursor, batch: InFlightBatch, index: int) -> bool:
         """Return whether a reader must pause before it takes its next record.
 
         If so, the reader must await `fire_callbacks_or_wait`.
@@ -240,7 +238,7 @@ class DueCallbackPunctuator:
     async def fire_callbacks_or_wait(self) -> None:
         """Run due callbacks if no record is in flight; otherwise wait briefly.
 
-        Call this directly after `should_pause_for_callbacks`, with no ``await`` between the two
+        Call this directly after `must_pause`, with no ``await`` between the two
         calls.
         """
         gate, schedule = self.gate, self._due

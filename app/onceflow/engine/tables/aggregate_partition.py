@@ -19,8 +19,8 @@ from onceflow.columns.aggregate_row_codec import (
 from onceflow.columns.aggregate_spec import (
     AggregateSpec,
     ChangedWindows,
-    format_window_keys,
-    format_windows_as_json,
+    json_object,
+    key_at_start,
 )
 from onceflow.columns.record_batch import RecordBatch
 from onceflow.columns.session_aggregation import (
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from onceflow.decisions.event_time.session_windows import SessionWindows
 
 
-class EmitMode(StrEnum):
+class Emit(StrEnum):
     """When a window's result is emitted."""
 
     CHANGES = "changes"
@@ -73,9 +73,9 @@ class Output:
     """
 
     topic: Any
-    keys: Callable[[ChangedWindows], list[bytes]] = format_window_keys
-    values: Callable[[ChangedWindows], list[bytes]] = format_windows_as_json
-    emit: str = EmitMode.CHANGES
+    keys: Callable[[ChangedWindows], list[bytes]] = key_at_start
+    values: Callable[[ChangedWindows], list[bytes]] = json_object
+    emit: str = Emit.CHANGES
 
     @property
     def topic_name(self) -> str:
@@ -87,7 +87,7 @@ class AggregateEpochResults(NamedTuple):
 
     rows: PartitionRowChanges
     closed: int
-    records: dict[EmitMode, tuple[Sequence[bytes], Sequence[bytes | None], Sequence[int] | None]]
+    records: dict[Emit, tuple[Sequence[bytes], Sequence[bytes | None], Sequence[int] | None]]
 
 
 class AggregatePartition(ExpiringPartition):
@@ -99,7 +99,7 @@ class AggregatePartition(ExpiringPartition):
         self,
         name: str,
         grace_ms: int | None,
-        outputs: Mapping[EmitMode, Output],
+        outputs: Mapping[Emit, Output],
         number: int,
         store: TaskStore,
     ) -> None:
@@ -138,7 +138,7 @@ class FixedWindowPartition(AggregatePartition):
     def __init__(
         self,
         fold: ColumnarWindowAggregator,
-        outputs: Mapping[EmitMode, Output],
+        outputs: Mapping[Emit, Output],
         number: int,
         store: TaskStore,
     ) -> None:
@@ -194,10 +194,10 @@ class FixedWindowPartition(AggregatePartition):
         rows.values = cast("list[bytes | None]", folded.rows)
         closed = self._close_windows(rows, latest_ms, watermark_ms)
         emitted = AggregateEpochResults(rows, len(closed), {})
-        emitted.records[EmitMode.CHANGES] = folded.output_keys, folded.output_values, None
-        final = self.outputs.get(EmitMode.FINAL)
+        emitted.records[Emit.CHANGES] = folded.output_keys, folded.output_values, None
+        final = self.outputs.get(Emit.FINAL)
         if final is not None and closed:
-            emitted.records[EmitMode.FINAL] = self.fold.build_output_records(
+            emitted.records[Emit.FINAL] = self.fold.build_output_records(
                 closed, final.keys, final.values
             )
         return emitted
@@ -301,7 +301,7 @@ class SessionAggregatePartition(AggregatePartition):
         self,
         spec: AggregateSpec,
         windows: SessionWindows,
-        outputs: Mapping[EmitMode, Output],
+        outputs: Mapping[Emit, Output],
         number: int,
         store: TaskStore,
     ) -> None:
@@ -335,7 +335,7 @@ class SessionAggregatePartition(AggregatePartition):
         rows.values = [*changes.rows.values()]
         emitted = AggregateEpochResults(rows, len(changes.ended), {})
         for emit, output in self.outputs.items():
-            if emit is EmitMode.FINAL:
+            if emit is Emit.FINAL:
                 emitted.records[emit] = self._build_output_records(changes.ended, output)
             else:
                 removed_keys, _, _ = self._build_output_records(changes.removed, output)

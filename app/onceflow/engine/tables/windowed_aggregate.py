@@ -26,7 +26,7 @@ from onceflow.columns.aggregate_spec import (
     AggregateSpec,
     ChangedWindows,
     format_session_keys,
-    format_window_keys,
+    key_at_start,
 )
 from onceflow.columns.record_batch import RecordBatch
 from onceflow.columns.session_aggregation import INDEX_VALUE_PREFIX, encode_timer_index_value
@@ -45,7 +45,7 @@ from onceflow.engine.stores.changelog_flush import PartitionRowChanges, produce_
 from onceflow.engine.stores.table_base import check_topic_subscribed_at_start, resolve_late_topic
 from onceflow.engine.stores.table_lookup import LookupMixin
 from onceflow.engine.tables.aggregate_partition import (
-    EmitMode,
+    Emit,
     FixedWindowPartition,
     Output,
     SessionAggregatePartition,
@@ -182,13 +182,11 @@ class WindowedAggregate(LookupMixin):
         self.app = app
         self.name = name
         self.outputs = _parse_outputs(name, output)
-        final = self.outputs.get(EmitMode.FINAL)
-        if isinstance(windows, Sessions) and final is not None and final.keys is format_window_keys:
-            self.outputs[EmitMode.FINAL] = replace(final, keys=format_session_keys)
+        final = self.outputs.get(Emit.FINAL)
+        if isinstance(windows, Sessions) and final is not None and final.keys is key_at_start:
+            self.outputs[Emit.FINAL] = replace(final, keys=format_session_keys)
         self.spec = _build_aggregate_spec(name, windows, key, value, aggregates)
-        if self.spec.grace_ms is None and (
-            windows.late is not None or EmitMode.FINAL in self.outputs
-        ):
+        if self.spec.grace_ms is None and (windows.late is not None or Emit.FINAL in self.outputs):
             raise ConfigError(
                 f"Aggregate {name}: late= and final results require a grace period. No records "
                 "were processed. Set grace= to the time that a window stays open for out-of-order "
@@ -227,7 +225,7 @@ class WindowedAggregate(LookupMixin):
         if spec.gap_ms is not None:
             windows = SessionWindows(spec.gap_ms, spec.grace_ms or 0)
             return partial(SessionAggregatePartition, spec, windows, self.outputs)
-        changes = self.outputs.get(EmitMode.CHANGES) or Output(
+        changes = self.outputs.get(Emit.CHANGES) or Output(
             None, _build_no_output_records, _build_no_output_records
         )
         fold = ColumnarWindowAggregator(
@@ -300,10 +298,10 @@ class WindowedAggregate(LookupMixin):
 
     def closes_windows(self) -> bool:
         """Return whether the aggregate has an output for final results."""
-        return EmitMode.FINAL in self.outputs
+        return Emit.FINAL in self.outputs
 
     def sends_results_to(self, topics: Container[str]) -> bool:
-        final = self.outputs.get(EmitMode.FINAL)
+        final = self.outputs.get(Emit.FINAL)
         return final is not None and final.topic_name in topics
 
     @property
@@ -474,14 +472,14 @@ def _build_aggregate_spec(
     )
 
 
-def _parse_outputs(name: str, output: Any) -> dict[EmitMode, Output]:
+def _parse_outputs(name: str, output: Any) -> dict[Emit, Output]:
     """Return an aggregate's outputs by emit mode."""
     listed = (
         [] if output is None else list(output) if isinstance(output, list | tuple) else [output]
     )
     found = [each if isinstance(each, Output) else Output(each) for each in listed]
     try:
-        outputs = {EmitMode(each.emit): each for each in found}
+        outputs = {Emit(each.emit): each for each in found}
     except ValueError as error:
         raise ConfigError(
             f"Aggregate {name}: {error}. No records were processed. Set emit= to 'changes' or "

@@ -34,7 +34,7 @@ from onceflow.sinks.files.formats import (
 )
 from onceflow.sinks.files.rolling import FileRoller, FileRolloverLimits
 from onceflow.sinks.files.transaction_files import (
-    DirectoryVisibility,
+    Location,
     PreparedTransactionFiles,
     SinkDirectoryInfo,
     read_host_identity,
@@ -94,7 +94,7 @@ class Files(Participant):
         roll_rows: int = 1_000_000,
         roll_bytes: int = 128 * 1024 * 1024,
         roll_interval_s: float = 60.0,
-        location: str = DirectoryVisibility.SHARED,
+        location: str = Location.SHARED,
         name: str | None = None,
     ) -> None:
         self._directory = Path(add_name_suffix(str(Path(directory).absolute())))
@@ -105,10 +105,10 @@ class Files(Participant):
                 f"negative; got roll_rows={roll_rows}, roll_bytes={roll_bytes}, "
                 f"roll_interval_s={roll_interval_s}"
             )
-        if location not in set(DirectoryVisibility):
+        if location not in set(Location):
             raise ConfigError(f'location must be "shared" or "local"; got {location!r}')
         self._limits = FileRolloverLimits(roll_rows, roll_bytes, roll_interval_s)
-        self._location = DirectoryVisibility(location)
+        self._location = Location(location)
         default = derive_sink_name("files", self._directory.name, format)
         self.name = default if name is None else validate_sink_name(name)
         self.label = self._directory.name

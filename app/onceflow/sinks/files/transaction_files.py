@@ -114,7 +114,7 @@ def remove_file(path: Path) -> None:
 _MACHINE_ID: Final = Path("/etc/machine-id")
 
 
-class DirectoryVisibility(StrEnum):
+class Location(StrEnum):
     """Declares whether a sink's directory is visible to all hosts or to only one."""
 
     SHARED = "shared"
@@ -130,7 +130,7 @@ class SinkDirectoryInfo(msgspec.Struct, frozen=True):
     """
 
     identity: str
-    location: DirectoryVisibility
+    location: Location
     host: str
 
 
@@ -142,9 +142,7 @@ def read_host_identity() -> str:
         return env.hostname()
 
 
-def verify_sink_directory(
-    directory: Path, location: DirectoryVisibility, host: str
-) -> SinkDirectoryInfo:
+def verify_sink_directory(directory: Path, location: Location, host: str) -> SinkDirectoryInfo:
     """Check that a sink's directory can be used as declared: shared or local.
 
     A directory that is used for the first time records this host as its owner.
@@ -166,8 +164,8 @@ def verify_sink_directory(
             f"the file system of {directory} reported an error: {error}. No records were "
             "processed or written. Fix the file system, then start again."
         ) from error
-    if stored.location is DirectoryVisibility.LOCAL and location is DirectoryVisibility.SHARED:
-        shared = msgspec.structs.replace(stored, location=DirectoryVisibility.SHARED)
+    if stored.location is Location.LOCAL and location is Location.SHARED:
+        shared = msgspec.structs.replace(stored, location=Location.SHARED)
         replace_durably(hidden / "place.json", msgspec.json.encode(shared))
         return shared
     if stored.location is not location:
@@ -176,7 +174,7 @@ def verify_sink_directory(
             'location="shared". No records were processed or written. Set location="shared", or, '
             f"if all workers will always run on this host, remove {hidden / 'place.json'}"
         )
-    if location is DirectoryVisibility.LOCAL and stored.host != host:
+    if location is Location.LOCAL and stored.host != host:
         raise ConfigError(
             f"the directory {directory} is declared local and belongs to the host {stored.host}, "
             f"but this worker runs on {host}. No records were processed or written, and the rows "

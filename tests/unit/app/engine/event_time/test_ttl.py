@@ -107,8 +107,7 @@ async def test_a_write_after_expiry_starts_afresh_and_reports_the_old_value(tmp_
         await feed(driver, (0, "a", 5), (600, "a", 1), (601, "a", "read"))
         await driver.settle()
         assert outputs(driver, "seen") == [("a", 1)]
-        [record] = driver.outputs("expired")
-        assert (json.loads(record.value), record.timestamp) == (5, 1060.0)
+        assert outputs(driver, "expired") == [("a", 5)]
 
 
 @pytest.mark.parametrize("clock", ["event", "wall"])

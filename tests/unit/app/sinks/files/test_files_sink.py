@@ -35,7 +35,7 @@ from onceflow.sinks.files.formats import (
     read_section,
 )
 from onceflow.sinks.files.sink import Files
-from onceflow.sinks.files.transaction_files import DirectoryVisibility, SinkDirectoryInfo
+from onceflow.sinks.files.transaction_files import Location, SinkDirectoryInfo
 from onceflow.sinks.participant import FinishOutcome, MarkerRow, Standing
 from onceflow.sinks.row_conversion import Delete
 
@@ -405,19 +405,17 @@ def test_each_name_is_synced_after_its_contents_before_a_prepare_returns(opened,
 
 
 def test_a_local_directory_is_bound_to_its_host(tmp_path, monkeypatch):
-    ours = transaction_files.verify_sink_directory(tmp_path, DirectoryVisibility.LOCAL, "here")
-    assert ours == SinkDirectoryInfo(ours.identity, DirectoryVisibility.LOCAL, "here")
-    assert (
-        transaction_files.verify_sink_directory(tmp_path, DirectoryVisibility.LOCAL, "here") == ours
-    )
+    ours = transaction_files.verify_sink_directory(tmp_path, Location.LOCAL, "here")
+    assert ours == SinkDirectoryInfo(ours.identity, Location.LOCAL, "here")
+    assert transaction_files.verify_sink_directory(tmp_path, Location.LOCAL, "here") == ours
     with pytest.raises(
         ConfigError, match="belongs to the host here, but this worker runs on there"
     ):
-        transaction_files.verify_sink_directory(tmp_path, DirectoryVisibility.LOCAL, "there")
-    shared = transaction_files.verify_sink_directory(tmp_path, DirectoryVisibility.SHARED, "there")
+        transaction_files.verify_sink_directory(tmp_path, Location.LOCAL, "there")
+    shared = transaction_files.verify_sink_directory(tmp_path, Location.SHARED, "there")
     assert shared.identity == ours.identity
     with pytest.raises(ConfigError, match='previously used with location="shared"'):
-        transaction_files.verify_sink_directory(tmp_path, DirectoryVisibility.LOCAL, "here")
+        transaction_files.verify_sink_directory(tmp_path, Location.LOCAL, "here")
     assert transaction_files.read_host_identity()
     monkeypatch.setattr(transaction_files, "_MACHINE_ID", tmp_path / "absent")
     assert transaction_files.read_host_identity()
