@@ -11,10 +11,6 @@ from the flights, and carries the other three over from the first version.
 Run it manually with ``onceflow worker onceflow.demo.app:app``.
 """
 
-# Faust's own annotations leave keys and values open, so strict checking would ask for a cast in
-# every second line of an application.
-# pyright: basic
-
 from __future__ import annotations
 
 import os
@@ -155,6 +151,7 @@ skies = app.GlobalTable("skies")
 
 SINKS = Path(os.environ.get("ONCEFLOW_DEMO_SINKS", "."))
 
+hourly_rows: PostgreSQL | SQLite
 if SCHEMA_VARIABLE in os.environ:
     schema = os.environ[SCHEMA_VARIABLE]
     hourly_rows = PostgreSQL(
@@ -201,14 +198,14 @@ def aircraft_of(flight: Flight) -> str:
 
 
 @app.agent(weather_topic, name="remember-weather")
-async def remember_weather(observations: faust.StreamT[Weather]) -> None:
+async def remember_weather(observations: onceflow.Stream[Weather]) -> None:
     """Store the weather of every airport and hour in a global table."""
     async for seen in observations:
         skies[f"{seen.origin}@{seen.hour}"] = classify_weather(seen)
 
 
 @app.agent(flights_topic, name="delays-per-hour", sink=[hourly_rows])
-async def delays_per_hour(flights: faust.StreamT[Flight]) -> AsyncIterator[dict[str, object]]:
+async def delays_per_hour(flights: onceflow.Stream[Flight]) -> AsyncIterator[dict[str, object]]:
     """Count departures and delays per route (origin and carrier) in one-hour windows.
 
     The counts are also upserted into a database table with one row per route and hour.
@@ -230,7 +227,7 @@ async def delays_per_hour(flights: faust.StreamT[Flight]) -> AsyncIterator[dict[
 
 
 @app.agent(flights_topic, name="delays-by-weather", sink=[report_files])
-async def delays_by_weather(flights: faust.StreamT[Flight]) -> AsyncIterator[dict[str, object]]:
+async def delays_by_weather(flights: onceflow.Stream[Flight]) -> AsyncIterator[dict[str, object]]:
     """Count departures and delays by weather, and report every flight to Kafka and files."""
     async for flight in flights:
         weather = skies.get(f"{flight.origin}@{flight.hour}", "no weather")
@@ -243,7 +240,7 @@ async def delays_by_weather(flights: faust.StreamT[Flight]) -> AsyncIterator[dic
 
 
 @app.agent(flights_topic, name="aircraft-totals")
-async def aircraft_totals(flights: faust.StreamT[Flight]) -> None:
+async def aircraft_totals(flights: onceflow.Stream[Flight]) -> None:
     """Sum up the flights and miles of each aircraft, wherever its flights departed from."""
     async for flight in flights.group_by(aircraft_of, name="tail"):
         name = aircraft_of(flight)

@@ -25,6 +25,7 @@ from mode.utils.logging import CompositeLogger
 from mode.utils.times import want_seconds
 from mode.utils.types.trees import NodeT
 
+from onceflow.engine.adapter.deduplication import declare_state
 from onceflow.engine.adapter.reply_consumer import get_reply_reader
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.api_types import Delivery
@@ -42,7 +43,11 @@ from onceflow.engine.intake.async_io import AsyncCallManager, AsyncCallSpec
 from onceflow.engine.output.sender import OutputRecordSender
 from onceflow.engine.runtime.background_tasks import wait_until_active
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.topology.agent_inspection import ObjectsUsedByCode, find_objects_used_by
+from onceflow.engine.topology.agent_inspection import (
+    ObjectsUsedByCode,
+    find_deduplicate_call,
+    find_objects_used_by,
+)
 from onceflow.environment import random_uuid
 from onceflow.errors import ConfigError, OutsideRecord, ProcessingError, SerializationError
 from onceflow.observe.log_events import LogEvent
@@ -132,8 +137,10 @@ class Agent(faust.Agent):
         outbox_sinks: the agent's outbox sinks.
         after: the tables that its records wait for, at most for ``wait_s``.
         ahead: the function that is called for each record before the agent gets it, or None.
+        deduplication: the table of its ``deduplicate`` call, or None.
     """
 
+    deduplication: Any = None
     _cancelled: frozenset[ActorRef] = frozenset()
 
     def __init__(
@@ -184,6 +191,14 @@ class Agent(faust.Agent):
         self._subscriptions: dict[str, Any] = {}
         # Aborts and rebalances replace actors in different tasks.
         self._changing_actors = asyncio.Lock()
+        declare_state(self, find_deduplicate_call(fun))
+
+    def declare_hidden_state(self) -> None:
+        """Declare the state of a ``deduplicate`` call that was not yet visible at declaration."""
+        if self.deduplication is None:
+            declare_state(self, self.referenced_objects.deduplication)
+            if self.deduplication is not None:
+                self.referenced_objects.objects.append(self.deduplication)
 
     def add_sink(self, sink: Any) -> None:
         """Add a destination for the values that the agent yields.
@@ -209,8 +224,13 @@ class Agent(faust.Agent):
         Read this property only after the whole app has been imported.
         """
         found = find_objects_used_by(self.fun)
-        found.objects += self.join_tables
+        found.objects += self.hidden_tables
         return found
+
+    @property
+    def hidden_tables(self) -> list[Any]:
+        """The tables that the agent's input updates, although its code does not name them."""
+        return [each for each in (*self.join_tables, self.deduplication) if each is not None]
 
     @property
     def join_tables(self) -> tuple[Any, ...]:

@@ -17,6 +17,7 @@ from onceflow.engine.adapter.agent import Agent
 from onceflow.engine.adapter.app_options import AppOptions
 from onceflow.engine.adapter.declaration_options import (
     AgentOptions,
+    EmptyValue,
     FaustAgentOptions,
     JoinOptions,
     PlainTableOptions,
@@ -351,6 +352,16 @@ class App(faust.App):
         history: None = None,
         window: None = None,
         sink: Any = None,
+        **options: Unpack[PlainTableOptions[K, EmptyValue]],
+    ) -> table.Table[K, Any]: ...
+    @overload
+    def Table(
+        self,
+        name: str,
+        *,
+        history: None = None,
+        window: None = None,
+        sink: Any = None,
         **options: Unpack[PlainTableOptions[K, V]],
     ) -> table.Table[K, V]: ...
     @overload
@@ -362,7 +373,7 @@ class App(faust.App):
         self, name: str, *, window: WindowT, sink: Any = None, **options: Unpack[TableOptions[K, V]]
     ) -> WindowWrapper[K, V]: ...
     @with_checked_arguments(PlainTableOptions, rare=RareTableOptions, creates="Table")
-    def Table(  # noqa: N802 - Faust's name
+    def Table(  # noqa: N802  # pyright: ignore[reportIncompatibleMethodOverride]
         self, name: str, *, history: Duration | None = None, sink: Any = None, **options: Any
     ) -> table.Table | WindowWrapper:
         """Declare a table: key-value state that is stored in RocksDB and a changelog topic.
@@ -420,6 +431,10 @@ class App(faust.App):
 
     @overload
     def GlobalTable(
+        self, name: str, *, window: None = None, **options: Unpack[TableOptions[K, EmptyValue]]
+    ) -> global_table.GlobalTable[K, Any]: ...
+    @overload
+    def GlobalTable(
         self, name: str, *, window: None = None, **options: Unpack[TableOptions[K, V]]
     ) -> global_table.GlobalTable[K, V]: ...
     @overload
@@ -427,7 +442,7 @@ class App(faust.App):
         self, name: str, *, window: WindowT, **options: Unpack[TableOptions[K, V]]
     ) -> WindowWrapper[K, V]: ...
     @with_checked_arguments(TableOptions, rare=RareTableOptions, creates="GlobalTable")
-    def GlobalTable(self, name: str, **options: Any) -> global_table.GlobalTable:  # noqa: N802
+    def GlobalTable(self, name: str, **options: Any) -> global_table.GlobalTable | WindowWrapper:  # noqa: N802
         """Declare a `GlobalTable`: a table of which every worker holds a full copy.
 
         Args:
@@ -485,7 +500,7 @@ class App(faust.App):
         return cast("set_table.SetGlobalTable", super().SetGlobalTable(name, **options))
 
     @with_checked_arguments(TopicOptions, rare=RareTopicOptions, creates="Topic")
-    def topic(
+    def topic(  # pyright: ignore[reportIncompatibleMethodOverride] - no patterns
         self,
         *topics: str,
         time: str | Callable[[Any], Any] | None = None,
@@ -629,7 +644,7 @@ class App(faust.App):
         **options: Unpack[JoinOptions],
     ) -> joins.Pairs[K, tuple[V, Right]]: ...
     @overload
-    def join(
+    def join(  # pyright: ignore[reportOverlappingOverload] - a literal gives the narrower type
         self,
         left: SubscribedTopic[K, V] | str,
         right: SubscribedTopic[Any, Right] | str,

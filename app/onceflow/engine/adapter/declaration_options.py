@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from asyncio import AbstractEventLoop
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import Any, Generic, Literal, TypedDict
+from typing import Any, Generic, Literal, Never, TypeAlias, TypedDict
 
 from faust.types import CodecArg, SchemaT
 
@@ -22,6 +22,9 @@ from onceflow.engine.api_types import (
     WindowCloseCallback,
 )
 from onceflow.engine.execution.topic_subscription import SubscribedTopic
+
+EmptyValue: TypeAlias = list[Never] | dict[Never, Never] | set[Never] | tuple[()] | None
+"""The result of a default such as ``list``, which says too little about a table's values."""
 
 
 class RareTopicOptions(TypedDict, total=False):

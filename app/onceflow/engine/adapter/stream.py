@@ -15,7 +15,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from functools import cache
 from inspect import isawaitable
 from types import GeneratorType, MethodType
-from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, cast
 from weakref import ref
 
 import faust
@@ -26,6 +26,11 @@ from faust.types.models import FieldDescriptorT
 from mode.utils.times import want_seconds
 
 from onceflow.columns.record_batch import RecordBatch
+from onceflow.engine.adapter.deduplication import (
+    DeduplicateOptions,
+    check_value_unchanged,
+    deduplicate_stream,
+)
 from onceflow.engine.adapter.keyword_arguments import with_checked_arguments
 from onceflow.engine.adapter.repartition import Repartitioner, derive_repartition_topic
 from onceflow.engine.adapter.sensor_hooks import SensorHooks
@@ -123,10 +128,15 @@ class Stream(faust.Stream[V_co]):
         is_replaced: whether a new stream has taken over the subscription, which must therefore
             outlive this one.
         is_paired: whether its values come with the results of their agent's async calls.
+        pinned_processors: how many of its first processors must run before records are forwarded.
+            Faust moves all others to the derived stream.
+        named_after: the stream whose topic names the repartition topics, if it is not this one.
     """
 
     is_replaced = False
     is_paired = False
+    pinned_processors = 0
+    named_after: Stream | None = None
     _repartitioner: Repartitioner | None = None
 
     def __init__(self, *args: Any, **options: Any) -> None:
@@ -158,6 +168,8 @@ class Stream(faust.Stream[V_co]):
 
     def _copy_reader_state_to(self, stream: Stream) -> Stream:
         stream.subscriptions = self.subscriptions
+        if stream.channel is self.channel:
+            stream.pinned_processors, stream.named_after = self.pinned_processors, self.named_after
         stream.reader.agent = self.reader.agent
         stream.reader.is_restarted = self.reader.is_restarted
         return stream
@@ -422,9 +434,10 @@ class Stream(faust.Stream[V_co]):
         """Return the next batch, and the index range of its records that may be processed now."""
         if any(not self._is_request_unwrapper(p) for p in self._processors):
             message = (
-                "batches() cannot be combined with filter(), group_by(), through(), echo() or "
-                "ahead=, which work on single values. No record of this batch was processed. "
-                "Iterate over the stream itself, use take(), or filter the batch's columns."
+                "batches() cannot be combined with filter(), group_by(), through(), echo(), "
+                "deduplicate() or ahead=, which work on single values. No record of this batch was "
+                "processed. Iterate over the stream itself, use take(), or filter the batch's "
+                "columns."
             )
             raise ConfigError(message)
         batch = await cursor.next_batch()
@@ -629,7 +642,7 @@ class Stream(faust.Stream[V_co]):
         target = cast(
             "ChannelT", self.derive_topic(channel) if isinstance(channel, str) else channel
         )
-        derived, forwarding = self._chain_through_topic(target, "through")
+        derived, forwarding = self.chain_through_topic(target, "through")
 
         async def forward(value: Any) -> Any:
             event = self.current_event
@@ -685,9 +698,60 @@ class Stream(faust.Stream[V_co]):
         target: Any = (
             topic if topic is not None else self._derive_repartition_topic(name, partitions)
         )
-        derived, forwarding = self._chain_through_topic(target, "group_by")
+        derived, forwarding = self.chain_through_topic(target, "group_by")
         forwarding(self._build_repartition_step(target, key))
         return derived
+
+    @with_checked_arguments()
+    def deduplicate(
+        self,
+        key: Callable[[V_co], object] | object = None,
+        *,
+        within: Duration,
+        grace: Duration | None = None,
+        scope: Literal["topic", "key"] = "topic",
+        late: Topic | str | None = None,
+        name: str | None = None,
+    ) -> Stream[V_co]:
+        """Return a stream without the records whose id has already occurred.
+
+        A record is dropped if a record with the same id was passed on, and that record's timestamp
+        is later, or less than `within` earlier. Duplicates do not extend the interval. Call this
+        method once per agent, in the agent's function, and before any `group_by`.
+
+        Args:
+            key: The id: a field of the topic's model, a field's name, or a function that takes a
+                value. The function may be `async`. With None, the record key is the id.
+            within: How long after a record its id counts as a duplicate, in event time.
+            grace: How far a record may lag behind stream time. None means `within`. A record that
+                lags more and is not a known duplicate is late.
+            scope: Where `key` looks for duplicates. `"topic"` compares all partitions. It
+                repartitions the records by id and back, so they keep their keys and partitions but
+                not their order. `"key"` compares only records with the same key, and keeps the
+                order.
+            late: The topic for late records. With None, they are counted and passed on.
+            name: A part of the names of the state and the internal topics. None uses the agent's
+                name.
+
+        Example:
+            ```python
+            import onceflow
+
+            app = onceflow.App("shop")
+            paid = app.Table("paid", default=int)
+
+
+            @app.agent(app.topic("payments", key_type=str, value_serializer="json"))
+            async def book(stream):
+                async for account, payment in stream.deduplicate("id", within=3600).items():
+                    paid[account] += payment["cents"]
+            ```
+        """
+        return deduplicate_stream(self, DeduplicateOptions(key, within, grace, scope, late, name))
+
+    def pin_processors(self) -> None:
+        """Keep the present processors in this stream if another stream is derived from it."""
+        self.pinned_processors = len(self._processors)
 
     def sent_on(self, target: Any, key: Any) -> Stream:
         """Forward the records to a topic under new keys, without reading that topic here."""
@@ -748,9 +812,10 @@ class Stream(faust.Stream[V_co]):
             raise self._missing_events_error("group_by()")
         if not isinstance(self.channel, Topic):
             return self.channel.derive()
-        return derive_repartition_topic(self.channel, name, partitions, self.prefix)
+        source = self.named_after or self
+        return derive_repartition_topic(source.channel, name, partitions, source.prefix)
 
-    def _chain_through_topic(self, target: Any, operation: str) -> tuple[Stream, Any]:
+    def chain_through_topic(self, target: Any, operation: str) -> tuple[Stream, Any]:
         """Return the stream that reads ``target``, and a function that sets the forwarding step.
 
         Restarted actors reuse the subscription, so that they read through the same cursor.
@@ -777,7 +842,10 @@ class Stream(faust.Stream[V_co]):
         if channel_it is None:
             channel_it = aiter(target)
             self.subscriptions[name] = channel_it
+        pinned = self._processors[: self.pinned_processors]
+        self._processors[: len(pinned)] = filter(self._is_request_unwrapper, pinned)
         derived = self._copy_reader_state_to(cast("Stream", self._chain(channel=channel_it)))
+        self._processors += [*pinned, check_value_unchanged] if pinned else []
 
         def start_forwarding(processor: Any) -> None:
             self.add_processor(processor)

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Self, cast
 from faust.tables.wrappers import WindowSet as FaustWindowSet
 from faust.tables.wrappers import WindowWrapper as FaustWindowWrapper
 from faust.types import EventT
-from faust.types.tables import WindowSetT
 from faust.utils import iso8601
 from mode.utils.times import want_seconds
 
@@ -207,6 +206,14 @@ class WindowSet(FaustWindowSet[Any, V]):
 
     cell: TableCacheEntry | None = None
 
+    if TYPE_CHECKING:  # Faust's annotations of the operators lose the type of the values.
+
+        def __iadd__(self, other: V) -> Self: ...
+        def __imul__(self, other: Any) -> Self: ...
+
+        __isub__ = __iand__ = __ior__ = __ixor__ = __iadd__
+        __itruediv__ = __ifloordiv__ = __imod__ = __ipow__ = __ilshift__ = __irshift__ = __imul__
+
     def __init__(self, key: Any, table: Any, wrapper: Any, event: Any = None) -> None:
         del table  # the wrapper has it
         self.key = key
@@ -306,7 +313,7 @@ class WindowSet(FaustWindowSet[Any, V]):
         table: Any = self.table
         return self._get_value_at_time(table._relative_event(event or self.event))  # noqa: SLF001 - Faust's own
 
-    def delta(self, d: Duration, event: Any = None) -> V:
+    def delta(self, d: Duration | str, event: Any = None) -> V:
         """Return the value of an earlier window, if that window is still stored.
 
         Args:
@@ -492,7 +499,7 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
     def __contains__(self, key: Any) -> bool:
         return (key, self.find_latest_window(self.get_timestamp())) in self.table
 
-    def __setitem__(self, key: K, value: V | WindowSetT[Any, Any]) -> None:
+    def __setitem__(self, key: K, value: V | WindowSet[V]) -> None:
         if isinstance(value, WindowSet):
             return
         table: Any = self.table

@@ -187,7 +187,8 @@ class TableMapping(FaustTable[K, V]):
             *args: A dict, or an iterable of `(key, value)` pairs.
             **kwargs: Further entries with string keys.
         """
-        for key, value in dict(*args, **kwargs).items():
+        entries: dict[Any, Any] = dict(*args, **kwargs)
+        for key, value in entries.items():
             self[key] = value
 
     @callable_from_any_thread

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, ClassVar, Final, Literal, NoReturn, Self, overload
+from typing import Any, ClassVar, Final, Literal, NoReturn, Self, cast, overload
 
 from faust.types import AppT, TopicT
 from faust.types.windows import WindowT
@@ -102,7 +102,8 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
             )
         self._set_window(window)
         self._changelog_topic = None
-        return self.WindowWrapper(self, key_index=key_index)
+        wrapper = self.WindowWrapper(self, key_index=key_index)
+        return cast("windowed_table.WindowWrapper[K, V]", wrapper)
 
     def tumbling(  # pyright: ignore[reportIncompatibleMethodOverride] - one argument more
         self,
@@ -281,7 +282,7 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
         name: str | None = None,
     ) -> SubscribedTopic[K, tuple[V, Right] | None]: ...
     @overload
-    def join(
+    def join(  # pyright: ignore[reportOverlappingOverload] - a literal gives the narrower type
         self,
         other: Table[Any, Right],
         *,
