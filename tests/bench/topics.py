@@ -67,7 +67,7 @@ def ends_of(client, partitions):
     }
 
 
-def read_columns(bootstrap, topic, begin=None, *, chunk=100_000):
+def read_columns(bootstrap, topic, begin=None, *, chunk=100_000, bound_s=READ_S):
     """Yield keys and values of a topic in lists, each partition in order.
 
     ``begin`` has offsets by partition number; without it the whole topic is read.
@@ -88,10 +88,10 @@ def read_columns(bootstrap, topic, begin=None, *, chunk=100_000):
         left = {each.partition for each in partitions}
         first = begin or dict.fromkeys(left, OFFSET_BEGINNING)
         consumer.assign([TopicPartition(topic, number, first[number]) for number in left])
-        deadline = time.monotonic() + READ_S
+        deadline = time.monotonic() + bound_s
         while left:
             if time.monotonic() > deadline:
-                raise TimeoutError(f"{topic} was not read whole within {READ_S} s")
+                raise TimeoutError(f"{topic} was not read whole within {bound_s} s")
             keys, values = [], []
             for message in consumer.consume(chunk, 0.5):
                 error = message.error()
