@@ -178,6 +178,13 @@ class LogEvent(StrEnum):
     Action: Give the topic a longer idle timeout (``idle_after=``), or the table a longer grace
     period (``grace=``)."""
 
+    DEDUPLICATION_LATE = "deduplication_late"
+    """warning: A record lags ``lag_s`` behind stream time, which is more than the grace period of
+    ``deduplicate``, so it is unknown whether it is a duplicate. Logged at most once a minute per
+    ``table``; ``onceflow_late_records_total`` counts all such records.
+
+    Action: Increase ``grace=``, or set ``late=`` to keep such records from the agent."""
+
     REPLICA_FOLLOWING = "replica_following"
     """info: The local copies of global tables are catching up with their changelogs; ``remaining``
     offsets are still to be read."""

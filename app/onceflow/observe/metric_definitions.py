@@ -207,7 +207,8 @@ EVENT_TIME_WATERMARK = define_metric(
 )
 WINDOWS_CLOSED = define_metric(
     "onceflow_windows_closed_total{store}",
-    "Windows closed and deleted, and timers fired, including those of aborted transactions.",
+    "Windows closed and deleted, timers fired, and expired entries deleted from tables with a TTL, "
+    "including those of aborted transactions.",
 )
 EVENT_CLOCK = define_metric(
     "onceflow_event_clock_timestamp_seconds{topic,partition}",
@@ -218,6 +219,10 @@ LATE_RECORDS = define_metric(
     "onceflow_late_records_total{store}",
     "Late records, which arrived after one of their windows had closed, including those of "
     "aborted transactions.",
+)
+DUPLICATES_DROPPED = define_metric(
+    "onceflow_duplicates_dropped_total{store}",
+    "Duplicate records that deduplicate() dropped in committed transactions.",
 )
 LATE_LOOKUPS = define_metric(
     "onceflow_late_lookups_total{store}",

@@ -55,7 +55,9 @@ def prepare_runtime(app: Any) -> EngineRuntime:
         )
     if app.conf.autodiscover:
         app.discover()
-    return get_runtime(app)
+    runtime = get_runtime(app)
+    runtime.state_registry.declare_hidden_state()
+    return runtime
 
 
 def build_app_target(app: Any, broker: str | None) -> CommandTarget:

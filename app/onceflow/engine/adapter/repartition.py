@@ -269,7 +269,7 @@ _SKIPPED: Any = object()
 """Placeholder key of a record that the key function skips."""
 
 
-def build_key_function(key: Any) -> Callable[[Any], Any]:
+def build_key_function(key: Any, operation: str = "group_by") -> Callable[[Any], Any]:
     """Return the function that computes the new key from a value.
 
     Raises:
@@ -281,8 +281,8 @@ def build_key_function(key: Any) -> Callable[[Any], Any]:
         return lambda value: reduce(_get_field, key.split("."), value)
     if not callable(key):
         raise ConfigError(
-            f"group_by() got {key!r} as its key. No records were processed. Pass a function, the "
-            "name of a field, or a field of a faust.Record."
+            f"{operation}() got {key!r} as its key. No records were processed. Pass a function, "
+            "the name of a field, or a field of a faust.Record."
         )
     return key
 

@@ -40,6 +40,7 @@ log = EventLogger(__name__)
 T = TypeVar("T")
 
 REPARTITION_SUFFIX = "-repartition"
+DEDUPLICATED_SUFFIX = f"-deduplicate-out{REPARTITION_SUFFIX}"
 PAIRS_SUFFIX = "-pairs"
 ROWS_SUFFIX = "-rows"
 _RETAIN_FOREVER = {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}

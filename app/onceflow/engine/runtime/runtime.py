@@ -163,6 +163,7 @@ class EngineRuntime(EngineComponents):
         self._trimmed_s = env.monotonic()
         for source in HeartbeatSource:
             self.context.health.record_heartbeat(source)
+        self.state_registry.declare_hidden_state()
         for table in self.state_registry.list_tables():
             table.validate_declaration()
         name = self.stores.static_member_id.acquire(self.context.settings.worker_id)

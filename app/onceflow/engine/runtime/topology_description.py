@@ -26,6 +26,7 @@ from onceflow.engine.clients.topic_creation import (
 )
 from onceflow.engine.clients.worker_context import DeclaredJoin
 from onceflow.engine.commit.replay_checkpointer import COMPACTION_LAG_CONFIG, plan_checkpoint_topic
+from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
 from onceflow.engine.tables.timers import DormantTimers
 from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.ids import LEADER_SUFFIX
@@ -150,6 +151,8 @@ class TableNode:
             values; it must not be compacted then.
         follows: topics whose latest values it keeps.
         history_s: how long it keeps earlier values; None if it keeps none.
+        ttl_s: how long an entry lives after its last write; None if the table has no TTL.
+        ttl_clock: ``event`` or ``wall``; None if the table has no TTL.
     """
 
     name: str
@@ -160,6 +163,14 @@ class TableNode:
     windows: WindowDimensions | None
     follows: tuple[str, ...] = ()
     history_s: float | None = None
+    ttl_s: float | None = None
+    ttl_clock: str | None = None
+
+    def describe_ttl(self) -> str:
+        """Return the TTL for display, such as ``TTL 60 s``; "" if the table has none."""
+        if self.ttl_s is None:
+            return ""
+        return f"TTL {self.ttl_s:.15g} s{' (wall clock)' * (self.ttl_clock == 'wall')}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -357,6 +368,7 @@ class _TopologyBuilder:
         windows = (
             _get_aggregate_windows(source.spec) if is_aggregate else _get_table_windows(source)
         )
+        ttl_ms = get_ttl_ms(source)
         return TableNode(
             str(source.name),
             # The kind is part of the JSON output, so it keeps the earlier name of this class.
@@ -367,6 +379,8 @@ class _TopologyBuilder:
             windows,
             () if is_aggregate else tuple(sorted(source.materialized_topics)),
             source.history.grace_ms / 1000 if isinstance(source, VersionedTable) else None,
+            None if ttl_ms is None else ttl_ms / 1000,
+            None if ttl_ms is None else "event" if source.follows_clock else "wall",
         )
 
     def _add_agent(self, agent: Any) -> AgentNode:
@@ -396,14 +410,19 @@ class _TopologyBuilder:
         )
 
     def _add_repartition_topics(self, node: str, agent: Any) -> None:
-        """Add the repartition topics of an agent's ``group_by`` calls."""
+        """Add the repartition topics of an agent's ``group_by`` and ``deduplicate`` calls."""
         if agent.referenced_objects.has_unknown_groups:
             self._notes.append(
                 f"agent {agent.name}: the name of a group_by() repartition topic is known only at "
                 "run time"
             )
-        for name, partitions in get_group_by_topics(self._runtime, agent).items():
-            plan = TopicCreationPlan(partitions, None, REPARTITION_CONFIG, is_internal=True)
+        plans: dict[str, TopicCreationPlan | None] = {
+            name: TopicCreationPlan(partitions, None, REPARTITION_CONFIG, is_internal=True)
+            for name, partitions in get_group_by_topics(self._runtime, agent).items()
+        }
+        if agent.deduplication is not None:
+            plans |= dict.fromkeys(map(str, agent.deduplication.topics or ()))
+        for name, plan in plans.items():
             topic = self._add_topic(name, TopicRole.REPARTITION, plan)
             self._edges.add(TopologyEdge(node, topic, EdgeKind.REPARTITIONS))
             self._edges.add(TopologyEdge(topic, node, EdgeKind.READS))

@@ -37,7 +37,7 @@ from onceflow.columns.model_decoding import ModelDataOrigin, ModelReader, has_fi
 from onceflow.columns.scalar_conversion import to_builtin_scalar
 from onceflow.columns.type_inspection import is_named_tuple, is_pydantic_model
 from onceflow.engine.clients.json_key_quoting import get_key_quoting
-from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
+from onceflow.engine.clients.topic_creation import DEDUPLICATED_SUFFIX, REPARTITION_SUFFIX
 from onceflow.engine.clients.worker_context import get_context
 from onceflow.engine.serde.json_codec import is_json_serializer, write_json
 from onceflow.engine.serde.key_equality import (
@@ -246,6 +246,8 @@ def _get_key_serializer(app: AppT, schema: SchemaT) -> Any:
 
 
 def _is_repartition_topic(app: AppT, topic: str) -> bool:
+    if topic.endswith(DEDUPLICATED_SUFFIX):
+        return False  # Its records have the keys of the source topic.
     return topic.endswith(REPARTITION_SUFFIX) and topic in get_context(app).repartition_topics
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterable
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from onceflow.engine.joins.table_join import JoinRegistry
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
@@ -30,6 +30,11 @@ class StatefulOperatorRegistry:
         self._app = app
         self.aggregates = AggregateRegistry()
         self.table_joins = JoinRegistry()
+
+    def declare_hidden_state(self) -> None:
+        """Declare the state that only the agents' code reveals. The whole app must be imported."""
+        for agent in self._app.agents.values():
+            cast("Any", agent).declare_hidden_state()
 
     def list_tables(self) -> list[StoredTable]:
         """Return the tables, which Faust registers with the app."""

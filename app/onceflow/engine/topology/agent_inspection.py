@@ -88,6 +88,20 @@ class GroupByCall(NamedTuple):
     partitions: int | None
 
 
+class DeduplicateCall(NamedTuple):
+    """A ``deduplicate`` call found in an agent's code.
+
+    Fields:
+        name: its ``name=``, or None.
+        is_repartitioned: whether it repartitions the records by their ids.
+        late: its ``late=``; None if it has none, or if only running the code would reveal it.
+    """
+
+    name: str | None
+    is_repartitioned: bool
+    late: object
+
+
 @dataclass(slots=True)
 class ObjectsUsedByCode:
     """The objects that the code of an agent uses.
@@ -96,15 +110,23 @@ class ObjectsUsedByCode:
         objects: values of the names in the code, each once.
         groupings: calls of ``group_by`` whose topic name is known.
         has_unknown_groups: whether there are other calls of ``group_by``.
-        has_derived_streams: whether the code calls ``group_by`` or ``through``.
+        may_change_partitions: whether the code calls ``group_by`` or ``through``.
         may_feed_others: whether these may write to a topic that other agents read.
+        deduplication: the first call of ``deduplicate`` whose state is known, or None.
     """
 
     objects: list[Any] = field(default_factory=list[Any])
     groupings: list[GroupByCall] = field(default_factory=list[GroupByCall])
     has_unknown_groups: bool = False
-    has_derived_streams: bool = False
+    may_change_partitions: bool = False
     may_feed_others: bool = False
+    deduplication: DeduplicateCall | None = None
+
+    @property
+    def has_derived_streams(self) -> bool:
+        """Whether the code forwards its records through a topic that it reads itself."""
+        call = self.deduplication
+        return self.may_change_partitions or (call is not None and call.is_repartitioned)
 
 
 def find_objects_used_by(function: Callable[..., Any]) -> ObjectsUsedByCode:
@@ -122,7 +144,8 @@ def find_objects_used_by(function: Callable[..., Any]) -> ObjectsUsedByCode:
         if any("group_by" in code.co_names for code in codes):
             _collect_group_by_calls(looked_into, known, found)
         if any(not _DERIVING_METHODS.isdisjoint(code.co_names) for code in codes):
-            found.has_derived_streams = True
+            found.may_change_partitions = True
+        found.deduplication = found.deduplication or find_deduplicate_call(looked_into)
         if any("through" in code.co_names for code in codes):
             found.may_feed_others = True
         for value in chain.from_iterable(iter_values_loaded_by_code(code, known) for code in codes):
@@ -230,6 +253,62 @@ def _parse_group_by_call(call: ast.Call, known: dict[str, Any], found: ObjectsUs
     grouping = GroupByCall(name, partitions if isinstance(partitions, int) else None)
     if grouping not in found.groupings:
         found.groupings.append(grouping)
+
+
+def find_deduplicate_call(function: Any) -> DeduplicateCall | None:
+    """Return the first ``deduplicate`` call in a function's own code whose state is known."""
+    function = inspect.unwrap(function)
+    if not isinstance(function, FunctionType) or not any(
+        "deduplicate" in code.co_names for code in iter_code_objects(function.__code__)
+    ):
+        return None
+    try:
+        source = inspect.getsource(function)
+        # Unlike dedent(), a block also accepts a multi-line string that is not indented.
+        tree = ast.parse(f"if True:\n{source}" if source[0].isspace() else source)
+    except (OSError, SyntaxError):
+        return None
+    local_names = {*function.__code__.co_varnames, *function.__code__.co_cellvars}
+    known = {k: v for k, v in get_function_scope(function).items() if k not in local_names}
+    calls = (
+        _parse_deduplicate_call(node, known)
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Call)
+        and isinstance(node.func, ast.Attribute)
+        and node.func.attr == "deduplicate"
+    )
+    return next(filter(None, calls), None)
+
+
+def _parse_deduplicate_call(call: ast.Call, known: dict[str, Any]) -> DeduplicateCall | None:
+    """Return None if the state is unknown, or if the method belongs to another class."""
+    given = {each.arg: each.value for each in call.keywords}
+    name = _evaluate_constant(given.get("name"), known)
+    scope = _evaluate_constant(given["scope"], known) if "scope" in given else "topic"
+    has_known_name = isinstance(name, str) or _is_none(given.get("name"), known)
+    if "within" not in given or not has_known_name or not isinstance(scope, str):
+        return None
+    has_key = not _is_none(call.args[0] if call.args else given.get("key"), known)
+    late = _evaluate_constant(given.get("late"), known)
+    return DeduplicateCall(
+        cast("str | None", name),
+        has_key and scope == "topic",
+        late if isinstance(late, str | TopicT) else None,
+    )
+
+
+def _is_none(node: ast.expr | None, known: dict[str, Any]) -> bool:
+    """Return whether an argument is missing, or is known to be None."""
+    match node:
+        case ast.Constant(value):
+            return value is None
+        case ast.Name(name):
+            return name in known and known[name] is None
+        case ast.Attribute(inner, attribute):
+            attributes = get_static_attributes(_evaluate_constant(inner, known))
+            return attribute in attributes and attributes[attribute] is None
+        case _:
+            return node is None
 
 
 def _evaluate_constant(node: ast.expr | None, known: dict[str, Any]) -> object:

@@ -167,8 +167,8 @@ class DataflowGraph:
         for agent in self._agents.values():
             connections = self.get_agent_topics_and_tables(agent)
             names = {str(table.name) for table in connections.tables}
-            if agent.referenced_objects.has_derived_streams or not connections.reads:
-                unknown |= names.difference([str(each.name) for each in agent.join_tables])
+            if agent.referenced_objects.may_change_partitions or not connections.reads:
+                unknown |= names.difference([str(each.name) for each in agent.hidden_tables])
             for name in names:
                 found.setdefault(name, set()).update(connections.reads)
         materialized = {

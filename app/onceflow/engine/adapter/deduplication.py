@@ -1,0 +1,357 @@
+"""Implements ``Stream.deduplicate``: declares its state, and builds its stream processors.
+
+The call is inside the agent, but tables must exist before the worker starts. `declare_state`
+therefore creates them from the call that `topology.agent_inspection` finds in the agent's code.
+
+If duplicates share their record key, the check is a processor of the agent's own stream. It writes
+its entry as an effect of the record, so a failure of the agent takes the entry back. Otherwise the
+records pass through two repartition topics: to the partition of their id, where they are checked,
+and back to their original key and partition.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from inspect import isawaitable
+from typing import Any, Final, NamedTuple, cast
+
+from faust.agents.models import ReqRepRequest
+from faust.exceptions import Skip
+
+from onceflow.engine.adapter.repartition import build_key_function
+from onceflow.engine.adapter.topic import Topic
+from onceflow.engine.clients.topic_creation import (
+    DEDUPLICATED_SUFFIX,
+    REPARTITION_CONFIG,
+    REPARTITION_SUFFIX,
+    clear_declared_partition_counts,
+)
+from onceflow.engine.execution.record_event import RecordEvent, current_record
+from onceflow.engine.execution.timestamp_propagation import InheritedEventTime
+from onceflow.engine.serde.key_codecs import KEY_HEADER
+from onceflow.engine.serde.key_equality import check_key_lossless, encode_canonical_key
+from onceflow.engine.stores.table_base import parse_duration_ms, resolve_late_topic
+from onceflow.engine.tables.deduplication_table import (
+    DeduplicationInterval,
+    DeduplicationTable,
+    DeduplicationTopics,
+    Verdict,
+)
+from onceflow.engine.topology.agent_inspection import DeduplicateCall
+from onceflow.errors import ConfigError, SerializationError
+from onceflow.kafka.errors import ProducerFull
+
+ORIGIN_HEADER: Final = "onceflow-origin"
+"""Holds the partition number of a record that is repartitioned by its id, then a space and its key.
+
+A record without a key has only the number.
+"""
+
+_GUIDE: Final = "See app/docs/deduplication.md."
+
+
+class DeduplicateOptions(NamedTuple):
+    """The arguments of `Stream.deduplicate`, as the user passed them."""
+
+    key: Any
+    within: Any
+    grace: Any
+    scope: str
+    late: Any
+    name: str | None
+
+
+# -- declaration --
+
+
+def _get_table_name(agent: Any, name: str | None) -> str:
+    return f"{name or agent.name}-deduplicate"
+
+
+def declare_state(agent: Any, call: DeduplicateCall | None) -> None:
+    """Declare the table and the topics of an agent's ``deduplicate`` call, unless they exist.
+
+    Raises:
+        ConfigError: another agent uses the same ``name=``.
+    """
+    if call is None or agent.deduplication is not None:
+        return
+    app, source, name = agent.app, agent.channel, _get_table_name(agent, call.name)
+    if not isinstance(source, Topic) or source.join_tables:
+        return  # The call itself reports this.
+    if name in app.tables:
+        raise _build_error(
+            agent.name, f"needs the table {name}, which already exists", "Pass another name="
+        )
+    table = agent.deduplication = DeduplicationTable(app, name)
+    app.tables.add(table)
+    if call.late is not None:
+        table.late = resolve_late_topic(app, call.late, name)
+    table.fed_by = frozenset(source.topics)
+    if call.is_repartitioned:
+        table.topics = _declare_topics(table, source)
+        table.fed_by = frozenset(table.topics.by_id.topics)
+
+
+def _declare_topics(table: DeduplicationTable, source: Any) -> DeduplicationTopics:
+    """Declare the two repartition topics, with the partition count of the source."""
+    app, prefix = source.app, f"{source.app.conf.id}-{table.name.removesuffix('-deduplicate')}"
+    internal = {"internal": True, "config": REPARTITION_CONFIG}
+    by_id = app.topic(
+        f"{prefix}-deduplicate-in{REPARTITION_SUFFIX}",
+        key_type=bytes,
+        value_type=bytes,
+        key_serializer="raw",
+        value_serializer="raw",
+        allow_empty=True,
+        **internal,
+    )
+    unique = source.derive(topics=[prefix + DEDUPLICATED_SUFFIX], **internal)
+    names = [*by_id.topics, *unique.topics]
+    clear_declared_partition_counts(app, names, like=source.topics[0])
+    table.context.repartition_topics.update(names)
+    return DeduplicationTopics(by_id, unique)
+
+
+# -- the call --
+
+
+def deduplicate_stream(stream: Any, options: DeduplicateOptions) -> Any:
+    """Return the stream without duplicates; see `Stream.deduplicate`."""
+    agent = _find_agent(stream)
+    table, interval = _find_table(agent, options), _parse_interval(agent.name, options)
+    if options.late is not None:
+        table.late = resolve_late_topic(agent.app, options.late, table.name)
+    get_id = None if options.key is None else build_key_function(options.key, "deduplicate")
+    if get_id is not None and stream.is_paired:
+        get_id = partial(_get_id_from_pair, get_id)
+    steps = _DeduplicationSteps(table, interval, get_id)
+    if table.topics is None:
+        stream.add_processor(steps.check_in_place)
+        stream.pin_processors()
+        return stream
+    if stream.concurrency_index is not None or stream.is_paired or agent.isolated_partitions:
+        raise _build_error(
+            agent.name,
+            "repartitions by key=, which cannot be combined with concurrency=, ahead= or "
+            "isolated_partitions=",
+            "Pass scope='key' if duplicates share their record key, or deduplicate in a separate "
+            "agent that sends the records on",
+        )
+    stream.pin_processors()
+    by_id, forward_to_id = stream.chain_through_topic(table.topics.by_id, "deduplicate")
+    unique, forward_to_origin = by_id.chain_through_topic(table.topics.unique, "deduplicate")
+    unique.named_after = stream
+    unique.enable_acks, stream.enable_acks = stream.enable_acks, True
+    forward_to_id(steps.send_to_id)
+    forward_to_origin(steps.check_and_send_to_origin)
+    return unique
+
+
+def _find_agent(stream: Any) -> Any:
+    """Return the agent whose own input the stream reads."""
+    agent, channel = stream.app.agents.get(stream.reader.agent), stream.channel
+    if agent is None or not isinstance(channel, Topic) or channel.join_tables:
+        raise _build_error(
+            stream.reader.agent or "(none)",
+            "needs the stream of an agent that reads a Kafka topic, not a join or a channel",
+            "Call it on the agent's argument. In tests, use TopologyDriver, not test_context()",
+        )
+    if stream.pinned_processors or stream.named_after is not None:
+        raise _build_error(
+            agent.name, "was called twice", "Send the records to a second agent for the second call"
+        )
+    if channel.topics != agent.channel.topics:
+        raise _build_error(
+            agent.name,
+            "was called after group_by() or through()",
+            "Call deduplicate() first, or have the agent read app.group_by(topic, key, name=...)",
+        )
+    return agent
+
+
+def _find_table(agent: Any, options: DeduplicateOptions) -> DeduplicationTable:
+    """Return the table that was declared for a call with these arguments."""
+    if options.scope not in ("topic", "key"):
+        raise _build_error(agent.name, f"got scope={options.scope!r}", "Use 'topic' or 'key'")
+    table: DeduplicationTable | None = agent.deduplication
+    is_repartitioned = options.key is not None and options.scope == "topic"
+    if (
+        table is None
+        or table.name != _get_table_name(agent, options.name)
+        or is_repartitioned != (table.topics is not None)
+    ):
+        raise _build_error(
+            agent.name,
+            "has no state, because this call was not found in the agent's source code before the "
+            "worker started",
+            "Write one call, stream.deduplicate(..., within=...), in the agent's function, in a "
+            "source file. Pass name= and scope= as literals or module-level constants, and omit "
+            "key= instead of passing None",
+        )
+    return table
+
+
+def _parse_interval(agent: str, options: DeduplicateOptions) -> DeduplicationInterval:
+    label = f"of deduplicate() in agent {agent}"
+    within_ms = parse_duration_ms(label, within=options.within)
+    grace_ms = within_ms if options.grace is None else parse_duration_ms(label, grace=options.grace)
+    if within_ms <= 0 or grace_ms < 0:
+        raise _build_error(
+            agent,
+            f"got within={options.within!r} and grace={options.grace!r}",
+            "Pass at least a millisecond for within=, and 0 or more for grace=",
+        )
+    return DeduplicationInterval(within_ms, grace_ms)
+
+
+def _get_id_from_pair(get_id: Callable[[Any], Any], pair: tuple[Any, Any]) -> Any:
+    """Return the id of a value that comes with the result of the agent's ``ahead`` function."""
+    return get_id(pair[0])
+
+
+def _build_error(agent: str, problem: str, remedy: str) -> ConfigError:
+    return ConfigError(
+        f"Agent {agent}: deduplicate() {problem}. No records were processed. {remedy}. {_GUIDE}"
+    )
+
+
+# -- processing --
+
+
+@dataclass(frozen=True, slots=True)
+class _DeduplicationSteps:
+    """The stream processors of one ``deduplicate`` call.
+
+    Fields:
+        get_id: returns the id of a value; None if the record key is the id.
+    """
+
+    table: DeduplicationTable
+    interval: DeduplicationInterval
+    get_id: Callable[[Any], Any] | None
+
+    async def check_in_place(self, value: Any) -> Any:
+        """Return the value, or raise `Skip` if the agent must not get it."""
+        event = _get_current_record()
+        key = event.batch.run.keys[event.index]
+        if key is None:
+            raise _build_record_error(
+                "has no key",
+                "Give every record a key, or pass key= without scope='key' to find duplicates in "
+                "all partitions",
+            )
+        id_json = b"" if self.get_id is None else await _encode_id(self.get_id, value)
+        verdict = self.table.check_record(event, id_json, self.interval)
+        if verdict is Verdict.LATE and self.table.late is not None:
+            headers = self.table.build_late_headers(_get_headers(event))
+            await self._send(event, self.table.late, key, None, headers)
+            raise Skip
+        if verdict is Verdict.DUPLICATE:
+            raise Skip
+        return value
+
+    async def send_to_id(self, value: Any) -> Any:
+        """Send the record to the partition of its id, with its origin in a header."""
+        event, topics = _get_current_record(), self._get_topics()
+        id_json = await _encode_id(self.get_id, value)
+        key, number = event.batch.run.keys[event.index], event.batch.number
+        origin = b"%d" % number if key is None else b"%d %b" % (number, key)
+        headers = _readdress_key_header(event, str(topics.unique))
+        await self._send(
+            event, str(topics.by_id), id_json, None, [*headers, (ORIGIN_HEADER, origin)]
+        )
+        return value
+
+    async def check_and_send_to_origin(self, value: Any) -> Any:
+        """Check a record in the partition of its id, and return it to its origin if it passes."""
+        event = _get_current_record()
+        verdict = self.table.check_record(event, b"", self.interval)
+        if verdict is Verdict.DUPLICATE:
+            return value
+        headers = _get_headers(event)
+        number, has_key, raw_key = dict(headers)[ORIGIN_HEADER].partition(b" ")
+        key = raw_key if has_key else None
+        headers = [each for each in headers if each[0] != ORIGIN_HEADER]
+        if verdict is Verdict.LATE and self.table.late is not None:
+            headers = self.table.build_late_headers(headers)
+            await self._send(event, self.table.late, key, None, headers)
+        else:
+            unique = str(self._get_topics().unique)
+            await self._send(event, unique, key, int(number), headers or None)
+        return value
+
+    def _get_topics(self) -> DeduplicationTopics:
+        return cast("DeduplicationTopics", self.table.topics)
+
+    async def _send(
+        self, event: RecordEvent, topic: str, key: bytes | None, partition: int | None, headers: Any
+    ) -> None:
+        """Send a record's encoded value with its event time."""
+        sender, at_s = self.table.sender, event.known_timestamp
+        if topic not in sender.existing:
+            await sender.topic_creator.ensure_topic(topic)
+        value = event.batch.run.values[event.index]
+        timestamp = None if at_s is None else InheritedEventTime(at_s)
+        try:
+            sender.send(topic, key, value, partition, timestamp, headers)
+        except ProducerFull:
+            await sender.pace.retry_while_full(
+                partial(sender.send, topic, key, value, partition, timestamp, headers)
+            )
+
+
+def check_value_unchanged(value: Any) -> Any:
+    """Raise `ConfigError` if a processor replaced a value whose record is forwarded as it is."""
+    event = _get_current_record()
+    if value is not event.value and not isinstance(event.value, ReqRepRequest):
+        raise ConfigError(
+            f"Agent {event.channel.cursor.owner}: a stream processor replaces the values before "
+            "deduplicate(), but the records are then repartitioned with their original values. "
+            f"The current transaction was not committed. Add the processor afterwards. {_GUIDE}"
+        )
+    return value
+
+
+def _get_current_record() -> RecordEvent:
+    return cast("RecordEvent", current_record())
+
+
+def _get_headers(event: RecordEvent) -> list[Any]:
+    headers = event.batch.run.headers
+    return [] if headers is None else [*(headers[event.index] or ())]
+
+
+def _readdress_key_header(event: RecordEvent, target: str) -> list[Any]:
+    """Return a record's headers. A header with the type of its key then applies to ``target``."""
+    own = f"{event.batch.run.topic} ".encode()
+    return [
+        (name, f"{target} ".encode() + value.removeprefix(own))
+        if name == KEY_HEADER and value and value.startswith(own)
+        else (name, value)
+        for name, value in _get_headers(event)
+    ]
+
+
+async def _encode_id(get_id: Any, value: Any) -> bytes:
+    """Return the id of a value as JSON that is the same for all equal ids."""
+    found = get_id(value)
+    if found.__class__ is not str and isawaitable(found):
+        found = await found
+    if found is None:
+        raise _build_record_error(
+            "has the id None", "Return an id for every value, or filter() the stream first"
+        )
+    check_key_lossless(found)
+    return encode_canonical_key(found)
+
+
+def _build_record_error(problem: str, remedy: str) -> SerializationError:
+    error = SerializationError(
+        f"deduplicate() cannot check a record that {problem}. The agent did not get the record. "
+        f"{remedy}. {_GUIDE}"
+    )
+    error.is_lasting = True
+    return error

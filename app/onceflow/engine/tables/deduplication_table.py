@@ -1,0 +1,152 @@
+"""The hidden table in which ``Stream.deduplicate`` remembers the ids that it has passed on.
+
+An entry's value is the timestamp of the record that was passed on. The table has a TTL of zero, and
+an entry's write time is the time at which it expires, so tools need not know ``within``.
+
+An entry's key is the record key, a tab, and the id's canonical JSON. The JSON is left out if the
+record key is the id. A rescale can therefore find the partition of every row.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+
+from faust.types import AppT
+
+from onceflow.decisions.event_time.grace_period import LATE_TABLE_HEADER
+from onceflow.engine.event_time.ttl_table import enable_ttl
+from onceflow.engine.execution.record_event import RecordEvent, filter_inherited_headers
+from onceflow.engine.execution.side_effect_guard import LATE_RECORD, admit_send_or_write
+from onceflow.engine.stores.cache_entry import ABSENT
+from onceflow.engine.stores.window_expiry import ExpiryTimeSource
+from onceflow.engine.tables.table import Table
+from onceflow.environment import env
+from onceflow.observe import metric_definitions
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
+
+if TYPE_CHECKING:
+    from onceflow.engine.event_time.ttl_partition import TtlPartition
+
+log = EventLogger(__name__)
+
+_SEPARATOR: Final = b"\t"
+"""Ends the record key within an entry's key. JSON escapes tabs, so an id never contains one."""
+
+_WARNING_INTERVAL_S: Final = 60
+"""The shortest time between two warnings about the late records of one table."""
+
+
+class Verdict(Enum):
+    """The result of checking a record."""
+
+    FIRST = auto()
+    DUPLICATE = auto()
+    LATE = auto()
+    """The record has no entry, but lags so far behind that its entry may have expired."""
+
+
+class DeduplicationInterval(NamedTuple):
+    """The ``within`` and ``grace`` arguments of ``Stream.deduplicate``."""
+
+    within_ms: int
+    grace_ms: int
+
+
+class DeduplicationTopics(NamedTuple):
+    """The repartition topics before and after the check.
+
+    Fields:
+        by_id: holds all records, with their ids as keys.
+        unique: holds the records that were passed on, with their original keys and partitions.
+    """
+
+    by_id: Any
+    unique: Any
+
+
+def extract_record_keys(entry_keys: list[bytes]) -> list[bytes]:
+    """Return the keys of the records that wrote these entries."""
+    return [each.rpartition(_SEPARATOR)[0] for each in entry_keys]
+
+
+class DeduplicationTable(Table[bytes, int]):
+    """The ids that one agent has passed on.
+
+    Attributes:
+        topics: the repartition topics; None if records are checked in their own partitions.
+    """
+
+    topics: DeduplicationTopics | None = None
+
+    def __init__(self, app: AppT, name: str) -> None:
+        super().__init__(
+            app,
+            name=name,
+            key_type=bytes,
+            beacon=app.tables.beacon,
+            help="The ids that deduplicate() has passed on.",
+        )
+        enable_ttl(self, 0, ExpiryTimeSource.TASK)
+        self._duplicate_count = 0
+        self._warned_s = float("-inf")
+
+    def check_record(
+        self, event: RecordEvent, id_json: bytes, interval: DeduplicationInterval
+    ) -> Verdict:
+        """Check the current record, which must have a key. Remember it if it will be passed on.
+
+        A late record is passed on unless the table has a late topic.
+        """
+        part, run = cast("TtlPartition", self.parts[event.batch.number]), event.batch.run
+        key = b"%b%b%b" % (run.keys[event.index], _SEPARATOR, id_json)
+        at_ms, now_ms = run.event_times[event.index], part.get_reader_time_ms()
+        if at_ms < 0:  # The record has no timestamp.
+            at_ms = round(env.time() * 1000) if now_ms is None else now_ms
+        now_ms = at_ms if now_ms is None else now_ms
+        first_ms = part.get_value(key)
+        if first_ms is not ABSENT and at_ms - first_ms < interval.within_ms:
+            self._duplicate_count += event.batch.attempt_id is self.gate.attempt_id
+            return Verdict.DUPLICATE
+        expiry_ms = at_ms + interval.within_ms + interval.grace_ms
+        is_late = now_ms - at_ms > interval.grace_ms
+        if is_late:
+            self._count_late_record(event, now_ms - at_ms)
+        if not is_late or (self.late is None and expiry_ms > now_ms):
+            self.part_for_write()
+            part.write_at(part.cell_to_write(key), at_ms, expiry_ms)
+        return Verdict.LATE if is_late else Verdict.FIRST
+
+    def _count_late_record(self, event: RecordEvent, lag_ms: int) -> None:
+        admit_send_or_write(self.gate, event, LATE_RECORD, self.name)
+        self.context.count_late_records(self.name, 1)
+        if env.monotonic() - self._warned_s >= _WARNING_INTERVAL_S:
+            self._warned_s = env.monotonic()
+            log.warning(
+                LogEvent.DEDUPLICATION_LATE,
+                table=self.name,
+                lag_s=lag_ms / 1000,
+                meaning="a record lags more than grace= behind stream time, so it is unknown "
+                "whether it is a duplicate; it was "
+                + ("passed on" if self.late is None else f"sent to {self.late}"),
+                action="increase grace=, or set late= to keep such records from the agent",
+            )
+
+    def build_late_headers(self, headers: Any) -> list[Any]:
+        """Return the headers with which a record is sent to the late topic."""
+        return [*filter_inherited_headers(headers), (LATE_TABLE_HEADER, self.name.encode())]
+
+    def settle(self) -> None:
+        """Mark the epoch's changes as committed, and count its duplicates."""
+        super().settle()
+        if self._duplicate_count:
+            self.context.metrics.update(
+                metric_definitions.DUPLICATES_DROPPED, self._duplicate_count, self.name
+            )
+            self._duplicate_count = 0
+
+    def drop(self) -> None:
+        """Drop the epoch's changes and its count of duplicates."""
+        super().drop()
+        self._duplicate_count = 0
