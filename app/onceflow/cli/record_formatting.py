@@ -164,6 +164,12 @@ def format_late_record_warnings(late: LateRedriveReport) -> Iterator[str]:
                 "for an earlier time fires immediately"
             )
             continue
+        if outcome is LateRecordOutcome.EXPIRES_AT_ONCE:
+            yield (
+                f"{records} older than the TTL of the table {table}: an entry that such a record "
+                "creates expires immediately"
+            )
+            continue
         goes = (
             f"go to {late_topic}" if late_topic else "are only counted as late, and change nothing"
         )

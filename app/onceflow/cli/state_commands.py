@@ -154,11 +154,15 @@ def _query_and_print_entries(
     source = asyncio.run(find_table_changelog(application, query.table, options.partition))
     result = changelog_ends = None
     if options.at_ms is not None:
-        from onceflow.operate.replay.state_history import find_changelog_end_offsets_at_time
+        from onceflow.operate.replay.state_history import (
+            find_changelog_end_offsets_at_time,
+            rewind_ttl_cutoffs,
+        )
 
         changelog_ends = find_changelog_end_offsets_at_time(
             application, source, selection, options.at_ms
         )
+        source = rewind_ttl_cutoffs(application, source, options.at_ms)
     elif not options.changelog:
         query = query._replace(partitions=source.numbers, limit=options.limit)
         result = asyncio.run(query_workers_for_table_entries(application, source, query))

@@ -162,7 +162,7 @@ def print_topology(topology: Topology) -> None:
         (
             {
                 "table": table.name,
-                "kind": table.kind,
+                "kind": ", ".join(filter(None, [table.kind, table.describe_ttl()])),
                 "windows": _format_windows(table),
                 "partitions": table.partitions,
                 "changelog": table.changelog,

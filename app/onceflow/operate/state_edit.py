@@ -59,6 +59,7 @@ from onceflow.operate.reset.planning import (
 from onceflow.operate.state.table_reader import TableChangelogSource, fold_changelog_to_rows
 from onceflow.operate.upgrade.version_state_reader import fetch_version_metadata
 from onceflow.state.restore import StoreKeyLayout
+from onceflow.state.ttl_codec import is_row_expired
 
 
 class StateEdit(NamedTuple):
@@ -116,6 +117,9 @@ def plan_state_edit(
             "Select one with --partition, and write the key exactly as shown here."
         )
     [((number, store_key), before)] = found.items() or [(_locate_new_row(table, source, key), None)]
+    if before is not None and is_row_expired(before, 0, source.ttl_cutoffs_ms.get(number)):
+        _check_no_pending_on_expire(table, key)
+        before = None
     if value is None and before is None:
         raise ConfigError(f"{table.name} has no entry with the key {key!r}. Nothing was changed.")
     after = None if value is None else _encode_row(table, store_key, before, value)
@@ -125,6 +129,16 @@ def plan_state_edit(
         "after": decoder.decode_value(after),
     }
     return StateEdit(table.name, Partition(source.topic, number), store_key, after, display)
+
+
+def _check_no_pending_on_expire(table: StoredTable, key: str) -> None:
+    """Reject an edit of an expired entry if the edit would cancel its ``on_expire`` call."""
+    if table.closes_windows():
+        raise ConfigError(
+            f"The entry {key!r} of {table.name} has expired, but on_expire has not been called for "
+            "it yet. Nothing was changed. Run the workers until they have deleted the entry, then "
+            "repeat the command. See app/docs/state-ttl.md."
+        )
 
 
 def _find_matching_rows(

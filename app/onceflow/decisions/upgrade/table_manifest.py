@@ -28,6 +28,14 @@ from msgspec import Struct, field
 from onceflow.ids import Offset
 
 
+class TtlDefinition(Struct, frozen=True):
+    """A table's TTL. It does not affect whether another version can reuse the table's state."""
+
+    ttl_ms: int
+    is_wall_clock: bool = False
+    has_callback: bool = False
+
+
 class TableDefinition(Struct, frozen=True):
     """A table's storage layout, used to check if another version can reuse its state.
 
@@ -37,12 +45,14 @@ class TableDefinition(Struct, frozen=True):
         traits: the properties that determine its storage format, such as ``{"kind": "timers"}``. A
             trait that is missing is unknown, and compatible with any value.
         owner: the join or table for which onceflow keeps this table; "" if the user declared it.
+        ttl: its TTL; None if its entries do not expire.
     """
 
     changelog: str
     partitions: int
     traits: dict[str, str] = field(default_factory=dict[str, str])
     owner: str = ""
+    ttl: TtlDefinition | None = None
 
     def describe_difference(self, other: TableDefinition) -> str:
         """Explain why this table cannot reuse the entries of the table ``other``.

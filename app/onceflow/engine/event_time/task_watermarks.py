@@ -121,6 +121,8 @@ class TaskWatermarks(EpochListener):
         """
         self._committed_ms = 0
         self._stream_times: dict[tuple[SubscriptionCursor, Partition], _StreamTime] = {}
+        self._replayed_ms: dict[Partition, int] = {}
+        """The stream time of each partition in a replay, which records only table watermarks."""
         self._counted: list[tuple[InputPartition, int]] = []
         """Event times that had been withheld from the watermark until this epoch applied them. If
         the epoch aborts, they are withheld again.
@@ -222,6 +224,7 @@ class TaskWatermarks(EpochListener):
             else:
                 limit_ms = self.wall_ms() + self._context.settings.clock_ahead_ms
                 start_ms = UNKNOWN_MS if known.watermark_ms is None else known.watermark_ms
+                start_ms = max(start_ms, self._replayed_ms.get(batch.partition, start_ms))
                 latest = MaxEventTimeScanner(at.event_times, limit_ms)
             reader = self._stream_times[cursor, batch.partition] = _StreamTime(latest, start_ms)
         if reader.scanner is not None:
@@ -333,6 +336,11 @@ class TaskWatermarks(EpochListener):
                     times = {each: self.recorded(task.id, each) for each in feeds}
                     reached = {each: at_ms for each, at_ms in times.items() if at_ms is not None}
                     after = replace(watermarks, table_watermarks=reached)
+                    self._replayed_ms |= {
+                        p: max(at.latest_ms, self._replayed_ms.get(p, at.latest_ms))
+                        for p, at in progress.items()
+                        if at.latest_ms is not None
+                    }
                 elif not self._context.is_event_time_frozen:
                     after = watermarks.after_epoch(progress, now_ms, self._get_idle_timeout, feeds)
                 task.read = after = after.with_tables_advanced(task.punctuated)

@@ -34,6 +34,7 @@ from onceflow.engine.runtime.query_responses import (
     build_value_response,
     to_client_error,
 )
+from onceflow.engine.runtime.ttl_cutoff import compute_ttl_cutoff_ms, get_ttl_ms
 from onceflow.engine.serde.key_equality import deserialize_key_structure
 from onceflow.engine.tables.interactive_query_reads import (
     FormattedRow,
@@ -49,6 +50,7 @@ from onceflow.engine.tables.row_layouts import (
     TableRowDecoder,
     VersionedRowDecoder,
     create_row_decoder,
+    hide_expired_entries,
     iter_key_encodings,
     make_decoder_return_hex_values,
     prefix_encodings,
@@ -222,12 +224,18 @@ class QueryService(EpochListener):
         ):
             return None
         copy = StoredTablePartition(store, target.name)
-        shape = make_decoder_return_hex_values(target.shape) if query.is_encoded else target.shape
+        shape = self._select_decoder(target, query, task.number)
         row = read_single_value(copy, shape, get_key_encodings(query))
         if row is None:
             return None
         as_of = self.build_freshness_info(copy, task, is_here=True)
         return build_value_response(query, row[1], task.number, as_of)
+
+    def _select_decoder(self, target: QueryTarget, query: StateQuery, number: int) -> RowDecoder:
+        """Return the decoder for a query of a local partition. It skips expired entries."""
+        cutoff_ms = compute_ttl_cutoff_ms(self.tasks.watermarks, target.source, number)
+        shape = hide_expired_entries(target.shape, cutoff_ms)
+        return make_decoder_return_hex_values(shape) if query.is_encoded else shape
 
     async def _dispatch_query(
         self, target: QueryTarget, query: StateQuery, until_s: float
@@ -471,7 +479,8 @@ class QueryService(EpochListener):
         store = self.tasks.get_store(TaskId(target.partition_count, number))
         if store is not None and self.is_partition_local(target, number):
             return StoredTablePartition(store, target.name)
-        if read is ReadConsistency.EVENTUAL:
+        # A stale copy has no watermark, so it could show expired entries.
+        if read is ReadConsistency.EVENTUAL and get_ttl_ms(target.source) is None:
             replica = self.replicas.by_table.get(target.name)
             if replica is not None:
                 return StoredTablePartition(replica.store, str(number))
@@ -493,9 +502,7 @@ class QueryService(EpochListener):
         copy = self._get_readable_store(target, number, query.read)
         if copy is None:
             return None
-        shape = target.shape
-        if query.is_encoded:
-            shape = make_decoder_return_hex_values(shape)
+        shape = self._select_decoder(target, query, number)
         options = _extend_filter_to_equal_keys(_build_row_filter(query), query, copy, shape)
         if query.at_ms is None:
             page = await read_page_of_rows(

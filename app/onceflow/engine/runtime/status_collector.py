@@ -494,7 +494,8 @@ def _build_node_details(topology: Topology, partition_counts: dict[str, int]) ->
     }
     for table in topology.tables:
         is_aggregate = table.kind == "WindowedAggregate"
-        details[f"table:{table.name}"] = "windowed aggregate" if is_aggregate else table.kind
+        kind = "windowed aggregate" if is_aggregate else table.kind
+        details[f"table:{table.name}"] = ", ".join(filter(None, [kind, table.describe_ttl()]))
     for join in topology.joins:
         details[f"join:{join.name}"] = f"{join.how} join by {join.by}"
     for sink in topology.sinks:

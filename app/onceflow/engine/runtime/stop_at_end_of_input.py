@@ -37,6 +37,7 @@ from onceflow.decisions.event_time.watermarks import FeedingTopics
 from onceflow.engine.clients.end_offsets import EndOffsetTracker
 from onceflow.engine.event_time.session_table import SessionTablePartition
 from onceflow.engine.runtime.final_window_close_order import DownstreamWatermarkLimiter
+from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
 from onceflow.engine.tables.stream_join_table import StreamJoinBufferTable
 from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
@@ -288,8 +289,36 @@ class BoundedRunDriver:
         while not is_whole:
             await self._wait_for_all_partitions()
             await self._wait_until_input_is_read()  # records that came while other workers left
+            await self._wait_for_ttl_expiry()
             await self._close_local_windows()
+            await self._wait_for_ttl_expiry()  # Closing the windows has advanced the watermarks.
             is_whole = not self._find_unowned_partitions()
+
+    async def _wait_for_ttl_expiry(self) -> None:
+        """Wait until the entries that expired in event time are deleted, and the results are read.
+
+        Time does not advance for this, so the other entries remain.
+        """
+        tables = [
+            each
+            for each in self.state_registry.list_tables()
+            if each.follows_clock and each.kind.ttl_ms is not None
+        ]
+        watermarks, until_s = self.tasks.watermarks, env.monotonic() + _WATERMARK_WAIT_S
+        has_waited = False
+        while tables:
+            parts = [part for table in tables for part in table.parts.values()]
+            if any(part.expiry.backlog for part in parts):
+                await self._wait_for_progress({"expired table entries": 1})
+            elif watermarks.is_propagation_pending() and env.monotonic() < until_s:
+                await self._wait_for_progress({"watermarks of internal topics": 1})
+            elif has_waited:
+                await self._wait_until_input_is_read()
+                has_waited = False
+                continue
+            else:
+                return
+            has_waited = True
 
     async def _wait_for_all_partitions(self) -> None:
         while unowned := self._find_unowned_partitions():
@@ -410,7 +439,7 @@ class BoundedRunDriver:
             self._open_windows = sum(
                 sum(1 for _ in part.store.scan_keys(table.name, None, part.horizon_key(last_ms)))
                 for table in self.state_registry.list_state_sources()
-                if table.follows_clock and table.closes_windows()
+                if table.follows_clock and table.closes_windows() and get_ttl_ms(table) is None
                 for part in table.parts.values()
             )
         return {"open windows, sessions and timers": self._open_windows}

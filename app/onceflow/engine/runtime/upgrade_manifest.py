@@ -14,7 +14,7 @@ from faust.types import AgentT
 from onceflow.columns.type_inspection import has_fields
 from onceflow.decisions.joins.stream_join import JoinInterval
 from onceflow.decisions.upgrade.standby_planning import DataflowProcessor
-from onceflow.decisions.upgrade.table_manifest import TableDefinition
+from onceflow.decisions.upgrade.table_manifest import TableDefinition, TtlDefinition
 from onceflow.engine.serde.json_codec import is_json_serializer
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
@@ -66,8 +66,16 @@ def build_table_definitions(
                 **_describe_table_types(source, context),
             }
         changelog = str(source.changelog_topic_name)
-        found[name] = TableDefinition(changelog, source.partition_count, traits, owner)
+        found[name] = TableDefinition(
+            changelog, source.partition_count, traits, owner, _describe_ttl(source)
+        )
     return found
+
+
+def _describe_ttl(source: object) -> TtlDefinition | None:
+    if not isinstance(source, StoredTable) or source.kind.ttl_ms is None:
+        return None
+    return TtlDefinition(source.kind.ttl_ms, not source.follows_clock, source.closes_windows())
 
 
 def expand_renames(
@@ -221,7 +229,7 @@ def _build_agent_processor(
             for source in sources
             if id(source) in used or (isinstance(source, StoredTable) and source.follower == name)
         ),
-        driven_by=frozenset(str(buffer.name) for buffer in agent.join_tables),
+        driven_by=frozenset(str(table.name) for table in agent.hidden_tables),
         has_output=reached is None or bool(sends) or has_sinks or agent.ahead is not None,
     )
 

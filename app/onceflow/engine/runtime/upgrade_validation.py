@@ -23,19 +23,27 @@ if TYPE_CHECKING:
 def check_no_wall_timers(
     context: WorkerContext, state_registry: StatefulOperatorRegistry, other: str
 ) -> None:
-    """Reject wall-clock timers that a new version would have to compute from the input.
+    """Reject wall-clock callbacks whose tables a new version would have to compute from the input.
 
     Raises:
-        ConfigError: the application has such timers; exit code 2.
+        ConfigError: the application has such timers or such a TTL; exit code 2.
     """
     by_wall = [
-        each.name
+        each
         for each in context.exclude_read_only_tables(state_registry.list_tables())
         if each.kind.time_source is ExpiryTimeSource.WALL and each.closes_windows()
     ]
-    if by_wall:
+    if expiring := [each.name for each in by_wall if each.kind.ttl_ms is not None]:
         raise ConfigError(
-            f"Wall-clock timers ({', '.join(by_wall)}) cannot be computed from the input: when "
+            f"Tables with a wall-clock TTL and on_expire ({', '.join(expiring)}) cannot be "
+            f"computed from the input: when {context.app.conf.id} replaces {other}, on_expire "
+            "would be called for the keys of all past records. No records were processed. Carry "
+            "the tables over with upgrade_from=, add new ones with a rolling restart, or use "
+            "ttl_clock='event'. See app/docs/state-ttl.md."
+        )
+    if timers := [each.name for each in by_wall]:
+        raise ConfigError(
+            f"Wall-clock timers ({', '.join(timers)}) cannot be computed from the input: when "
             f"{context.app.conf.id} replaces {other}, they would fire for all past records. No "
             "records were processed. Carry them over with upgrade_from=, add new ones with a "
             "rolling restart, or use event-time timers. See app/docs/blue-green.md."

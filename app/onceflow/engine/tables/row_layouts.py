@@ -56,6 +56,7 @@ from onceflow.state.set_table_codec import (
     unquote_raw_bytes,
 )
 from onceflow.state.timer_codec import ROWS_FROM, to_main_row_key, unpack_timer_or_session_row
+from onceflow.state.ttl_codec import is_row_expired, strip_write_time
 
 SET_LAYOUTS = {StoreKeyLayout.SETS: False, StoreKeyLayout.WINDOWED_SETS: True}
 """Maps each key layout of set tables to whether it is windowed."""
@@ -100,6 +101,8 @@ class TableRowDecoder:
             because Faust writes an earlier end: ``[10.0,19.9]`` contains all times before 20.
         size_ms: length of the longest window; None if it is not known.
         decode: decodes encoded values and members; None shows them as `decode_for_display` does.
+        ttl_cutoff_ms: entries that were last written at or before this time have expired, and have
+            no values. None if no entry has expired.
     """
 
     layout: StoreKeyLayout
@@ -108,6 +111,7 @@ class TableRowDecoder:
     open_ms: int = -99
     size_ms: int | None = None
     decode: Callable[[bytes], Any] | None = None
+    ttl_cutoff_ms: int | None = None
     rows_from: ClassVar[bytes] = b""
     """The store key at which the table's entries begin."""
 
@@ -167,6 +171,8 @@ class TableRowDecoder:
 
         The value of a row in a set table is the member.
         """
+        if self.is_expired(row):
+            return []
         if key.member is None:
             return [(key.window, self.decode_value(row))]
         return [
@@ -176,8 +182,14 @@ class TableRowDecoder:
             )
         ]
 
+    def is_expired(self, row: bytes) -> bool:
+        """Return whether a row's TTL has passed."""
+        return self.ttl_cutoff_ms is not None and is_row_expired(row, 0, self.ttl_cutoff_ms)
+
     def decode_value(self, raw: bytes | None) -> Any:
         """Decode a value, by default into a JSON-serializable form."""
+        if raw is not None and self.json_values:  # A row keeps its write time if ttl= is removed.
+            raw = strip_write_time(raw)
         if self.decode is not None and raw is not None:
             return self.decode(raw)
         return decode_for_display(raw, is_json=self.json_values)
@@ -358,6 +370,13 @@ class SessionAggregateDecoder(AggregateRowDecoder):
 
 
 RowDecoder = TableRowDecoder | AggregateRowDecoder
+
+
+def hide_expired_entries(decoder: RowDecoder, ttl_cutoff_ms: int | None) -> RowDecoder:
+    """Return a decoder that skips the entries last written at or before ``ttl_cutoff_ms``."""
+    if ttl_cutoff_ms is None or not isinstance(decoder, TableRowDecoder):
+        return decoder
+    return replace(decoder, ttl_cutoff_ms=ttl_cutoff_ms)
 
 
 def make_decoder_return_hex_values(decoder: RowDecoder) -> RowDecoder:

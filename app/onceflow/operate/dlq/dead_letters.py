@@ -45,6 +45,8 @@ from onceflow.engine.runtime.topology_description import (
     describe_topology,
     find_reachable_nodes,
 )
+from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
+from onceflow.engine.tables.deduplication_table import DeduplicationTable
 from onceflow.engine.tables.timers import Timers
 from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
@@ -430,6 +432,8 @@ class LateRecordOutcome(StrEnum):
     """The table has no late topic: the record is counted in a metric, and changes nothing."""
     FIRES_AT_ONCE = "fires_at_once"
     """The record sets timers for a time that has passed, so they fire immediately."""
+    EXPIRES_AT_ONCE = "expires_at_once"
+    """The record is older than the table's TTL, so an entry that it creates expires immediately."""
 
 
 class LateDeadLetterSummary(NamedTuple):
@@ -460,7 +464,7 @@ async def find_late_dead_letters(
     sources = {
         str(each.name): each
         for each in runtime.state_registry.list_state_sources()
-        if each.follows_clock and not isinstance(each, VersionedTable)
+        if each.follows_clock and not isinstance(each, VersionedTable | DeduplicationTable)
     }
     if not sources or not dead_letters:
         return LateRedriveReport({}, ())
@@ -519,6 +523,8 @@ def _get_event_time_ms(
 def _summarize_late_dead_letters(source: Any, count: int) -> LateDeadLetterSummary:
     if isinstance(source, Timers):
         return LateDeadLetterSummary(source.name, count, LateRecordOutcome.FIRES_AT_ONCE, None)
+    if get_ttl_ms(source) is not None:
+        return LateDeadLetterSummary(source.name, count, LateRecordOutcome.EXPIRES_AT_ONCE, None)
     outcome = (
         LateRecordOutcome.ONLY_COUNTED if source.late is None else LateRecordOutcome.LATE_TOPIC
     )
@@ -612,6 +618,8 @@ def compute_late_threshold_ms(source: Any, watermark_ms: int) -> float:
     """Return the event time below which a record is late for at least one of its windows."""
     if isinstance(source, Timers):
         return watermark_ms
+    if (ttl_ms := get_ttl_ms(source)) is not None:
+        return watermark_ms - ttl_ms + 1
     if isinstance(source, WindowedAggregate):
         spec, closed_ms = source.spec, watermark_ms - (source.spec.grace_ms or 0)
         if spec.gap_ms is not None:

@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple, Self
 from onceflow.engine.failures.dead_letters import ERROR, STACK, TOPIC
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import TopicRole, describe_topology
+from onceflow.engine.runtime.ttl_cutoff import compute_ttl_cutoff_ms
 from onceflow.engine.serde.schema_codec import use_json_for_schemas
 from onceflow.engine.tables.row_layouts import create_row_decoder, decode_for_display
 from onceflow.observe.logs import strip_library_frames
@@ -164,8 +165,10 @@ class InMemoryAppRun:
             changes: dict[int, list[ChangelogBatch]] = {}
             for record in self._driver.outputs(source.changelog_topic_name):
                 changes.setdefault(record.partition, []).append(([record.key], [record.value]))
+            watermarks = runtime.tasks.watermarks
+            cutoffs_ms = {n: compute_ttl_cutoff_ms(watermarks, source, n) for n in changes}
             state_source = TableChangelogSource(
-                source.name, source.changelog_topic_name, create_row_decoder(source), ()
+                source.name, source.changelog_topic_name, create_row_decoder(source), (), cutoffs_ms
             )
             rows: list[StateRow] = []
             for number, each in sorted(changes.items()):

@@ -33,8 +33,8 @@ class AuditResult:
         rows: the number of changed entries per table.
         differences: the entries whose stored value differs from the recomputed one.
         unsteady: tables that are excluded as nondeterministic. Their entries depend on the order of
-            several inputs, differ between runs, come from a compacted topic, or come from a
-            callback that was due but had not yet run.
+            several inputs, differ between runs, come from a compacted topic, have a wall-clock TTL,
+            or come from a callback that was due but had not yet run.
     """
 
     from_ms: int

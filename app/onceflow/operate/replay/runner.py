@@ -32,6 +32,7 @@ from onceflow.decisions.replay_checkpoints import (
 from onceflow.engine.execution.external_call_guard import find_unguardable_drivers
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import TopicRole, describe_topology
+from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
 from onceflow.engine.serde.schema_codec import use_json_for_schemas
 from onceflow.engine.tables.row_layouts import decode_for_display, iter_key_encodings
 from onceflow.errors import ConfigError, OnceflowError
@@ -363,6 +364,15 @@ class ReplayRunner:
             yield (
                 f"The replay lacks any records that compaction has removed from "
                 f"{', '.join(sorted(compacted))}, so its results may differ from the original ones."
+            )
+        if by_wall := [
+            str(each.name)
+            for each in self._sources.values()
+            if get_ttl_ms(each) is not None and not each.follows_clock
+        ]:
+            yield (
+                f"The TTL of {', '.join(by_wall)} uses the wall clock, which a replay knows only "
+                "for each commit. Entries may expire earlier or later than they originally did."
             )
         if gap := find_checkpoint_gap_range(checkpoints, request.from_ms, request.until_ms):
             yield (

@@ -9,10 +9,16 @@ from typing import Any, NamedTuple
 from onceflow.decisions.rescale_plan import KeyPartitioningChecker
 from onceflow.engine.event_time.window_close_delay import get_window_timing
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
+from onceflow.engine.runtime.ttl_cutoff import compute_ttl_cutoff_ms, get_ttl_ms
 from onceflow.engine.serde.typed_json import count_state_hints
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
-from onceflow.engine.tables.row_layouts import RowDecoder, WindowBounds, create_row_decoder
+from onceflow.engine.tables.row_layouts import (
+    RowDecoder,
+    WindowBounds,
+    create_row_decoder,
+    hide_expired_entries,
+)
 from onceflow.engine.tables.timers import Timers
 from onceflow.ids import Partition, TaskId
 from onceflow.kafka.changelog_reader import LOG_START, read_to_end
@@ -27,6 +33,7 @@ from onceflow.operate.state.comparable_entries import (
 )
 from onceflow.operate.state.table_reader import fold_changelog_to_rows
 from onceflow.state.restore import StoreKeyLayout
+from onceflow.state.ttl_codec import is_row_expired
 
 RowsByKey = Mapping[bytes, bytes | None]
 """Serialized rows by store key; None stands for a deleted row."""
@@ -92,7 +99,8 @@ class TableComparisonResult(NamedTuple):
 
     Attributes:
         unfinished: the tables that an overdue window or timer callback may write. The workers had
-            not yet run the callback.
+            not yet run the callback. Also the tables that depend on a wall-clock TTL, because a
+            replay knows only the time of each commit.
     """
 
     differences: list[EntryDifference]
@@ -105,8 +113,8 @@ def compare_replayed_tables(
     """Return the table entries whose replayed value differs from the stored value.
 
     A replay closes all due windows and fires all due timers, but a worker may postpone some of this
-    work to later commits. The entries of due windows and timers are therefore not compared. This
-    call does blocking I/O.
+    work to later commits. The entries of due windows and timers, and entries whose TTL has passed,
+    are therefore not compared. This call does blocking I/O.
 
     Args:
         app: the application, still running in ``replay``.
@@ -127,15 +135,23 @@ def compare_replayed_tables(
         replayed = replay.log.changed.get(partition, {})
         span = start, ends[partition]
         rows = _find_unequal_rows(runtime.clients.config, partition, table.layout, span, replayed)
+        cutoff_ms = compute_ttl_cutoff_ms(runtime.tasks.watermarks, table, number)
+        decoder, expired = hide_expired_entries(decoder, cutoff_ms), _find_expired(rows, cutoff_ms)
+        if get_ttl_ms(table) is not None and not table.follows_clock:
+            written = runtime.graph.find_tables_used_by_callback(table)
+            result.unfinished.update(each.name for each in (table, *written))
         stored, recomputed = (extract_comparable_entries(decoder, each.items()) for each in rows)
         keys = [*stored, *(key for key in recomputed if key not in stored)]
         due = {key for key in keys if is_entry_window_expired(decoder, key, closed_ms)}
-        if due - (stored.keys() & recomputed.keys()) and isinstance(table, StoredTable):
+        is_overdue = bool(expired or due - (stored.keys() & recomputed.keys()))
+        if is_overdue and isinstance(table, StoredTable):
             result.unfinished.update(
                 each.name for each in runtime.graph.find_tables_used_by_callback(table)
             )
         # The callback of a timer may set the next timer of its key.
         fired = {key.inner for key in due} if isinstance(table, Timers) else set[bytes]()
+        if expired and table.closes_windows():  # on_expire may write the entry again.
+            fired = expired
         for key in keys:
             values = stored.get(key), recomputed.get(key)
             is_same = key in stored and key in recomputed and _is_same_value(decoder, *values)
@@ -147,6 +163,16 @@ def compare_replayed_tables(
                     )
                 )
     return result
+
+
+def _find_expired(versions: Iterable[RowsByKey], cutoff_ms: int | None) -> set[bytes]:
+    """Return the store keys of the rows whose TTL has passed in any of these versions."""
+    return {
+        key
+        for rows in versions
+        for key, row in rows.items()
+        if row is not None and is_row_expired(row, 0, cutoff_ms)
+    }
 
 
 def _find_unequal_rows(

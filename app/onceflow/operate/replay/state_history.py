@@ -34,6 +34,7 @@ from onceflow.engine.commit.replay_checkpointer import (
     get_compaction_lags_ms,
 )
 from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
 from onceflow.engine.tables.row_layouts import SET_LAYOUTS, RowFilter
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition, is_same_topic
@@ -43,6 +44,7 @@ from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.records import RecordRun
 from onceflow.operate.state.table_reader import TableChangelogSource, fold_changelog_to_rows
+from onceflow.operate.state.ttl_cutoffs import find_past_ttl_cutoffs_ms
 from onceflow.text_sanitizing import format_timestamp
 
 _ENABLE_HISTORY_ADVICE: Final = (
@@ -169,6 +171,24 @@ def find_changelog_end_offsets_at_time(
     with closing(KafkaAdmin(get_runtime(app).clients.config)) as admin:
         found = asyncio.run(admin.offsets_for_times(dict.fromkeys(partitions, timestamp_ms + 1)))
     return {partition: at for partition, at in found.items() if at is not None}
+
+
+def rewind_ttl_cutoffs(
+    app: Any, source: TableChangelogSource, timestamp_ms: int
+) -> TableChangelogSource:
+    """Return a source that hides only the entries that had expired at a past time.
+
+    This call does blocking I/O.
+    """
+    runtime = get_runtime(app)
+    table = next(
+        each for each in runtime.state_registry.list_state_sources() if each.name == source.table
+    )
+    if get_ttl_ms(table) is None:
+        return source
+    checkpoints = _load_history(app, None).notes
+    cutoffs_ms = find_past_ttl_cutoffs_ms(runtime, table, source.numbers, checkpoints, timestamp_ms)
+    return source._replace(ttl_cutoffs_ms=cutoffs_ms)
 
 
 def _load_history(app: Any, until_offset: int | None) -> StateHistory:

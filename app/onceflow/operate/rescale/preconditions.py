@@ -51,6 +51,11 @@ def explain_why_producers_must_stop(runtime: EngineRuntime, source: Any, settle_
             "is materialized from a topic, and would lack the updates that wait in the new "
             "partitions"
         )
+    elif source.kind.time_source is ExpiryTimeSource.WALL and source.kind.ttl_ms is not None:
+        return (
+            "has a wall-clock TTL, so entries could expire while the records that read or renew "
+            "them wait in the new partitions"
+        )
     elif source.kind.time_source is ExpiryTimeSource.WALL:
         return (
             "has wall-clock timers, which could fire while the records that cancel them wait in "

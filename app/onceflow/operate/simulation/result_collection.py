@@ -125,7 +125,9 @@ def is_order_independent(runtime: EngineRuntime) -> bool:
     (agent,) = app.agents.values()
     has_tasks = bool(app._app_tasks or app._extra_services)  # noqa: SLF001 - Faust has no accessor
     has_shared_state = any(
-        isinstance(table, ReplicatedTable) or table.windows is not None
+        isinstance(table, ReplicatedTable)
+        or table.windows is not None
+        or table.kind.ttl_ms is not None
         for table in runtime.state_registry.list_tables()
     )
     return not (

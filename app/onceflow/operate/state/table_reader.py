@@ -15,6 +15,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from onceflow.engine.clients.offset_backup import QueryRoutingDirectory
@@ -27,6 +28,7 @@ from onceflow.engine.tables.row_layouts import (
     VersionedRowDecoder,
     WindowBounds,
     create_row_decoder,
+    hide_expired_entries,
     row_sort_key,
 )
 from onceflow.errors import ConfigError, DeserializationError, OnceflowError, Unanswered
@@ -38,6 +40,7 @@ from onceflow.kafka.changelog_reader import ReaderPool, open_reader_pool, read_t
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.limits import STATE_ROWS_HELD_MAX, STATE_ROWS_MAX
 from onceflow.operate.lag import read_offset_backup_topic
+from onceflow.operate.state.ttl_cutoffs import fetch_ttl_cutoffs_ms
 from onceflow.state.key_encoding import from_changelog_keys
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.set_table_codec import set_operations_to_rows
@@ -80,12 +83,16 @@ def fold_changelog_to_rows(
 
 
 class TableChangelogSource(NamedTuple):
-    """A table or aggregate, with its changelog topic, row decoder and partitions to read."""
+    """A table or aggregate, with its changelog topic, row decoder and partitions to read.
+
+    ``ttl_cutoffs_ms`` has the latest write time that has expired, by partition.
+    """
 
     table: str
     topic: str
     shape: RowDecoder
     numbers: tuple[int, ...]
+    ttl_cutoffs_ms: Mapping[int, int | None] = MappingProxyType({})
 
 
 ChangelogBatch = tuple[Sequence[bytes | None], Sequence[bytes | None]]
@@ -124,7 +131,8 @@ async def find_table_changelog(app: Any, table: str, number: int | None) -> Tabl
             f"{topic} has no partition {number}. Its partitions are numbered 0 to {count - 1}."
         )
     numbers = tuple(range(count)) if number is None else (number,)
-    return TableChangelogSource(table, topic, create_row_decoder(source), numbers)
+    cutoffs_ms = await fetch_ttl_cutoffs_ms(runtime, source, count)
+    return TableChangelogSource(table, topic, create_row_decoder(source), numbers, cutoffs_ms)
 
 
 def read_state_from_changelog(
@@ -242,10 +250,11 @@ def materialize_entries_from_changelog(
                 "Nothing was changed. Narrow the query with --prefix or --window."
             )
     rows: list[StateRow] = []
+    decoder = hide_expired_entries(source.shape, source.ttl_cutoffs_ms.get(number))
     for key in sorted(matching, key=row_sort_key):
         rows += [
             StateRow(number, source.shape.format_key(key.inner), window, value)
-            for window, value in source.shape.decode_values(key, matching[key])
+            for window, value in decoder.decode_values(key, matching[key])
             if selection.matches_window(window, source.shape.open_ms)
         ]
         if len(rows) >= limit:

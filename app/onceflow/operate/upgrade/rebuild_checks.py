@@ -2,8 +2,8 @@
 
 A rebuilt table may differ from the active version's table on purpose, so a difference alone does
 not block a cutover. A difference blocks only if it may have a cause outside the code. Such causes
-are missing input, a manual correction, the order of several inputs, and timers that are pending in
-only one version.
+are missing input, a manual correction, the order of several inputs, and timers or ``on_expire``
+calls that are pending in only one version.
 
 While the active version runs, the standby lags behind. The comparison then covers only the rows
 that neither version is changing. If that is not enough to rule out a risk, the risk is reported as
@@ -14,7 +14,7 @@ offsets.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from heapq import nsmallest
@@ -23,9 +23,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from onceflow.decisions.commit.commit_marker import parse_marker
 from onceflow.decisions.upgrade.cutover import UpgradeStage, WindowClosingProgress
-from onceflow.decisions.upgrade.table_manifest import StandbyPlan, StandbyTablePlan
+from onceflow.decisions.upgrade.table_manifest import StandbyPlan, StandbyTablePlan, TtlDefinition
 from onceflow.engine.clients.state_origin_records import StateCorrection, find_corrections
 from onceflow.engine.clients.upgrade_role import merge_closed_windows
+from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.tables.row_layouts import create_row_decoder
 from onceflow.environment import env
 from onceflow.ids import Partition
@@ -354,9 +355,23 @@ class RebuiltTableChecker:
                     *self._get_reported_watermarks(table),
                     least_ms,
                 )
+                if any(ttls := self._get_ttls(table)):
+                    closed_ms = partial(_compute_ttl_cutoffs_ms, ttls, closed_ms, wall_ms())
                 compare = partial(table.comparison.compare, closed_ms, is_paused=is_paused)
                 table.outcome = await asyncio.to_thread(compare)
                 table.examples = self._format_examples(table, table.differences)
+
+    def _get_ttls(
+        self, table: _RebuiltTableCheckState
+    ) -> tuple[TtlDefinition | None, TtlDefinition | None]:
+        """Return a table's TTL in the active version and in the standby."""
+        manifest = self._active.manifest
+        source = None if manifest is None else manifest.tables.get(table.plan.source)
+        return None if source is None else source.ttl, table.plan.definition.ttl
+
+    def _has_on_expire(self, table: _RebuiltTableCheckState) -> bool:
+        """Return whether a table has ``on_expire`` in both versions."""
+        return all(each is not None and each.has_callback for each in self._get_ttls(table))
 
     def _get_reported_watermarks(
         self, table: _RebuiltTableCheckState
@@ -395,6 +410,7 @@ class RebuiltTableChecker:
             bool(table.missing)
             or self._depends_on_input_order(table)
             or is_user_timer_table(table.plan)
+            or self._has_on_expire(table)
         )
         return has_cause and not self._was_standby_active_before
 
@@ -479,7 +495,8 @@ class RebuiltTableChecker:
         yield from self._describe_lost_corrections(table, is_paused=is_paused)
         if self._was_standby_active_before or not differences:
             return
-        if is_user_timer_table(table.plan) and (text := self._describe_unmatched_timers(table)):
+        has_callbacks = is_user_timer_table(table.plan) or self._has_on_expire(table)
+        if has_callbacks and (text := self._describe_unmatched_callbacks(table)):
             yield f"{text} {remedy}", True
         elif self._depends_on_input_order(table) and not table.missing:
             cause = (
@@ -510,8 +527,8 @@ class RebuiltTableChecker:
             can_carry = not (self._was_standby_active_before or table.plan.difference)
             yield f"{text} Alternatively, carry {_CARRY_ADVICE}" if can_carry else text, is_certain
 
-    def _describe_unmatched_timers(self, table: _RebuiltTableCheckState) -> str:
-        """Describe the timers that are pending in one version only; "" if there are none."""
+    def _describe_unmatched_callbacks(self, table: _RebuiltTableCheckState) -> str:
+        """Describe the callbacks that are pending in one version only; "" if there are none."""
         lost = [each for each in table.differences if each.standby is None]
         repeated = [each for each in table.differences if each.active is None]
         parts = [
@@ -519,7 +536,12 @@ class RebuiltTableChecker:
             for timers, where in ((lost, "in neither version"), (repeated, "in both versions"))
             if timers
         ]
-        text = f"Of the rebuilt timers {table.name}, some are pending in one version only"
+        kind = (
+            "on_expire calls of the rebuilt table"
+            if table.plan.definition.ttl
+            else "rebuilt timers"
+        )
+        text = f"Of the {kind} {table.name}, some are pending in one version only"
         return f"{text}: {'; '.join(parts)}." if parts else ""
 
 
@@ -541,6 +563,22 @@ def _find_newest_watermark_ms(version: VersionSnapshot, topics: Collection[str])
         parse_marker(at.metadata) for p, at in version.committed.items() if p.topic in topics
     ]
     return max((each.clock.clock_ms for each in markers if each and each.clock), default=None)
+
+
+def _compute_ttl_cutoffs_ms(
+    ttls: tuple[TtlDefinition | None, TtlDefinition | None],
+    get_watermarks_ms: Callable[[int], tuple[int | None, int | None]],
+    now_ms: int,
+    number: int,
+) -> tuple[int | None, int | None]:
+    """Return the latest write time that has expired in a partition, for each version."""
+
+    def compute_cutoff_ms(ttl: TtlDefinition | None, watermark_ms: int | None) -> int | None:
+        time_ms = now_ms if ttl is not None and ttl.is_wall_clock else watermark_ms
+        return None if ttl is None or time_ms is None else time_ms - ttl.ttl_ms
+
+    active_ms, standby_ms = map(compute_cutoff_ms, ttls, get_watermarks_ms(number))
+    return active_ms, standby_ms
 
 
 def _compute_due_times_ms(

@@ -39,6 +39,7 @@ from onceflow.operate.state.comparable_entries import (
 )
 from onceflow.operate.state.table_reader import fold_changelog_to_rows
 from onceflow.state.restore import StoreKeyLayout
+from onceflow.state.ttl_codec import is_row_expired, strip_write_time
 from onceflow.text_sanitizing import format_timestamp
 
 _ROW_BYTES_MAX: Final = 128
@@ -254,7 +255,7 @@ class RebuiltTableComparator:
         Args:
             closed_ms: a function that returns two times for a partition, one for the active
                 version's table and one for the standby's table. Entries have expired up to these
-                times; see `is_entry_window_expired`.
+                times; see `is_entry_window_expired`. For a table with a TTL, they are write times.
             is_paused: whether both changelogs reflect the same input. If so, no row is skipped.
         """
         changing = set[RowLocation]().union(*(() if is_paused else self._changing.values()))
@@ -303,13 +304,12 @@ class RebuiltTableComparator:
     def _get_open_entries(
         self, rows: dict[bytes, bytes], store_keys: Collection[bytes], closed_ms: int | None
     ) -> tuple[dict[EntryKey, Any], int]:
-        """Return the entries in these rows whose windows are still open.
-
-        Also return the number of entries whose windows have expired.
-        """
-        entries = extract_comparable_entries(
-            self._decoder, ((key, rows.get(key)) for key in store_keys)
-        )
+        """Return the entries in these rows that have not expired, and the number of the others."""
+        stored = {key: rows[key] for key in store_keys if key in rows}
+        if self._has_simple_rows and self._decoder.layout is StoreKeyLayout.PLAIN:
+            live = [each for each in stored.items() if not is_row_expired(each[1], 0, closed_ms)]
+            return extract_comparable_entries(self._decoder, live), len(stored) - len(live)
+        entries = extract_comparable_entries(self._decoder, stored.items())
         found = {
             key: at
             for key, at in entries.items()
@@ -398,8 +398,11 @@ def _compute_digest(value: bytes) -> bytes:
     return blake2b(canonicalize_row(value), digest_size=_DIGEST_BYTES).digest()
 
 
-def _shorten_value(value: bytes) -> bytes:
-    return _DIGEST_PREFIX + _compute_digest(value) + value.lstrip()[: _EXAMPLE_BYTES + 1]
+def _shorten_value(row: bytes) -> bytes:
+    """Return a row's digest, followed by its first bytes and by its write time, if it has one."""
+    value = strip_write_time(row)
+    excerpt = value.lstrip()[: _EXAMPLE_BYTES + 1]
+    return _DIGEST_PREFIX + _compute_digest(value) + excerpt + row[len(value) :]
 
 
 def _truncate_for_display(text: bytes) -> str:
