@@ -69,10 +69,13 @@ nav:
           - repartitioning.md
           - keys.md
           - timers.md
+          - state-ttl.md
+          - deduplication.md
           - batches.md
           - async-io.md
           - error-handling.md
           - queries.md
+          - typing.md
           - testing.md
           - simulation.md
       - Connect:

@@ -1,34 +1,33 @@
-"""Deduplication with state expiry (TTL): drop events whose id was seen within the last hour.
+"""Deduplication: drop events whose id has occurred within the last hour.
 
-Exactly-once processing does not remove duplicates that a producer wrote to the input topic. Here a
-table remembers the ids, and a timer deletes each entry so that the state stays bounded.
+Exactly-once processing does not remove duplicates that a producer wrote to the input topic.
+`deduplicate` finds them in all partitions, and deletes old ids so that its state stays bounded.
 """
 
 from __future__ import annotations
 
-from typing import Any
+from datetime import timedelta
+
+import faust
 
 import onceflow
 
+
+class PageView(faust.Record):
+    """An event. A producer that retries sends the same id again."""
+
+    id: int
+    page: str
+
+
 app = onceflow.App("deduplication", broker="onceflow://localhost:9092")
-events = app.topic("events", key_type=str, value_serializer="json")  # keyed by event id
-unique_events = app.topic("unique-events", key_type=str, value_serializer="json")
-seen = app.Table("seen")
-
-
-async def forget(event_id: str, _: object) -> None:
-    """Delete an expired id."""
-    del seen[event_id]
-
-
-expiry = app.Timers("expiry", on_due=forget)
+events = app.topic("events", key_type=str, value_type=PageView)  # keyed by user
+unique_events = app.topic("unique-events", key_type=str, value_type=PageView)
 
 
 @app.agent(events)
-async def deduplicate(stream: Any) -> None:
+async def forward(stream: onceflow.Stream[PageView]) -> None:
     """Forward the first event with each id."""
-    async for event in stream.events():
-        if event.key not in seen:
-            seen[event.key] = True
-            expiry.set(event.key, at=event.timestamp + 3600)
-            await unique_events.send(key=event.key, value=event.value)
+    unique = stream.deduplicate(PageView.id, within=timedelta(hours=1))
+    async for user, view in unique.items():
+        await unique_events.send(key=user, value=view)

@@ -169,14 +169,21 @@ async def test_keyed_timers(tmp_path: Path) -> None:
         assert output(driver, "offline") == [("pump", {"last_seen": NOON})]
 
 
+async def test_state_ttl(tmp_path: Path) -> None:
+    async with TopologyDriver(load("state_ttl").app, tmp_path) as driver:
+        for customer, item, day in [("ann", "tea", 0), ("bob", "jam", 0), ("bob", "oil", 5)]:
+            await driver.feed("selections", item, key=customer, timestamp=NOON + day * 86_400)
+        await driver.advance(3 * 86_400)  # to day 8
+        assert output(driver, "abandoned-carts") == [("ann", {"items": ["tea"]})]
+        assert [*driver.table("carts")] == ["bob"]
+
+
 async def test_deduplication(tmp_path: Path) -> None:
     async with TopologyDriver(load("deduplication").app, tmp_path) as driver:
-        for event_id in ("e1", "e2", "e1"):
-            await driver.feed("events", {"page": "/"}, key=event_id, timestamp=NOON)
-        await driver.settle()
-        assert [key for key, _ in output(driver, "unique-events")] == ["e1", "e2"]
-        await driver.advance(3700)
-        assert driver.table("seen") == {}
+        for user, event_id in [("ann", 1), ("bob", 2), ("eve", 1), ("bob", 2)]:
+            await driver.feed("events", {"id": event_id, "page": "/"}, key=user, timestamp=NOON)
+            await driver.settle()
+        assert [key for key, _ in output(driver, "unique-events")] == ["ann", "bob"]
 
 
 async def test_arrow_batches(tmp_path: Path) -> None:
@@ -253,3 +260,11 @@ async def test_avro_registry(tmp_path: Path) -> None:
         [record] = driver.outputs("avro-orders")
         assert (record.value or b"")[0] == 0  # the magic byte of Confluent's wire format
         assert driver.table("spent") == {"ann": 300}
+
+
+async def test_typed_program(tmp_path: Path) -> None:
+    async with TopologyDriver(load("typed_program").app, tmp_path) as driver:
+        for cents in (300, 500):
+            await driver.feed("orders", {"customer": "ann", "cents": cents}, key="ann")
+        await driver.settle()
+        assert output(driver, "totals") == [("ann", 300), ("ann", 800)]

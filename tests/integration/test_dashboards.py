@@ -93,6 +93,12 @@ async def count(stream):
         yield {{"word": word, "total": totals[word]}}
 
 
+@app.agent(people)
+async def drop_repeats(stream):
+    async for _ in stream.deduplicate(within=60):
+        pass
+
+
 @app.agent(open_orders.join(latest, by="by", how="left"))
 async def see(pairs):
     async for _ in pairs:

@@ -264,7 +264,8 @@ def _mark_required_tables_computed(
     if replaced and not pairing.is_rollback:
         raise _build_rebuild_error(
             f"Tables that are new or rebuilt depend on the results of {', '.join(sorted(replaced))}"
-            ", but carried windows, timers and joins emit nothing before the cutover.",
+            ", but carried windows, timers and joins emit nothing before the cutover, and a "
+            "carried deduplicate() would drop the old records.",
             replaced,
             pairing.newer,
         )

@@ -47,6 +47,7 @@ from onceflow.engine.clients.rescale_state import (
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX, outbox_topic_name
 from onceflow.engine.clients.worker_context import offset_backup_topic_name, wall_ms
 from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.tables.deduplication_table import DeduplicationTable, extract_record_keys
 from onceflow.engine.tables.row_layouts import create_row_decoder
 from onceflow.errors import DataAtRisk
 from onceflow.ids import LEADER_SUFFIX, Partition
@@ -353,7 +354,8 @@ def _collect_table_facts(
     placement = None
     if not immovable_reason and not is_outer_join_timer_table(runtime, source):
         placement = inspect_row_placement(runtime.clients.config, rows, before)
-    return RescaleTableFacts(name, topic, placement, stop_reason, immovable_reason)
+    is_own = isinstance(source, DeduplicationTable) and source.topics is not None
+    return RescaleTableFacts(name, topic, placement, stop_reason, immovable_reason, is_own)
 
 
 def _create_changelog_row_accessor(
@@ -361,7 +363,11 @@ def _create_changelog_row_accessor(
 ) -> ChangelogRowAccessor:
     decoder = create_row_decoder(source)
     has_bytes = any(agent.channel.key_type in (None, bytes) for agent in app.agents.values())
-    forms = select_record_key_converters(decoder, form, import_function, has_bytes=has_bytes)
+    forms = (
+        {"deduplicate": extract_record_keys}
+        if isinstance(source, DeduplicationTable)
+        else select_record_key_converters(decoder, form, import_function, has_bytes=has_bytes)
+    )
     topic = str(source.changelog_topic_name)
     return ChangelogRowAccessor(
         str(source.name),

@@ -79,6 +79,7 @@ class RescaleTableFacts:
         placing: how its rows are partitioned; None if they were not inspected.
         needs_stop: why the table requires stopped producers; "" if it does not.
         cannot: why its rows cannot be moved; "" if they can.
+        has_known_partitioner: whether onceflow itself keys and partitions the table's input.
     """
 
     table: str
@@ -86,6 +87,7 @@ class RescaleTableFacts:
     placing: KeyPartitioningChecker | None
     needs_stop: str = ""
     cannot: str = ""
+    has_known_partitioner: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -326,6 +328,7 @@ def _find_table_blockers(
         elif (
             placement is not None
             and not placement.has_checked_enough_keys
+            and not table.has_known_partitioner
             and name not in request.record_keys
         ):
             yield (

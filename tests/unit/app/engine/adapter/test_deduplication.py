@@ -15,8 +15,19 @@ import pytest
 
 import onceflow
 from harness.sampling import seeds
+from onceflow.decisions.upgrade.standby_planning import (
+    StandbyDataflow,
+    UpgradeVersionPair,
+    plan_standby,
+)
+from onceflow.decisions.upgrade.table_manifest import Manifest
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import describe_topology
+from onceflow.engine.runtime.upgrade_manifest import (
+    build_dataflow_processors,
+    build_table_definitions,
+)
+from onceflow.engine.tables.deduplication_table import extract_record_keys
 from onceflow.errors import ConfigError
 from onceflow.observe.log_events import LogEvent
 from onceflow.operate.target_app import prepare_runtime
@@ -181,7 +192,8 @@ async def test_repartitioned_records_return_unchanged(tmp_path, key_type, raw, k
     @app.agent(payments)
     async def book(stream):
         async for e in stream.deduplicate("id", within=60).events():
-            seen.append((e.message.partition, e.key, e.value, e.timestamp, e.headers))
+            record = e.message.partition, e.key, e.value, e.timestamp, e.headers
+            seen.append(record)
 
     async with TopologyDriver(app, tmp_path) as driver:
         for n in range(9):
@@ -329,8 +341,8 @@ async def test_windows_wait_for_the_records_in_the_repartition_topics(tmp_path):
 
     @app.agent(payments)
     async def book(stream):
-        async for account, _ in stream.deduplicate("id", within=60).items():
-            windows[account] += 1
+        async for payment in stream.deduplicate("id", within=60):
+            windows[payment["id"]] += 1
 
     async with TopologyDriver(app, tmp_path) as driver:
         for n in range(30):
@@ -384,8 +396,8 @@ async def test_keys_of_an_upstream_group_by_keep_their_type(tmp_path):
 
     @app.agent(app.group_by(payments, lambda payment: (payment["n"], "x"), name="n"))
     async def book(stream):
-        async for key, _ in stream.deduplicate("id", within=60).items():
-            keys.append(key)
+        async for event in stream.deduplicate("id", within=60).events():
+            keys.insert(0, event.key)
 
     async with TopologyDriver(app, tmp_path) as driver:
         await process(driver, (1, "a", 0), (1, "a", 0))
@@ -401,6 +413,35 @@ def test_tools_see_the_state_and_the_topics_without_a_worker():
     assert topology.read_topics == {"payments", BY_ID, UNIQUE}
     assert {each.name: each.partitions for each in topology.tables} == {TABLE: 3, "counts": 3}
     assert (counts[BY_ID], counts[UNIQUE], "too-late" in counts) == (3, 3, True)
+
+
+@in_every_mode
+def test_a_table_cannot_be_rebuilt_through_carried_ids(mode):
+    runtime = prepare_runtime(make_app(mode))
+    parts = runtime.context, runtime.state_registry
+    active, topics = Manifest(tables=build_table_definitions(*parts)), frozenset({"payments"})
+    nothing = frozenset()
+    processors = build_dataflow_processors(*parts, runtime.graph)
+    flow = StandbyDataflow(processors, topics, nothing, nothing, frozenset({TABLE}))
+
+    def plan(*rebuild):
+        standby = Manifest(tables=active.tables, carries_state=True, rebuild=rebuild)
+        return plan_standby(UpgradeVersionPair(standby, active, {}, is_rollback=False), flow, 0)
+
+    assert not plan().tables[TABLE].is_computed
+    assert plan("counts", TABLE).tables[TABLE].is_computed
+    with pytest.raises(ConfigError, match=rf"rebuild=\['{TABLE}', 'counts'\]"):
+        plan("counts")
+
+
+@pytest.mark.parametrize("key", [b"", b"a", b"a\tb\t"])
+@pytest.mark.parametrize("mode", IN_PLACE)
+async def test_a_rescale_finds_the_record_key_of_an_entry(tmp_path, mode, key):
+    async with TopologyDriver(make_app(mode), tmp_path) as driver:
+        await driver.feed("payments", {"id": "x\ty", "n": 1}, key=key)
+        await driver.settle()
+        rows = driver.outputs(f"shop-{TABLE}-changelog")
+    assert extract_record_keys([each.key for each in rows]) == [key]
 
 
 async def test_a_named_call_in_a_later_function_keeps_its_state_when_the_agent_is_renamed(tmp_path):
