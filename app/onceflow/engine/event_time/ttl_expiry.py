@@ -17,6 +17,7 @@ from onceflow.engine.event_time.ttl_partition import TtlCallbackPartition, TtlPa
 from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerCallbackArgs
 from onceflow.engine.stores.cache_entry import TableCacheEntry
 from onceflow.engine.stores.table_base import StoredTable
+from onceflow.environment import env
 from onceflow.state.ttl_codec import (
     TIME_DIGITS,
     WRITE_TIME_BYTES,
@@ -87,9 +88,12 @@ def _finish_index_range(
     for store_key, row in remaining:
         if read_write_time_ms(row) is None:
             cell = cast("TableCacheEntry", part.find_cache_entry_by_store_key(store_key))
+            env.reach("ttl_started")
             part.start_ttl(cell, watermark_ms)
         else:
             part.postponed += build_index_keys([(store_key, row)])
+    if part.postponed:
+        env.reach("expiry_postponed")
 
 
 def _pop_entry(part: TtlCallbackPartition, store_key: bytes) -> WindowOrTimerCallbackArgs:

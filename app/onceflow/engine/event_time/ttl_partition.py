@@ -26,6 +26,7 @@ from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.table_partition import TableCodec, TablePartition
 from onceflow.engine.stores.window_expiry import ExpiryScanner, ExpiryTimeSource
+from onceflow.environment import env
 from onceflow.errors import ConfigError, invariant
 from onceflow.state.ttl_codec import (
     INDEX_END,
@@ -304,6 +305,7 @@ class TtlCallbackPartition(TtlPartition):
         self.overwritten: deque[WindowOrTimerCallbackArgs] = deque()
 
     def _evict_expired(self, cell: TableCacheEntry) -> None:
+        env.reach("expired_entry_overwritten")
         self.overwritten.append(self.pop_entry(cell))
 
     def get_due_ms(self, store_key: bytes) -> int | None:

@@ -141,6 +141,7 @@ class DeduplicationTable(Table[bytes, int]):
         """Mark the epoch's changes as committed, and count its duplicates."""
         super().settle()
         if self._duplicate_count:
+            env.reach("duplicate_dropped")
             self.context.metrics.update(
                 metric_definitions.DUPLICATES_DROPPED, self._duplicate_count, self.name
             )

@@ -515,4 +515,5 @@ async def _prepare_ttl_index(store: TaskStore, table: EventTimeTable) -> None:
         store.delete_ttl_index(table.name)
         return
     for _ in store.open_ttl_index(table.name, now_ms=wall_ms()):
+        env.reach("ttl_index_rebuilt")
         await asyncio.sleep(0)
