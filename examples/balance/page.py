@@ -26,9 +26,11 @@ producer = Producer({"bootstrap.servers": BROKER, "partitioner": "murmur2_random
 def send(customer: str, order: dict[str, Any]) -> str:
     """Produce an order, and return its position as ``topic:partition:offset``."""
     sent: list[Any] = []
-    producer.produce(
-        "spent-orders", json.dumps(order), customer, on_delivery=lambda *told: sent.append(told)
-    )
+
+    def on_delivery(error: object, message: object) -> None:
+        sent.append((error, message))
+
+    producer.produce("spent-orders", json.dumps(order), customer, on_delivery=on_delivery)
     producer.flush()
     [(error, record)] = sent
     if error is not None:

@@ -4,6 +4,10 @@ A batch holds consecutive records of one partition. The agent aggregates the bat
 updates the table once per customer instead of once per order.
 """
 
+# pyarrow has no type annotations.
+# pyright: reportMissingTypeStubs=false, reportUnknownArgumentType=false
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+
 from __future__ import annotations
 
 import pyarrow as pa

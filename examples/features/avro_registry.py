@@ -33,14 +33,14 @@ spent = app.Table("spent", default=int)
 
 
 @app.agent(orders)
-async def convert(stream: faust.StreamT[Order]) -> None:
+async def convert(stream: onceflow.Stream[Order]) -> None:
     """Write each order as Avro."""
     async for order in stream:
         await avro_orders.send(key=order.customer, value=order)
 
 
 @app.agent(avro_orders)
-async def add(stream: faust.StreamT[Order]) -> None:
+async def add(stream: onceflow.Stream[Order]) -> None:
     """Read the Avro records as instances of `Order`."""
     async for order in stream:
         spent[order.customer] += order.cents

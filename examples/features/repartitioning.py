@@ -17,7 +17,7 @@ revenue = app.Table("revenue", default=int)
 
 def country_of(order: dict[str, Any]) -> str:
     """Return the new key of an order."""
-    return order["country"]
+    return str(order["country"])
 
 
 @app.agent(app.group_by(orders, country_of, name="country"))

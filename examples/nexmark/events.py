@@ -1,5 +1,9 @@
 """The application, record types, input topics and batch conversions that all queries share."""
 
+# pyarrow has no type annotations.
+# pyright: reportMissingTypeStubs=false, reportUnknownArgumentType=false
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+
 from __future__ import annotations
 
 import os

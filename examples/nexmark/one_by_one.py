@@ -7,8 +7,7 @@ from __future__ import annotations
 
 from decimal import Decimal
 
-import faust
-
+import onceflow
 from nexmark.events import Bid, app, bids
 
 DOLLAR = Decimal("0.908")
@@ -17,7 +16,7 @@ singly = app.topic("nexmark-one-by-one", value_serializer="json")
 
 
 @app.agent(bids)
-async def convert_singly(stream: faust.StreamT[Bid]) -> None:
+async def convert_singly(stream: onceflow.Stream[Bid]) -> None:
     """Convert each price. Decimals are serialized as JSON strings to keep their precision."""
     async for bid in stream:
         await singly.send(

@@ -1,5 +1,10 @@
 """Query 10 (file sink): all bids in Parquet files, with one directory per minute."""
 
+# pyarrow has no type annotations.
+# pyright: reportMissingTypeStubs=false, reportUnknownArgumentType=false
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
+# pyright: reportUnknownParameterType=false
+
 from __future__ import annotations
 
 from collections.abc import AsyncIterator

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import faust
-
+import onceflow
 from nexmark.events import Bid, app, bids
 
 arrived = app.topic("nexmark-q12-arrived", key_type=str, value_type=Bid)
@@ -16,19 +15,20 @@ async def tell(key: tuple[int, tuple[float, float]], number: int) -> None:
     await counted.send(value={"bidder": bidder, "opens": int(start) * 1000, "bids": number})
 
 
-numbers = app.Table("q12-numbers", default=int, on_window_close=tell, late="nexmark-q12-late")
-numbers = numbers.tumbling(10, grace=10)
+numbers = app.Table(
+    "q12-numbers", default=int, on_window_close=tell, late="nexmark-q12-late"
+).tumbling(10, grace=10)
 
 
 @app.agent(bids)
-async def arrive(stream: faust.StreamT[Bid]) -> None:
+async def arrive(stream: onceflow.Stream[Bid]) -> None:
     """Repartition by bidder. The new record's timestamp is the current processing time."""
     async for bid in stream:
         await arrived.send(key=str(bid.bidder), value=bid)
 
 
 @app.agent(arrived)
-async def count(stream: faust.StreamT[Bid]) -> None:
+async def count(stream: onceflow.Stream[Bid]) -> None:
     """Count the bids of each bidder."""
     async for bid in stream:
         numbers[bid.bidder] += 1

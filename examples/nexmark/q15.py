@@ -35,15 +35,15 @@ async def divide(stream: onceflow.Stream) -> None:
         for (day,), rows in frame.group_by("day"):
             part = Part(
                 day=day,
-                bids=rows.group_by("rank").len().select("len", "rank").rows(),
-                bidders=rows.select("bidder", "rank").unique().rows(),
-                auctions=rows.select("auction", "rank").unique().rows(),
+                bids=[*map(list, rows.group_by("rank").len().select("len", "rank").rows())],
+                bidders=[*map(list, rows.select("bidder", "rank").unique().rows())],
+                auctions=[*map(list, rows.select("auction", "rank").unique().rows())],
             )
             await parts.send(key=day, value=part)
 
 
 @app.agent(parts)
-async def join(stream: faust.StreamT[Part]) -> None:
+async def join(stream: onceflow.Stream[Part]) -> None:
     """Merge the partial results, counting each bidder and auction once per day and price band."""
     async for part in stream:
         counts = {**NOBODY, **days[part.day]}

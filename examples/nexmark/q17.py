@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from operator import add
 
 import polars as pl
@@ -9,7 +10,7 @@ import polars as pl
 import onceflow
 from nexmark.events import DAY, PRICE, app, bids, frame_of
 
-NUMBERS = {
+NUMBERS: dict[str, tuple[pl.Expr, Callable[[int, int], int]]] = {
     "total_bids": (pl.len(), add),
     "rank1_bids": ((PRICE < 10_000).sum(), add),
     "rank2_bids": (((PRICE >= 10_000) & (PRICE < 1_000_000)).sum(), add),

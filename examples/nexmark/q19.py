@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import faust
-
+import onceflow
 from nexmark.events import Bid, app, bids
 
 PLACES = 10
@@ -13,7 +12,7 @@ highest = app.Table("highest", default=list)
 
 
 @app.agent(bids)
-async def rank(stream: faust.StreamT[Bid]) -> None:
+async def rank(stream: onceflow.Stream[Bid]) -> None:
     """Emit an auction's list whenever it changes. Among equal prices, earlier bids rank first."""
     async for bid in stream:
         known = highest[bid.auction]

@@ -45,7 +45,7 @@ async def compare(stream: onceflow.Stream) -> None:
 
 
 @app.agent(rises)
-async def average(stream: faust.StreamT[Rise]) -> None:
+async def average(stream: onceflow.Stream[Rise]) -> None:
     """Sum the increases. Exactly-once processing keeps these incremental sums correct."""
     async for rise in stream:
         category = rise.category

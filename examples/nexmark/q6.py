@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import faust
-
+import onceflow
 from nexmark.events import DAY_S, Auction, Bid, app, auctions, bids
 
 averages = app.topic("nexmark-q6", value_serializer="json")
@@ -22,7 +21,7 @@ closing = app.Timers("q6-closing", on_due=close, grace=10)
 
 
 @app.agent(app.join(auctions, bids, within=(0, DAY_S), grace=10, name="q6"))
-async def compare(stream: faust.StreamT[tuple[Auction, Bid]]) -> None:
+async def compare(stream: onceflow.Stream[tuple[Auction, Bid]]) -> None:
     """Repartition by seller, and track the highest valid bid of each auction."""
     async for auction, bid in stream.group_by(lambda pair: str(pair[0].seller), name="seller"):
         if bid.date_time <= auction.expires:

@@ -6,15 +6,17 @@ partition has already had a higher bid in the same window.
 
 from __future__ import annotations
 
-import faust
+from typing import Any
+
 from faust.exceptions import Skip
 
+import onceflow
 from nexmark.events import Bid, app, bids
 
 highest = app.topic("nexmark-q7", value_serializer="json")
 
 
-async def tell(_: object, best: list[dict[str, object]]) -> None:
+async def tell(_: object, best: list[dict[str, Any]]) -> None:
     """Emit the final result of a window."""
     for bid in best:
         await highest.send(value=bid)
@@ -37,7 +39,7 @@ def window_of(bid: Bid) -> str:
 
 
 @app.agent(bids)
-async def compare(stream: faust.StreamT[Bid]) -> None:
+async def compare(stream: onceflow.Stream[Bid]) -> None:
     """Repartition by window, and keep the highest bids."""
     async for bid in stream.group_by(window_of, name="window"):
         best = prices["all"].value()

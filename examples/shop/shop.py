@@ -115,14 +115,14 @@ def country_of(order: Order) -> str:
 
 
 @app.agent(orders)
-async def find_customer(stream: faust.StreamT[Order]) -> None:
+async def find_customer(stream: onceflow.Stream[Order]) -> None:
     """Repartition the orders by customer, to co-partition them with the customers table."""
     async for _ in stream.group_by(customer_of, name="customer", topic=by_customer):
         pass
 
 
 @app.agent(by_customer, after=[customers], wait=inf)
-async def sell(stream: Any) -> None:
+async def sell(stream: onceflow.Stream) -> None:
     """Repartition the orders by country, and add them to the windows."""
     async for event in stream.group_by(country_of, name="country").events():
         sales[event.key] += event.value.cents
@@ -147,7 +147,7 @@ visits = app.Table(
 
 
 @app.agent(clicks)
-async def visit(stream: faust.StreamT[Click]) -> None:
+async def visit(stream: onceflow.Stream[Click]) -> None:
     """Count the clicks of each visit."""
     async for click in stream:
         visits[click.customer] += 1
@@ -163,7 +163,7 @@ paid = app.join(
 
 
 @app.agent(paid, sink=[table("settled", order_id="text", customer="text", cents="bigint")])
-async def settle(stream: faust.StreamT[tuple[Order, Payment | None]]) -> AsyncIterator[Row]:
+async def settle(stream: onceflow.Stream[tuple[Order, Payment | None]]) -> AsyncIterator[Row]:
     """Write paid orders to the database."""
     async for order, payment in stream:
         if payment is not None:
@@ -172,7 +172,7 @@ async def settle(stream: faust.StreamT[tuple[Order, Payment | None]]) -> AsyncIt
 
 @app.agent(paid, sink=[letters])
 async def ask_for_payment(
-    stream: faust.StreamT[tuple[Order, Payment | None]],
+    stream: onceflow.Stream[tuple[Order, Payment | None]],
 ) -> AsyncIterator[Row]:
     """Yield a reminder for each order that the left join emits without a payment."""
     async for order, payment in stream:
@@ -189,7 +189,7 @@ reviews = app.Timers("reviews", on_due=ask_for_review, sink=letters, grace=30)
 
 
 @app.agent(payments)
-async def plan_review(stream: Any) -> None:
+async def plan_review(stream: onceflow.Stream) -> None:
     """Set a timer for each order that was paid."""
     async for event in stream.events():
         reviews.set(event.key, at=event.timestamp + REVIEW_AFTER_S)

@@ -13,6 +13,7 @@ import onceflow
 from codebase.sources import expect_none
 from codebase.surface import KEPT, classes_of_an_app
 from onceflow import errors
+from onceflow.settings import SETTING_NAMES
 from onceflow.testing import TopologyDriver
 from reference import api, docstrings
 
@@ -54,11 +55,14 @@ def described_members(kind: type) -> set[str]:
 def undescribed(call: object) -> set[str]:
     """Parameters without a description, and descriptions without a parameter."""
     entries = docstrings.parse(call.__doc__).entries("Args")
-    return {name for name, text in entries.items() if text} ^ docstrings.parameters(call).keys()
+    settings = SETTING_NAMES if call is onceflow.App else ()  # they have a page of their own
+    described = {name for name, text in entries.items() if text}
+    return described ^ (docstrings.parameters(call).keys() - settings)
 
 
 def test_every_exported_name_is_in_the_reference():
     exported = {f"{package}.{name}" for package in PACKAGES for name in DOCUMENTED[package].__all__}
+    exported -= {f"onceflow.{name}" for name in api.ALIASES}
     expect_none(exported - {f"{each.module}.{each.name}" for each in api.CLASSES})
 
 

@@ -202,7 +202,7 @@ def test_the_repository_root_has_only_allowed_names():
 
 def test_source_roots_hold_their_package_and_documents_only():
     entries = {name.split("/")[1] for name in _tracked() if name.startswith("app/")}
-    assert entries <= {"onceflow", "docs", "ARCHITECTURE.md"}
+    assert entries <= {"onceflow", "faust-stubs", "docs", "ARCHITECTURE.md"}
     entries = {name.split("/")[1] for name in _tracked() if name.startswith("consensus/")}
     assert entries <= {"onceflow_consensus", "docs", "README.md"}
 

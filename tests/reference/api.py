@@ -61,7 +61,8 @@ PAGES = (
         (
             Class(
                 ":App",
-                "topic agent Table Timers join group_by windowed_aggregate is_shadow is_silent",
+                "topic agent Table GlobalTable SetTable SetGlobalTable Timers join group_by "
+                "windowed_aggregate is_shadow is_silent",
             ),
         ),
     ),
@@ -72,21 +73,19 @@ PAGES = (
         "other topics. [Programming model](../concepts/programming-model.md) explains how these "
         "objects work together.",
         (
-            returned(
-                "engine.adapter.topic:Topic", "send send_batch declare maybe_declare throw put"
-            ),
-            returned("engine.adapter.joins:Pairs", "at_once"),
+            returned(":Topic", "send send_batch declare maybe_declare throw put"),
+            returned(":Pairs", "at_once"),
             Class(
                 ":Stream",
                 "events batches take take_events take_with_timestamp noack_take group_by through "
                 "echo clone combine",
             ),
-            returned("engine.execution.record_event:RecordEvent", "idempotency_key ack"),
+            returned(":RecordEvent", "idempotency_key ack"),
             returned(
                 "engine.execution.record_event:AheadEvent", "idempotency_key idempotency_keys"
             ),
             returned(
-                "engine.adapter.agent:Agent",
+                ":Agent",
                 "add_sink ask ask_nowait map kvmap join kvjoin cancel restart test_context stream",
             ),
         ),
@@ -99,21 +98,21 @@ PAGES = (
         "and [interactive queries](../queries.md).",
         (
             returned(
-                "engine.tables.table:Table",
+                ":Table",
                 "get setdefault update pop clear items keys values copy tumbling hopping sliding "
                 "session using_window follow join lookup combine",
             ),
-            returned("engine.event_time.windowed_table:WindowWrapper"),
-            returned("engine.event_time.windowed_table:WindowSet", "value current now delta apply"),
-            returned("engine.tables.versioned_table:VersionedTable", "follow"),
-            returned("engine.tables.versioned_table:KeyVersions", "at value now delta"),
-            returned("engine.tables.global_table:GlobalTable"),
-            returned("engine.tables.set_table:SetTable", "get clear pop"),
-            returned("engine.tables.set_table:SetGlobalTable"),
-            returned("engine.tables.timers:Timers", "set cancel"),
-            returned("engine.tables.timers:Timer"),
-            returned("engine.stores.table_lookup:Found"),
-            returned("engine.stores.table_lookup:FoundRow"),
+            returned(":WindowWrapper"),
+            returned(":WindowSet", "value current now delta apply"),
+            returned(":VersionedTable", "follow"),
+            returned(":KeyVersions", "at value now delta"),
+            returned(":GlobalTable"),
+            returned(":SetTable", "get clear pop"),
+            returned(":SetGlobalTable"),
+            returned(":Timers", "set cancel"),
+            returned(":Timer"),
+            returned(":Found"),
+            returned(":FoundRow"),
         ),
     ),
     Page(
@@ -190,6 +189,9 @@ PAGES = (
     ),
 )
 """An introduction is Markdown, or the name of a module whose docstring serves as one."""
+
+ALIASES = {"Duration": "A length of time: a number of seconds, or a `timedelta`."}
+"""The type aliases that ``onceflow`` exports, with their descriptions."""
 
 CLASSES = tuple(each for page in PAGES for each in page.classes)
 
@@ -312,8 +314,10 @@ def index() -> str:
         *described(docstrings.parse(onceflow.__doc__), ""),
         markdown.paragraphs(
             "The pages below describe every public class, and Python's `help()` shows the same "
-            "text. A class that is shown without a module path is never imported: programs get "
-            "its instances from the app. `onceflow.__version__` is the installed version. See also "
+            "text. Programs do not create instances of a class that is shown without a module "
+            "path: they get them from the app, and use the class only in "
+            "[type annotations](../typing.md). `onceflow.__version__` is the installed version. "
+            "See also "
             "[Exceptions](exceptions.md), [Settings](settings.md) and "
             "[Faust compatibility](../faust.md)."
         ),
@@ -324,6 +328,8 @@ def index() -> str:
             for each in page.classes
         ]
         parts += [f"## [{page.title}]({page.file})", markdown.table(("Class", "Summary"), rows)]
+    aliases = [(f"`onceflow.{name}`", text) for name, text in ALIASES.items()]
+    parts += ["## Type aliases", markdown.table(("Alias", "Description"), aliases)]
     return markdown.page(*parts, *public_api_section())
 
 

@@ -3,7 +3,7 @@
 
 from collections.abc import Callable, Mapping
 from datetime import datetime
-from typing import Any, Self, dataclass_transform
+from typing import Any, ClassVar, Self, dataclass_transform
 
 from faust.models.base import Model
 from faust.types.codecs import CodecArg
@@ -14,6 +14,7 @@ __all__ = ["Record"]
 # Without eq_default=False, type checkers would take models for unhashable.
 @dataclass_transform(eq_default=False)
 class Record(Model, abstract=True):
+    _model_init: ClassVar[Callable[..., None]]
     def __init_subclass__(
         cls,
         serializer: str | None = None,

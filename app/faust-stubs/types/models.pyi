@@ -23,7 +23,7 @@ __all__ = [
 T = TypeVar("T", default=Any)  # noqa: PYI001 - Faust imports it
 
 FieldMap: TypeAlias = Mapping[str, FieldDescriptorT]
-ModelArg: TypeAlias = type[ModelT | bytes | str]
+ModelArg: TypeAlias = type[Any]  # Faust also decodes into types such as int
 IsInstanceArgT: TypeAlias = type[Any] | tuple[type[Any], ...]
 CoercionHandler: TypeAlias = Callable[[Any], Any]
 CoercionMapping: TypeAlias = MutableMapping[IsInstanceArgT, CoercionHandler]
@@ -86,6 +86,7 @@ class FieldDescriptorT(Generic[T]):
     default: T | None
     parent: FieldDescriptorT | None
     exclude: bool
+    date_parser: Callable[[Any], datetime]
     related_models: set[builtins.type[ModelT]]
     lazy_coercion: bool
     def __init__(self, **kwargs: Any) -> None: ...

@@ -8,7 +8,7 @@ from functools import wraps
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, Unpack, cast, overload
 
 import faust
-from faust.types import StreamT
+from faust.types import ChannelT, StreamT
 from faust.types.windows import WindowT
 from mode.utils.aiter import aiter as each_of
 
@@ -242,6 +242,7 @@ class App(faust.App):
             )
             super().__init__(add_name_suffix(id), **options)
 
+    # mypy infers V only from the first overload. Pyright needs the second to give the same result.
     @overload
     def agent(
         self,
@@ -253,9 +254,17 @@ class App(faust.App):
     @overload
     def agent(
         self,
-        channel: object = None,
+        channel: SubscribedTopic[Any, V] | ChannelT[Any] | str | None = None,
         *,
-        ahead: Callable[[Any], Awaitable[object]] | None = None,
+        ahead: None = None,
+        **options: Unpack[AgentOptions],
+    ) -> AgentDecorator[V]: ...
+    @overload
+    def agent(
+        self,
+        channel: ChannelT[Any] | str | None = None,
+        *,
+        ahead: Callable[[Any], Awaitable[object]],
         **options: Unpack[AgentOptions],
     ) -> AgentDecorator[Any]: ...
     @with_checked_arguments(FaustAgentOptions, rare=RareAgentOptions, creates="Agent")
@@ -442,7 +451,9 @@ class App(faust.App):
         self, name: str, *, window: WindowT, **options: Unpack[TableOptions[K, V]]
     ) -> WindowWrapper[K, V]: ...
     @with_checked_arguments(TableOptions, rare=RareTableOptions, creates="GlobalTable")
-    def GlobalTable(self, name: str, **options: Any) -> global_table.GlobalTable | WindowWrapper:  # noqa: N802
+    def GlobalTable(  # noqa: N802  # pyright: ignore[reportIncompatibleMethodOverride]
+        self, name: str, **options: Any
+    ) -> global_table.GlobalTable | WindowWrapper:
         """Declare a `GlobalTable`: a table of which every worker holds a full copy.
 
         Args:

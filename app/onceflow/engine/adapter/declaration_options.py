@@ -23,7 +23,7 @@ from onceflow.engine.api_types import (
 )
 from onceflow.engine.execution.topic_subscription import SubscribedTopic
 
-EmptyValue: TypeAlias = list[Never] | dict[Never, Never] | set[Never] | tuple[()] | None
+EmptyValue: TypeAlias = list[Never] | dict[Never, Never] | set[Never] | tuple[Never, ...] | None
 """The result of a default such as ``list``, which says too little about a table's values."""
 
 

@@ -131,7 +131,8 @@ class Topic(SubscribedTopic[K, V]):
         if options.get("root") is None:
             register_topic_plan(self)
 
-    async def send(  # noqa: C901, PLR0913 - Faust's signature; one function, as it runs per record
+    # Faust's signature, with narrower types. It is one function, because it runs for each record.
+    async def send(  # noqa: C901, PLR0913  # pyright: ignore[reportIncompatibleMethodOverride]
         self,
         *,
         key: K | bytes | None = None,
