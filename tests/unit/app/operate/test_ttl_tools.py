@@ -10,8 +10,10 @@ import pytest
 import onceflow
 from harness.commands.in_memory import RestartableApp, topic
 from onceflow.cli.topology import print_topology
+from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.event_time import window_closing
 from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.runtime.status_collector import _build_node_details
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.http.query_api import StateQuery
 from onceflow.ids import Partition
@@ -90,8 +92,8 @@ async def test_a_write_time_does_not_hide_the_type_hint_of_a_value(tmp_path):
 
     @app.agent(topic(app, "orders"))
     async def write(stream):
-        async for key, _ in stream.items():
-            carts[key] = (1, float("inf"))
+        async for key, cents in stream.items():
+            carts[key] = (cents, float("inf"))
 
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("orders", 1, key="ann")
@@ -169,6 +171,23 @@ async def test_dlq_replay_warns_of_a_record_that_is_older_than_the_ttl(
     assert outcomes == [("carts", 1, LateRecordOutcome.EXPIRES_AT_ONCE)] * is_late
 
 
+async def test_no_entry_is_deleted_while_event_time_is_frozen(tmp_path, monkeypatch):
+    app, expired = onceflow.App("shop", topic_partitions=1), []
+    declare_carts(app, on_expire=lambda key, _: expired.append(key))
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed("orders", 1, key="ann", timestamp=NOW_S)
+        await driver.settle()
+        monkeypatch.setattr(WorkerContext, "is_event_time_frozen", True)
+        for seconds in (100, 101):
+            await driver.feed("orders", 1, key="bob", timestamp=NOW_S + seconds)
+            await driver.settle()
+        assert (driver.table("carts"), expired) == ({"ann": 1, "bob": 2}, [])
+        monkeypatch.undo()
+        await driver.feed("orders", 1, key="bob", timestamp=NOW_S + 102)
+        await driver.settle()
+        assert (driver.table("carts"), expired) == ({"bob": 3}, ["ann"])
+
+
 async def test_entries_expire_on_time_after_a_reset(tmp_path, monkeypatch):
     def declare(app):
         expired = topic(app, "expired")
@@ -209,5 +228,6 @@ def test_the_topology_and_a_rescale_know_the_clock(capsys, clock, shown, stops_p
     print_topology(topology)
     assert shown in capsys.readouterr().out
     assert [(each.ttl_s, each.ttl_clock) for each in topology.tables] == [(604_800, clock)]
+    assert _build_node_details(topology, {})["table:carts"] == shown.strip()
     reason = explain_why_producers_must_stop(runtime, carts, 300)
     assert ("wall-clock TTL" in reason) is stops_producers
