@@ -13,6 +13,7 @@ An index key is the 24 digits followed by the entry's store key. See `ttl_index`
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import lru_cache
 from itertools import product
 from typing import Final
 
@@ -30,6 +31,8 @@ _TO_ASCII_DIGITS: Final = bytes.maketrans(_DIGITS, b"0123")
 _DIGIT_GROUPS: Final = [bytes(group) for group in product(_DIGITS, repeat=6)]
 """The six digits of each 12-bit number."""
 
+_ENDINGS: Final = [group + WRITE_TIME_SUFFIX for group in _DIGIT_GROUPS]
+
 _ZERO_MS: Final = -(1 << 46)
 """The time that is encoded as zero. It is long before the earliest valid timestamp."""
 
@@ -44,18 +47,17 @@ INDEX_END: Final = b"\xff"
 
 def encode_write_time(time_ms: int) -> bytes:
     """Return the bytes to append to a row. Times beyond the year 8000 are clamped."""
-    number, groups = time_ms - _ZERO_MS, _DIGIT_GROUPS
+    number = time_ms - _ZERO_MS
     if not 0 < number <= _NUMBER_MAX:
         number = 1 if number <= 0 else _NUMBER_MAX
-    return b"".join(
-        (
-            groups[number >> 36],
-            groups[number >> 24 & 0xFFF],
-            groups[number >> 12 & 0xFFF],
-            groups[number & 0xFFF],
-            WRITE_TIME_SUFFIX,
-        )
-    )
+    return _encode_leading_digits(number >> 12) + _ENDINGS[number & 0xFFF]
+
+
+@lru_cache(maxsize=256)
+def _encode_leading_digits(number: int) -> bytes:
+    """Return the first 18 digits of a time, which change only every four seconds."""
+    groups = _DIGIT_GROUPS
+    return groups[number >> 24] + groups[number >> 12 & 0xFFF] + groups[number & 0xFFF]
 
 
 def read_write_time_ms(row: bytes) -> int | None:

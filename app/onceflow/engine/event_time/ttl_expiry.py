@@ -8,7 +8,7 @@ observes the deletion, so `purge_expired_entries` deletes the entries in bulk, a
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import cast
 
 from onceflow.engine.event_time.due_entry_scan import MORE_DUE_KEY, DueEntryCollector
@@ -44,32 +44,35 @@ def _scan_due_index_keys(part: TtlPartition, watermark_ms: int) -> list[bytes]:
 def purge_expired_entries(part: TtlPartition, watermark_ms: int) -> int:
     """Delete the stored entries that have expired at a watermark, and return their number."""
     index_keys = _scan_due_index_keys(part, watermark_ms)
-    cutoff, purged = encode_write_time(watermark_ms - part.ttl_ms), 0
+    cutoff = encode_write_time(watermark_ms - part.ttl_ms)
+    indexed, start, suffix = (
+        _read_indexed_rows(part, index_keys),
+        -WRITE_TIME_BYTES,
+        WRITE_TIME_SUFFIX,
+    )
+    expired = [key for key, row in indexed if row[start:] <= cutoff and row.endswith(suffix)]
     remaining: list[tuple[bytes, bytes]] = []
-    for store_key, row, cell in _read_indexed_rows(part, index_keys):
-        if not row.endswith(WRITE_TIME_SUFFIX) or row[-WRITE_TIME_BYTES:] > cutoff:
-            remaining.append((store_key, row))
-            continue
-        purged += 1
-        if cell is None:
-            part.purged_keys.append(store_key)
-        else:
-            part.delete(cell)
+    if len(expired) < len(indexed):
+        is_expired = frozenset(expired).__contains__
+        remaining = [each for each in indexed if not is_expired(each[0])]
+    cached = part.by_store_key
+    part.purged_keys += filterfalse(cached.__contains__, expired)
+    for store_key in filter(cached.__contains__, expired):
+        part.delete(cached[store_key])
     _finish_index_range(part, index_keys, remaining, watermark_ms)
-    return purged
+    return len(expired)
 
 
 def _read_indexed_rows(
     part: TtlPartition, index_keys: Sequence[bytes]
-) -> Iterator[tuple[bytes, bytes, TableCacheEntry | None]]:
-    """Yield the store key, current row and cache entry of each indexed entry that still exists."""
+) -> list[tuple[bytes, bytes]]:
+    """Return the store key and current row of each indexed entry that still exists."""
     store_keys = [*dict.fromkeys([each[TIME_DIGITS:] for each in index_keys])]
     stored = part.store.get_many(part.codec.name, store_keys) if store_keys else []
-    cells = map(part.by_store_key.get, store_keys)
-    for store_key, stored_row, cell in zip(store_keys, stored, cells, strict=True):
-        row = stored_row if cell is None else cell.row
-        if row is not None:
-            yield store_key, row, cell
+    rows = dict(zip(store_keys, stored, strict=True))
+    cached = part.by_store_key
+    rows.update({key: cached[key].row for key in filter(cached.__contains__, store_keys)})
+    return [(key, row) for key, row in rows.items() if row is not None]
 
 
 def _finish_index_range(
@@ -154,8 +157,7 @@ class DueTtlEntries(DueEntryCollector):
         del is_left
         part, last = self.part, self._last_visited
         visited = [each for each in self.stored if last and self.parse_index_key(each) <= last]
-        remaining = [(key, row) for key, row, _ in _read_indexed_rows(part, visited)]
-        _finish_index_range(part, visited, remaining, self.watermark_ms)
+        _finish_index_range(part, visited, _read_indexed_rows(part, visited), self.watermark_ms)
         for each in islice(self.stored, len(visited), len(visited) + 1):
             part.expiry.resume_next_scan_at(each)
 

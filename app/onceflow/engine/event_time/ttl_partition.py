@@ -23,6 +23,7 @@ from onceflow.engine.event_time.window_and_timer_callbacks import (
     WindowOrTimerCallbackArgs,
 )
 from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
+from onceflow.engine.execution.uncommitted_records import get_watermark_times
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.table_partition import TableCodec, TablePartition
 from onceflow.engine.stores.window_expiry import ExpiryScanner, ExpiryTimeSource
@@ -30,9 +31,9 @@ from onceflow.environment import env
 from onceflow.errors import ConfigError, invariant
 from onceflow.state.ttl_codec import (
     INDEX_END,
+    TIME_DIGITS,
     WRITE_TIME_BYTES,
     WRITE_TIME_SUFFIX,
-    build_index_keys,
     encode_write_time,
     index_end_key,
     is_row_expired,
@@ -50,8 +51,11 @@ if TYPE_CHECKING:
 _NO_TIMESTAMP = -1
 """The timestamp that Kafka reports for a record without one."""
 
+_INT_END = 2**63
+"""Integers of a smaller magnitude are encoded as their plain digits by every JSON codec."""
 
-class TtlPartition(TablePartition, is_undoable=True):
+
+class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
     """A table partition whose rows end with their write time, and expire ``ttl_ms`` later.
 
     Fields:
@@ -65,8 +69,9 @@ class TtlPartition(TablePartition, is_undoable=True):
 
     __slots__ = (
         "_added_keys",
-        "_checked_batch",
-        "_checked_channel",
+        "_batch",
+        "_batch_times_ms",
+        "_channel",
         "_is_wall_clock",
         "_watermarks",
         "index_stop",
@@ -97,8 +102,9 @@ class TtlPartition(TablePartition, is_undoable=True):
         self._is_wall_clock = time_source is ExpiryTimeSource.WALL
         self._watermarks = watermarks
         self._added_keys: list[bytes] = []
-        self._checked_batch: object = None
-        self._checked_channel: object = None
+        self._batch: object = None
+        self._batch_times_ms: list[int] = []
+        self._channel: object = None
 
     # -- time --
 
@@ -125,25 +131,18 @@ class TtlPartition(TablePartition, is_undoable=True):
             return None if now_ms == _NO_TIMESTAMP else now_ms
         return record_ms if now_ms == _NO_TIMESTAMP or record_ms > now_ms else now_ms
 
-    def get_write_time_ms(self) -> int:
-        """Return the time from which the TTL of a write counts.
+    def is_expired(self, row: bytes) -> bool:
+        """Return whether a row has expired for the running code."""
+        return is_row_expired(row, self.ttl_ms, self.get_reader_time_ms())
+
+    def _get_write_time_ms(self, record: Any) -> int:
+        """Return the time from which the TTL of a record's write counts.
 
         Raises:
             ConfigError: the agent received several records at once, so the time is ambiguous.
         """
-        reference = get_current_ref(None)
-        record: Any = None if reference is None else reference()
         if self._is_wall_clock or record.__class__ is not RecordEvent:
             return self._watermarks.wall_ms()
-        if record.batch is not self._checked_batch or record.channel is not self._checked_channel:
-            self._check_single_record(record)
-        record_ms = _get_event_time_ms(record)
-        if record_ms != _NO_TIMESTAMP:
-            return record_ms
-        now_ms = self.get_reader_time_ms()
-        return self._watermarks.wall_ms() if now_ms is None else now_ms
-
-    def _check_single_record(self, record: RecordEvent) -> None:
         if is_part_of_batch(record):
             raise ConfigError(
                 f"Table {self.codec.name} has a TTL in event time and cannot be written from "
@@ -151,7 +150,15 @@ class TtlPartition(TablePartition, is_undoable=True):
                 "current transaction was not committed. Iterate over the stream itself, or set "
                 "ttl_clock='wall'. See app/docs/state-ttl.md."
             )
-        self._checked_batch, self._checked_channel = record.batch, record.channel
+        batch = record.batch
+        if batch.__class__ is not CallbackBatch and batch is not self._batch:
+            self._batch, self._batch_times_ms = batch, get_watermark_times(batch.run)
+        self._channel = record.channel
+        record_ms = _get_event_time_ms(record)
+        if record_ms != _NO_TIMESTAMP:
+            return record_ms
+        now_ms = self.get_reader_time_ms()
+        return self._watermarks.wall_ms() if now_ms is None else now_ms
 
     def set_watermark(self, watermark_ms: int | None) -> None:
         """Set the watermark, by which entries are expired for every reader."""
@@ -163,7 +170,7 @@ class TtlPartition(TablePartition, is_undoable=True):
         """Return the value of ``key``, or ABSENT if it is missing or has expired."""
         cell = self.cell_to_read(key)
         row = cell.row
-        if row is None or is_row_expired(row, self.ttl_ms, self.get_reader_time_ms()):
+        if row is None or self.is_expired(row):
             return ABSENT
         return cell.value if cell.fresh else self.decode_cell(cell)
 
@@ -187,7 +194,7 @@ class TtlPartition(TablePartition, is_undoable=True):
         """Return the cache entry for a write of ``key``. An expired entry is deleted first."""
         cell = TablePartition.cell_to_write(self, key)
         row = cell.row
-        if row is not None and is_row_expired(row, self.ttl_ms, self.get_reader_time_ms()):
+        if row is not None and self.is_expired(row):
             self._evict_expired(cell)
         return cell
 
@@ -197,23 +204,39 @@ class TtlPartition(TablePartition, is_undoable=True):
 
     def write(self, cell: TableCacheEntry, value: Any) -> None:
         """Set the value of a cache entry, and restart its TTL."""
-        self.write_at(cell, value, self.get_write_time_ms())
+        reference = get_current_ref(None)
+        record: Any = None if reference is None else reference()
+        # Fast path: an earlier record of this batch and agent has passed the checks.
+        if not (
+            record.__class__ is RecordEvent
+            and record.batch is self._batch
+            and record.channel is self._channel
+            and (time_ms := self._batch_times_ms[record.index]) != _NO_TIMESTAMP
+        ):
+            time_ms = self._get_write_time_ms(record)
+        self.write_at(cell, value, time_ms)
 
     def write_at(self, cell: TableCacheEntry, value: Any, time_ms: int) -> None:
         """Set the value of a cache entry, which then expires ``ttl_ms`` after ``time_ms``.
 
         An entry's write time never decreases, so an out-of-order record cannot shorten its life.
         """
-        encoded, copy = self.codec.encode_with_copy(value)
+        cls, codec = value.__class__, self.codec
+        is_stable = cls is not float and cls in codec.stable  # NaN is not read back as NaN.
+        if is_stable and cls is int and -_INT_END < value < _INT_END:
+            encoded, copy = b"%d" % value, None
+        else:
+            encoded, copy = codec.encode_with_copy(value)
         write_time, before = encode_write_time(time_ms), cell.row
+        if before is not None and self.is_expired(before):
+            self._evict_expired(cell)
+            before = None
         if before is None or not before.endswith(WRITE_TIME_SUFFIX):
             self.unindexed.append(cell)
         elif before[-WRITE_TIME_BYTES:] > write_time:
             write_time = before[-WRITE_TIME_BYTES:]
         self._replace_row(cell, cell.mark + encoded + write_time)
-        cls = value.__class__
-        cell.fresh = cls is not float and cls in self.codec.stable  # NaN is not read back as NaN.
-        cell.value = value if cell.fresh else copy
+        cell.fresh, cell.value = is_stable, value if is_stable else copy
 
     def start_ttl(self, cell: TableCacheEntry, time_ms: int) -> None:
         """Give a write time to an entry that was written before the table had a TTL."""
@@ -248,7 +271,14 @@ class TtlPartition(TablePartition, is_undoable=True):
 
     def build_new_index_keys(self) -> list[bytes]:
         """Return the index keys of the entries that this epoch has created so far."""
-        return build_index_keys([(cell.store_key, cell.row) for cell in self.unindexed])
+        start, stop = -WRITE_TIME_BYTES, TIME_DIGITS - WRITE_TIME_BYTES
+        # After a rollback to a savepoint, a listed entry may have no write time again. Such an
+        # entry is in the index already.
+        return [
+            row[start:stop] + cell.store_key
+            for cell in self.unindexed
+            if (row := cell.row) is not None and row.endswith(WRITE_TIME_SUFFIX)
+        ]
 
     # -- end of the epoch --
 
@@ -288,10 +318,10 @@ class TtlPartition(TablePartition, is_undoable=True):
     def clear_epoch_state(self) -> None:
         """Clear the per-epoch state."""
         self.unindexed, self.purged_keys, self.postponed, self._added_keys = [], [], [], []
-        self.index_stop, self._checked_batch = b"", None
+        self.index_stop, self._batch = b"", None
 
 
-class TtlCallbackPartition(TtlPartition):
+class TtlCallbackPartition(TtlPartition, is_plain=True):
     """A partition of a table with ``on_expire``.
 
     A record may be ahead of the watermark and replace an expired entry whose callback has not run

@@ -597,8 +597,10 @@ class StoredTable(TableMapping[K, V]):
         record: Any = reference() if reference is not None else None
         if key.__class__ is str and record.__class__ is RecordEvent:
             part: Any = self.parts.get(record.batch.number)
-            if part.__class__ is TablePartition and get_ident() == self.gate.loop.thread_id:
+            if part is not None and part.is_plain and get_ident() == self.gate.loop.thread_id:
                 cell = part.cells.get(key) or part.cell_to_read(key)
+                if part.__class__ is not TablePartition and cell.row and part.is_expired(cell.row):
+                    return ABSENT
                 return cell.value if cell.fresh else part.decode_cell(cell)
         return super().found(key)
 
@@ -625,7 +627,7 @@ class StoredTable(TableMapping[K, V]):
                 and batch.partition.topic in self._verified_topics
             ):
                 part = self.parts[batch.number]
-                cell = part.cells.get(key) if part.__class__ is TablePartition else None
+                cell = part.cells.get(key) if part.is_plain else None
                 if cell is not None:
                     try:
                         admit_send_or_write(

@@ -181,6 +181,8 @@ class TablePartition(ExpiringPartition):
     """
     overwritten: deque[Any]
     """Only in tables with ``on_expire``: the callback arguments of replaced, expired entries."""
+    is_plain = True
+    """Whether a key has one value, which `write` sets. `StoredTable` has fast paths for this."""
     is_undoable = True
     """Whether savepoints are supported. Subclasses must opt in.
 
@@ -210,8 +212,8 @@ class TablePartition(ExpiringPartition):
         "stream_time",
     )
 
-    def __init_subclass__(cls, *, is_undoable: bool = False) -> None:
-        cls.is_undoable = is_undoable
+    def __init_subclass__(cls, *, is_plain: bool = False, is_undoable: bool = False) -> None:
+        cls.is_plain, cls.is_undoable = is_plain, is_undoable
 
     def __init__(self, codec: TableCodec, number: int, store: TaskStore) -> None:
         self.codec = codec
