@@ -32,7 +32,7 @@ LEVELS_KEPT = {
         global_table_conflict late_after_silence positions_recalled positions_not_kept
         past_not_kept state_memory_low timestamp_near_retention timestamp_replaced
         topic_settings_unknown coordinator_unreachable http_port_taken web_port_taken
-        calls_not_blocked cutover_cancelled
+        calls_not_blocked cutover_cancelled deduplication_late
     """,
     "info, warning": "transaction_forgotten",
     "info, debug": """

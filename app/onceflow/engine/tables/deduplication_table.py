@@ -9,6 +9,7 @@ record key is the id. A rescale can therefore find the partition of every row.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
@@ -66,7 +67,7 @@ class DeduplicationTopics(NamedTuple):
     unique: Any
 
 
-def extract_record_keys(entry_keys: list[bytes]) -> list[bytes]:
+def extract_record_keys(entry_keys: Iterable[bytes]) -> list[bytes]:
     """Return the keys of the records that wrote these entries."""
     return [each.rpartition(_SEPARATOR)[0] for each in entry_keys]
 

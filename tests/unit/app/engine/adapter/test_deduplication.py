@@ -391,6 +391,19 @@ async def test_batches_and_manual_acks_work_after_repartitioning(tmp_path):
         assert booked(driver) == [1, 3, 10, 30]
 
 
+@pytest.mark.parametrize("scope", ["key", "topic"])
+async def test_a_request_is_checked_by_its_value_and_gets_its_reply(tmp_path, scope):
+    app, payments, _ = make_shop()
+
+    @app.agent(payments)
+    async def book(stream):
+        async for payment in stream.deduplicate("id", within=60, scope=scope):
+            yield payment["n"]
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        assert await driver.until(book.ask({"id": "a", "n": 7}, key="k")) == 7
+
+
 async def test_keys_of_an_upstream_group_by_keep_their_type(tmp_path):
     (app, payments, _), keys = make_shop(), []
 
