@@ -14,7 +14,17 @@ from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.settings import OnError
 from onceflow.simulation.faults import FaultKind
-from simulation.workers.model import AIMED_STAGES, WRITES, Action, Side, Sink, Source, Step, Style
+from simulation.workers.model import (
+    AIMED_STAGES,
+    WRITES,
+    Action,
+    IdScope,
+    Side,
+    Sink,
+    Source,
+    Step,
+    Style,
+)
 
 SEEDS_FOR_PATHS = 1000
 SEEDS_FOR_PAIRS = 3000
@@ -48,6 +58,7 @@ REQUIRED = (
     *(f"program.source.{source}" for source in Source),
     *(f"program.sink.{sink}" for sink in Sink),
     *(f"program.on_error.{mode}" for mode in OnError),
+    *(f"program.deduplicate.{scope}" for scope in IdScope),
     "kafka.compaction",
     "kafka.duplicate_batch",
     "kafka.late_duplicate",
@@ -58,12 +69,16 @@ REQUIRED = (
     "kafka.transaction_aborted_by_fencing",
     "kafka.transaction_timed_out",
     "log.branches_resolved",
+    "log.deduplication_late",
     "log.incarnation_replaced",
     "log.outcome_unknown",
     "log.participant_unavailable",
     "log.partitions_lost",
     "log.producer_spent",
     "log.record_skipped",
+    "point.duplicate_dropped",
+    "point.expired_entry_overwritten",
+    "point.expiry_postponed",
     "program.agent_pause",
     "program.bounded_run",
     "program.due_windows_left",
@@ -88,6 +103,9 @@ UPGRADE_PATHS = (
     *(f"program.source.{source}" for source in Source),
     *(f"program.sink.{sink}" for sink in Sink),
     "log.cutover_cancelled",
+    "point.duplicate_dropped",
+    "point.ttl_index_rebuilt",
+    "point.ttl_started",
     "program.dead_letter",
     "program.dropped_table",
     "program.foreign_key_join",
@@ -96,6 +114,7 @@ UPGRADE_PATHS = (
     "program.rebuild_all",
     "program.renamed_table",
     "program.third_version",
+    *(f"program.ttl_{change}" for change in ("added", "changed", "kept", "removed")),
     "upgrade.cancelled_by_workers",
     "upgrade.inactive_version_restarted",
 )

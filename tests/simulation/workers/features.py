@@ -14,10 +14,15 @@ def features_of(plan: Plan, ledger: Ledger, service: Service) -> list[str]:
     features = {f"step.{step}" for step in plan.steps}
     features |= {f"sink.{sink}" for sink in plan.sinks}
     features |= {f"failure.{event}" for event in service.events}
-    for agent in plan.agents:
+    if plan.deduplication:
+        features.add(f"deduplicate.{plan.deduplication.scope}")
+    for agent in plan.all_agents:
         features |= {f"source.{agent.source}", f"style.{agent.style}", f"on_error.{agent.on_error}"}
         if agent.source in JOIN_SOURCES:
             features.add(f"stream_join.{plan.stream_join.how}")
+    for old, new in pairwise(each.ttl_s for each in plan.versions if plan.ttl_tables):
+        change = "added" if old is None else "removed" if new is None else "changed"
+        features.add(f"ttl_{'kept' if old == new else change}")
     facts = {
         "concurrency": any(agent.concurrency > 1 for agent in plan.agents),
         "several_workers": plan.workers > 1,

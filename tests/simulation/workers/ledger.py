@@ -43,12 +43,14 @@ class Output(NamedTuple):
         fields: the elements of its value after the kind.
         wall_s: when it was committed.
         stream_times_ms: the largest event time below each committed offset at that moment.
+        version: the version that sent it.
     """
 
     key: str
     fields: list[Any]
     wall_s: float
     stream_times_ms: dict[Partition, int]
+    version: Version
 
 
 class DeadLetter(NamedTuple):
@@ -80,6 +82,7 @@ class Ledger:
         outputs: per kind the records of the topic "out", in commit order.
         skipped: the errors with which each agent has logged that it skips a record.
         edits: per table and key what ``state set`` has added to the value.
+        stream_times_ms: the largest event time below each committed offset.
     """
 
     def __init__(self, plan: Plan, simulation: Simulation) -> None:
@@ -95,9 +98,10 @@ class Ledger:
         self.edits: dict[tuple[str, str], int] = {}
         self.offsets: dict[Partition, int] = {}
         self._simulation = simulation
-        self._stream_times_ms: dict[Partition, int] = {}
+        self.stream_times_ms: dict[Partition, int] = {}
         self._topics: defaultdict[str, list[StoredRecord]] = defaultdict(list)
         tables = [table for step in PLAIN_TABLES for table in plan.tables_of(step)]
+        tables += plan.ttl_tables
         self._changelog_tables = {f"{name}-changelog": name for name in tables}
         self._changelogs: dict[int, dict[str, dict[str, Any]]] = {
             version.number: {name: {} for name in tables} for version in plan.versions
@@ -105,8 +109,12 @@ class Ledger:
 
     @property
     def changelogs(self) -> dict[str, dict[str, Any]]:
-        """Per plain table the entries that the active version's changelog has."""
+        """Per plain table the entries of the active version's changelog. A tombstone is None."""
         return self._changelogs[self.active.number]
+
+    @property
+    def wall_s(self) -> float:
+        return self._simulation.scheduler.wall_s
 
     def add(self, transaction: CommittedTransaction) -> bool:
         """Take in a committed transaction, and return whether it has changed anything."""
@@ -147,9 +155,17 @@ class Ledger:
         found = map(delivery_of, self.topic(name))
         return [each for each in found if SENTINEL not in each.id]
 
+    def stream_time_before_ms(self, record_id: str) -> int:
+        """Return the largest event time that precedes a consumed input record in its partition."""
+        consumed = self.consumed[self.records[record_id].topic]
+        own = next(each.position for each in consumed if each.id == record_id)
+        earlier = [e.time_ms for e in consumed if e.position[:2] == own[:2] and e.position < own]
+        return max(earlier, default=0)
+
     def repartition_topics(self) -> list[str]:
+        """Return the topics of all ``group_by`` calls."""
         names = dict.fromkeys(map(common_name, self._simulation.kafka.topics()))
-        return [name for name in names if name.endswith("-repartition")]
+        return [name for name in names if name.endswith("-repartition") and "-dedup" not in name]
 
     def source_topic(self, agent: Agent) -> str | None:
         """Return the topic whose records an agent's steps receive, if there is one."""
@@ -179,8 +195,8 @@ class Ledger:
         return has_advanced
 
     def _consume(self, partition: Partition, delivery: Delivery) -> None:
-        if delivery.time_ms > self._stream_times_ms.get(partition, 0):
-            self._stream_times_ms = self._stream_times_ms | {partition: delivery.time_ms}
+        if delivery.time_ms > self.stream_times_ms.get(partition, 0):
+            self.stream_times_ms = self.stream_times_ms | {partition: delivery.time_ms}
         if SENTINEL not in delivery.id:
             self.consumed[common_name(partition.topic)].append(delivery)
 
@@ -189,8 +205,13 @@ class Ledger:
         self._topics[name].append(record)
         if name == "out":
             kind, *fields = json.loads(record.value)
-            wall_s = self._simulation.scheduler.wall_s
-            output = Output(record.key.decode(), fields, wall_s, self._stream_times_ms)
+            output = Output(
+                record.key.decode(),
+                fields,
+                self.wall_s,
+                self.stream_times_ms,
+                self.active,
+            )
             self.outputs[kind].append(output)
         elif name == "dead-letter":
             headers = {name: value.decode() for name, value in record.headers}

@@ -30,6 +30,7 @@ SLEEPS_S = (0, 0, 0.001, 0.005, 0.07, 0.2)
 TIMEOUTS_S = (0.003, 0.02, 0.06, 0.1, 0.2)
 DEADLINE_DELAYS_S = (None, None, -20, 0, 1, 4, 4, 9, 30)
 """How far ahead of its record a deadline is set. None cancels the deadline."""
+TTL_ACTIONS = ("append", "append", "append", "append", "read", "read", "delete")
 FOREVER_S = 10_000
 
 
@@ -77,6 +78,10 @@ class Item(NamedTuple):
     @property
     def delay_s(self) -> int | None:
         return DEADLINE_DELAYS_S[self.weight % len(DEADLINE_DELAYS_S)]
+
+    @property
+    def ttl_action(self) -> str:
+        return TTL_ACTIONS[self.weight % len(TTL_ACTIONS)]
 
 
 def id_of(value: Any) -> str:
@@ -139,7 +144,7 @@ class Service:
         self._callback_s = plan.callback_s
         self._callback_failure_share = plan.callback_failure_share
         self._skips_failed_callbacks = plan.skips_failed_callbacks
-        self._agents = {agent.name: agent for agent in plan.agents}
+        self._agents = {agent.name: agent for agent in plan.all_agents}
         self._calls: Counter[str] = Counter()
         self.events: Counter[str] = Counter()
         """How often each kind of failure has occurred."""

@@ -18,6 +18,8 @@ KEYS = ("k0", "k1", "k2", "k3", "k4")
 WINDOW_S = 10
 HOP_S = 5
 SESSION_GAP_S = 4
+WALL_TTL_SHARE = 0.1
+"""The length of a wall-clock TTL, as a share of `Version.ttl_s`."""
 ALWAYS = 10**9
 """The number of attempts on which a permanent failure occurs."""
 
@@ -36,6 +38,18 @@ class Source(StrEnum):
     JOIN = auto()
     """The stream-stream join of a and b."""
     JOIN_AT_ONCE = auto()
+    DEDUPLICATED = auto()
+    """Topic c, through ``stream.deduplicate()``. Only `Deduplication.agent` reads it."""
+
+
+class IdScope(StrEnum):
+    """What ``deduplicate`` takes as a record's id, and where it looks for duplicates."""
+
+    RECORD_KEY = auto()
+    KEY = auto()
+    """The id is the group, and is compared per record key."""
+    TOPIC = auto()
+    """The id is the group, and is compared across all partitions."""
 
 
 class Style(StrEnum):
@@ -89,6 +103,12 @@ class Step(StrEnum):
     SESSION_AGGREGATE = auto()
     LOOKUP = auto()
     VERSIONED_LOOKUP = auto()
+    TTL = auto()
+    """Reads an entry of a table with a TTL, and then may write or delete it."""
+    TTL_CALLBACK = auto()
+    """The same with ``on_expire``, which sends, writes a table, and yields to the agent's sinks."""
+    WALL_TTL = auto()
+    WALL_TTL_CALLBACK = auto()
 
 
 class Sink(StrEnum):
@@ -156,6 +176,9 @@ AHEAD_STYLES = (Style.AHEAD, Style.AHEAD_BATCH)
 AGGREGATES = (Step.AGGREGATE, Step.HOPPING_AGGREGATE, Step.SESSION_AGGREGATE)
 LOOKUPS = (Step.LOOKUP, Step.VERSIONED_LOOKUP)
 DEADLINES = (Step.DEADLINE, Step.WALL_DEADLINE)
+TTL_STEPS = (Step.TTL, Step.TTL_CALLBACK, Step.WALL_TTL, Step.WALL_TTL_CALLBACK)
+WALL_TTL_STEPS = (Step.WALL_TTL, Step.WALL_TTL_CALLBACK)
+TTL_CALLBACK_STEPS = (Step.TTL_CALLBACK, Step.WALL_TTL_CALLBACK)
 PLAIN_TABLES = (Step.COUNT, Step.GLOBAL, Step.BALANCE, Step.LIST, Step.NESTED, Step.MODEL)
 SHARED_TABLES = (
     *(Step.COUNT, Step.LIST, Step.NESTED, Step.MODEL, Step.SET, Step.GLOBAL),
@@ -256,6 +279,17 @@ class TableJoin:
 
 
 @dataclass(frozen=True, slots=True)
+class Deduplication:
+    """The arguments of a call of ``deduplicate``, and the agent that makes it."""
+
+    agent: Agent
+    scope: IdScope
+    within_s: int
+    grace_s: int | None
+    has_late_topic: bool
+
+
+@dataclass(frozen=True, slots=True)
 class Query:
     """A strong query for one key of a count table, which is sent to each worker in turn."""
 
@@ -326,6 +360,7 @@ class Version:
         rebuilds_all: whether it has ``after=`` instead of ``upgrade_from=``.
         renamed: the tables and joins that get a new name in this version.
         omitted: the tables that it lacks.
+        ttl_s: the TTL of the tables of `TTL_STEPS`; None if they have none in this version.
     """
 
     number: int
@@ -335,6 +370,12 @@ class Version:
     renamed: tuple[str, ...] = ()
     omitted: tuple[str, ...] = ()
     operations: tuple[Operation, ...] = ()
+    ttl_s: int | None = 5
+
+    def ttl_ms(self, step: Step) -> int | None:
+        """Return the TTL of a step's table in this version."""
+        share = WALL_TTL_SHARE if step in WALL_TTL_STEPS else 1
+        return self.ttl_s and round(self.ttl_s * share * 1000)
 
 
 @dataclass(frozen=True, slots=True)
@@ -350,6 +391,8 @@ class Plan:
         idle_after_s: the idle timeout, by which the last windows close. Without one, a sentinel
             record with a much later event time ends each partition.
         history_s: how long the versioned table keeps replaced values.
+        reports_expiry_times: whether ``on_expire`` sends its timestamp. It needs the current event
+            for that, so the engine must assume that it uses every table.
         is_bounded: whether the only worker closes all windows at the end, as ``--until-end`` does.
         cleanups_s: when the brokers apply retention and compaction.
         limits: lowered limits on the work of one epoch; see `Environment.limit`.
@@ -366,11 +409,13 @@ class Plan:
     grace_s: int = 0
     stream_join: StreamJoin = StreamJoin()
     table_join: TableJoin | None = None
+    deduplication: Deduplication | None = None
     sleep_share: float = 0.0
     callback_s: float = 0.0
     callback_failure_share: float = 0.0
     idle_after_s: int | None = None
     history_s: int = 86_400
+    reports_expiry_times: bool = False
     is_bounded: bool = False
     queries: tuple[Query, ...] = ()
     pause: AgentPause | None = None
@@ -383,6 +428,11 @@ class Plan:
     @property
     def operations(self) -> list[Operation]:
         return [each for version in self.versions for each in version.operations]
+
+    @property
+    def all_agents(self) -> tuple[Agent, ...]:
+        """`agents`, and the one that deduplicates, which has its own oracle."""
+        return (*self.agents, self.deduplication.agent) if self.deduplication else self.agents
 
     @property
     def all_faults(self) -> list[Fault]:
@@ -404,7 +454,7 @@ class Plan:
     @property
     def topics(self) -> list[str]:
         """The input topics that the program reads."""
-        topics = {topic for agent in self.agents for topic in self.topics_of(agent)}
+        topics = {topic for agent in self.all_agents for topic in self.topics_of(agent)}
         if self.table_join:
             topics |= {self.table_join.left, "right"}
         if self.steps.intersection(LOOKUPS):
@@ -421,11 +471,15 @@ class Plan:
         """Return the input topics from which an agent's records come."""
         if agent.source in JOIN_SOURCES:
             return "a", self.stream_join.right
-        return ("b",) if agent.source is Source.B else ("a",)
+        return ({Source.B: "b", Source.DEDUPLICATED: "c"}.get(agent.source, "a"),)
 
     def tables_of(self, step: Step) -> list[str]:
         """Return the names of the tables that all agents use for a step."""
         return sorted({agent.table(step) for agent in self.agents if step in agent.steps})
+
+    @property
+    def ttl_tables(self) -> list[str]:
+        return [table for step in TTL_STEPS for table in self.tables_of(step)]
 
     def name_in(self, version: Version, table: str) -> str:
         """Return the name under which a version declares a table or a join."""

@@ -13,7 +13,7 @@ from typing import Any
 
 from onceflow.simulation.faults import FaultKind
 from onceflow.simulation.simulation import GuaranteeViolation
-from simulation.workers.ledger import DeadLetter, Delivery, Ledger
+from simulation.workers.ledger import DeadLetter, Delivery, Ledger, Output
 from simulation.workers.library import failure_of, passes_filter, weight
 from simulation.workers.model import (
     ALWAYS,
@@ -22,6 +22,7 @@ from simulation.workers.model import (
     LOOKUPS,
     OWN_GROUP_BYS,
     PLAIN_TABLES,
+    TTL_STEPS,
     Agent,
     Plan,
     Sink,
@@ -61,6 +62,11 @@ def tags_for(sink: Sink, processed: Processed) -> list[str]:
     return [tag_of(agent, each) for agent in agents for each in processed[agent]]
 
 
+def ttl_outputs(ledger: Ledger, table: str) -> list[Output]:
+    """Return the reports of an agent and of ``on_expire`` about a table with a TTL."""
+    return [each for each in ledger.outputs["ttl"] if each.fields[0] == table]
+
+
 def is_from(agents: Iterable[Agent], tag: str) -> bool:
     return any(tag.startswith(f"{agent.name}:") for agent in agents)
 
@@ -70,7 +76,7 @@ def processed_records(ledger: Ledger) -> Processed:
     processed: Processed = {}
     for agent in ledger.plan.agents:
         if agent.source is not Source.JOIN_AT_ONCE:
-            dropped = _dropped_positions(ledger, agent)
+            dropped = dropped_positions(ledger, agent)
             processed[agent] = [
                 each
                 for each in ledger.consumed[ledger.source_topic(agent) or ""]
@@ -143,6 +149,9 @@ def _check_sends(
         elif step in DEADLINES:
             outputs, start = ledger.outputs["deadline"], [agent.table(step), "set"]
             sent = [(each.key, each.fields[2]) for each in outputs if each.fields[:2] == start]
+        elif step in TTL_STEPS:
+            uses = (e for e in ttl_outputs(ledger, agent.table(step)) if e.fields[1] != "expire")
+            sent = [(each.key, each.fields[2]) for each in uses]
         else:
             continue
         sent = [(key, tag) for key, tag in sent if tag.startswith(prefix)]
@@ -165,7 +174,7 @@ def _check_repartitions(ledger: Ledger) -> Iterator[GuaranteeViolation]:
     for topic in ledger.repartition_topics():
         owner = owners.get(topic)
         is_own = owner is not None and owner.source in OWN_GROUP_BYS
-        dropped = _dropped_positions(ledger, owner) if is_own else ()
+        dropped = dropped_positions(ledger, owner) if is_own else ()
         expected = [
             (record.id, record.group if owner else record.key, record.time_ms)
             for each in ledger.consumed["a"]
@@ -177,7 +186,7 @@ def _check_repartitions(ledger: Ledger) -> Iterator[GuaranteeViolation]:
 
 def _check_dead_letters(ledger: Ledger) -> Iterator[GuaranteeViolation]:
     letters = Counter((each.agent, each.position) for each in ledger.dead_letters)
-    agents = {agent.name: agent for agent in ledger.plan.agents}
+    agents = {agent.name: agent for agent in ledger.plan.all_agents}
     for letter in ledger.dead_letters:
         consumed = ledger.consumed[common_name(letter.position.topic)]
         delivery = next((each for each in consumed if each.position == letter.position), None)
@@ -258,7 +267,7 @@ def _is_caused_by_faults(plan: Plan, agent: Agent, error: str) -> bool:
     return "the process died" in error and losses > max(1, agent.retries_max)
 
 
-def _dropped_positions(ledger: Ledger, agent: Agent) -> set[Any]:
+def dropped_positions(ledger: Ledger, agent: Agent) -> set[Any]:
     """Return the positions that an agent has dead-lettered, or has skipped because of faults."""
     dropped = {each.position for each in ledger.dead_letters if each.agent == agent.name}
     for (name, position), errors in ledger.skipped.items():

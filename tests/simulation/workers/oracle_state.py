@@ -19,11 +19,14 @@ from onceflow.operate.state.table_reader import (
 from onceflow.simulation.kafka import Cluster
 from onceflow.simulation.simulation import GuaranteeViolation
 from onceflow.simulation.sinks import SimulatedDatabase
+from onceflow.state.ttl_codec import INDEX_END
+from onceflow.state.ttl_index import ttl_index_name
 from simulation.workers.ledger import Ledger
 from simulation.workers.library import SENTINEL
 from simulation.workers.model import KEYS, PLAIN_TABLES, Plan, Sink, Step
 from simulation.workers.oracle import Processed, check_table, compare, table_writes, tags_for
 from simulation.workers.oracle_joins import latest_records, version_at
+from simulation.workers.oracle_ttl import expiry_tags_for
 from simulation.workers.versions import common_name
 
 Stores = dict[str, dict[Any, Any]]
@@ -34,10 +37,25 @@ ROWS_MAX = 10_000
 
 async def read_stores(app: Any) -> Stores:
     """Return the entries that a worker's own stores have."""
-    return {
+    stores = {
         common_name(name): dict(e for e in table.items() if f"{SENTINEL}-" not in str(e))
         for name, table in app.tables.items()
         if not name.startswith("tables")  # the internal state of the table-table join
+    }
+    for source in get_runtime(app).state_registry.list_tables():
+        if source.kind.ttl_ms is not None:
+            stores[ttl_index_name(common_name(source.name))] = _read_ttl_keys(source)
+    return stores
+
+
+def _read_ttl_keys(table: Any) -> dict[tuple[int, str, bytes], None]:
+    """Return the stored keys of a table and of its TTL index. ``items()`` hides expired rows."""
+    return {
+        (number, name, key): None
+        for number, part in table.parts.items()
+        for name in (table.name, ttl_index_name(table.name))
+        for key in part.store.scan_keys(name, None, INDEX_END)
+        if f"{SENTINEL}-".encode() not in key
     }
 
 
@@ -65,7 +83,8 @@ def check_stores(
     ledger: Ledger, processed: Processed, stores: Stores
 ) -> Iterator[GuaranteeViolation]:
     """Check the tables without windows, and that no window, timer or join state is left."""
-    plan, unchecked = ledger.plan, dict(stores)
+    plan, with_ttl = ledger.plan, tuple(ledger.plan.ttl_tables)  # Other oracles check these.
+    unchecked = {name: each for name, each in stores.items() if not name.startswith(with_ttl)}
     for step in (*PLAIN_TABLES, Step.SET):
         for table, writes in table_writes(processed, step).items():
             for problem in check_table(ledger, step, table, writes, unchecked.pop(table, {})):
@@ -122,10 +141,10 @@ def _changelog_rows(plan: Plan, kafka: Cluster, table: Any) -> list[StateRow]:
 
 
 def check_sinks(
-    plan: Plan, processed: Processed, databases: dict[Sink, SimulatedDatabase], directory: Path
+    ledger: Ledger, processed: Processed, databases: dict[Sink, SimulatedDatabase], directory: Path
 ) -> Iterator[GuaranteeViolation]:
     """Check that each sink has each row once, and that no transaction is in doubt."""
-    for sink in plan.sinks:
+    for sink in ledger.plan.sinks:
         if sink in databases:
             found = [row["tag"] for row in databases[sink].rows]
             if prepared := databases[sink].prepared:
@@ -136,8 +155,9 @@ def check_sinks(
             paths = sorted((directory / "files").glob("*.jsonl"))
             found = [json.loads(line)["tag"] for p in paths for line in p.read_text().splitlines()]
         else:
-            continue
-        yield from compare(f"{sink} sink", found, tags_for(sink, processed))
+            found = [json.loads(each.value)["tag"] for each in ledger.topic("yielded")]
+        expected = [*tags_for(sink, processed), *expiry_tags_for(sink, ledger)]
+        yield from compare(f"{sink} sink", found, expected)
 
 
 def _sqlite_tags(path: Path) -> list[str]:

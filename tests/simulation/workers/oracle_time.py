@@ -65,10 +65,8 @@ def check_lateness(ledger: Ledger, table: str) -> Iterator[GuaranteeViolation]:
     if ledger.plan.idle_after_s:  # the wall clock has advanced the watermark too
         return
     for late in ledger.deliveries(f"late-{table}"):
-        consumed = ledger.consumed[ledger.records[late.id].topic]
-        own = next(each.position for each in consumed if each.id == late.id)
-        earlier = [e.time_ms for e in consumed if e.position[:2] == own[:2] and e.position < own]
-        if max(earlier, default=0) < ledger.records[late.id].time_ms + ledger.plan.grace_s * 1000:
+        lag_ms = ledger.stream_time_before_ms(late.id) - ledger.records[late.id].time_ms
+        if lag_ms < ledger.plan.grace_s * 1000:
             yield GuaranteeViolation("late record within the grace period", f"{late.id} in {table}")
 
 

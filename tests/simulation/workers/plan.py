@@ -22,6 +22,7 @@ from simulation.workers.model import (
     LIST_STYLES,
     LOOKUPS,
     OWN_GROUP_BYS,
+    TTL_STEPS,
     Agent,
     AgentPause,
     Error,
@@ -41,6 +42,7 @@ from simulation.workers.program import describe
 from simulation.workers.simplify import simplifications
 from simulation.workers.sweep import upgrade_seeds
 from simulation.workers.themes import THEMES
+from simulation.workers.ttl_plan import with_ttl_features, with_ttls
 from simulation.workers.upgrade_plan import is_small, with_upgrades
 
 __all__ = ["Plan", "describe", "draw_plan", "simplifications"]
@@ -54,7 +56,7 @@ HISTORICAL_AGE_S = 5_000
 HOT_KEY_RECORDS = 150
 """Enough records of one key to split its row in a sliding window or a versioned table."""
 
-SOURCES = (*[Source.A] * 7, Source.B, Source.JOIN, *list(Source)[2:])
+SOURCES = (*[Source.A] * 7, Source.B, Source.JOIN, *list(Source)[2:-1])
 STYLES = (Style.PLAIN, Style.PLAIN, Style.TAKE, Style.FILTER_TAKE, Style.BATCHES, *Style)
 POLICIES = ("retry", "retry", "retry", "wait", "dead_letter", "dead_letter", "skip", "stop")
 SINKS = (*[Sink.TWO_PHASE] * 4, *Sink)
@@ -83,17 +85,19 @@ SEQUENTIAL_STEPS = (
 
 def draw_plan(seed: int) -> Plan:
     """Return the plan of a seed."""
-    rng = Random(f"plan {seed}")
+    rng, ttl_rng = Random(f"plan {seed}"), Random(f"ttl {seed}")
     if seed % THEME_EVERY == THEME_EVERY - 1:
         return THEMES[seed // THEME_EVERY % len(THEMES)](rng, _draw_plain_plan(rng, seed))
     if seed == next(upgrade_seeds(seed)):
         plans = iter(lambda: _draw_free_plan(rng, seed), None)
-        return with_upgrades(rng, next(filter(is_small, plans)))
-    return _draw_free_plan(rng, seed)
+        plan = with_upgrades(rng, with_ttl_features(ttl_rng, next(filter(is_small, plans))))
+    else:
+        plan = with_ttl_features(ttl_rng, _draw_free_plan(rng, seed))
+    return with_ttls(ttl_rng, plan)
 
 
 def _draw_free_plan(rng: Random, seed: int) -> Plan:
-    features = {each for each in (*Step, *Error) if rng.random() < 0.6}
+    features = {each for each in (*Step, *Error) if each not in TTL_STEPS and rng.random() < 0.6}
     workers = rng.choice((1, 1, 2, 2, 2, 3))
     agents = [_draw_agent(rng, f"g{n}", features) for n in range(rng.choice((1, 1, 2, 2, 3)))]
     is_live = rng.random() < 0.06

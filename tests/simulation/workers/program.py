@@ -23,6 +23,8 @@ from simulation.workers.model import (
     HOP_S,
     JOIN_SOURCES,
     SESSION_GAP_S,
+    TTL_CALLBACK_STEPS,
+    WALL_TTL_STEPS,
     WINDOW_S,
     Agent,
     Plan,
@@ -35,6 +37,8 @@ from simulation.workers.model import (
 from simulation.workers.templates import (
     AHEAD_CODE,
     AHEAD_OPTIONS,
+    DEDUPLICATE_CODE,
+    EXPIRY_ROW_CODE,
     GROUP_BY_CODE,
     HEADER,
     LOOP_CODE,
@@ -93,7 +97,7 @@ def describe(plan: Plan) -> str:
     lines += [
         f"# {agent.name} fails on {each.record} before {failure_place(agent, each)}: "
         f"{each.error}, {each.times} time(s)"
-        for agent in plan.agents
+        for agent in plan.all_agents
         for each in agent.failures
     ]
     lines += [f"# {replace(each, operations=())}" for each in plan.versions if plan.operations]
@@ -116,10 +120,10 @@ def source_of(plan: Plan, version: Version) -> str:
     parts = [HEADER.format(app_id=APP_ID, settings=_arguments(settings), flags=flags)]
     parts += _inputs(plan)
     parts += [SINK_CODE[sink] for sink in plan.sinks]
-    for agent in plan.agents:
+    for agent in plan.all_agents:
         parts += _channels(plan, version, agent)
         parts += _tables(plan, version, agent)
-        parts.append(_agent(version, agent))
+        parts.append(_agent(plan, version, agent))
     if join := plan.table_join:
         by = "group" if join.has_foreign_key else None
         parts.append(TABLE_JOIN_CODE.format(left=join.left, how=join.how, by=by))
@@ -187,10 +191,26 @@ def _tables(plan: Plan, version: Version, agent: Agent) -> Iterator[str]:
             gap=SESSION_GAP_S,
             history=plan.history_s,
             fee=fee if Step.BALANCE in agent.steps else "",
+            ttl_options=_ttl_options(version, agent, step),
+            expiry_time="faust.current_event().timestamp" if plan.reports_expiry_times else None,
+            expiry_row=EXPIRY_ROW_CODE.format(table=agent.table(step)) if agent.sinks else "",
         )
 
 
-def _agent(version: Version, agent: Agent) -> str:
+def _ttl_options(version: Version, agent: Agent, step: Step) -> str:
+    if (ttl_ms := version.ttl_ms(step)) is None:
+        return ""
+    options = [f"ttl={ttl_ms / 1000}", *['ttl_clock="wall"'] * (step in WALL_TTL_STEPS)]
+    if step in TTL_CALLBACK_STEPS:
+        options += [f"on_expire=expire_{agent.table(step)}", *_sink_option(agent)]
+    return ", ".join(options)
+
+
+def _sink_option(agent: Agent) -> list[str]:
+    return [f"sink=[{', '.join(f'{sink}_sink' for sink in agent.sinks)}]"] if agent.sinks else []
+
+
+def _agent(plan: Plan, version: Version, agent: Agent) -> str:
     places = {failure_place(agent, each) for each in agent.failures}
     steps = []
     for step in (*agent.steps, "end"):
@@ -213,12 +233,23 @@ def _agent(version: Version, agent: Agent) -> str:
         AHEAD_CODE.get(agent.style, "").format(name=agent.name, key_field=agent.key_field)
         + f"\n@app.agent({_channel(agent)}, {_options(agent)})\n"
         + f"async def {agent.name}(stream):\n"
-        + indent(GROUP_BY_CODE.get(agent.source, "").format(name=agent.name) + loop, " " * 4)
+        + indent(_stream_operation(plan, agent) + loop, " " * 4)
         + "\n"
     )
 
 
+def _stream_operation(plan: Plan, agent: Agent) -> str:
+    """Return the code that regroups or deduplicates an agent's stream."""
+    if (call := plan.deduplication) and agent is call.agent:
+        options: dict[str, Any] = {"within": call.within_s, "grace": call.grace_s}
+        options |= {"late": f"late-{agent.name}"} if call.has_late_topic else {}
+        return DEDUPLICATE_CODE[call.scope].format(options=_arguments(options))
+    return GROUP_BY_CODE.get(agent.source, "").format(name=agent.name)
+
+
 def _channel(agent: Agent) -> str:
+    if agent.source is Source.DEDUPLICATED:
+        return "c"
     if agent.source in JOIN_SOURCES:
         return join_name(agent) + ".at_once()" * (agent.source is Source.JOIN_AT_ONCE)
     return str(agent.source) if agent.source in (Source.B, Source.REPARTITIONED) else "a"
@@ -233,8 +264,7 @@ def _options(agent: Agent) -> str:
     options = [_arguments(values)]
     if agent.style in AHEAD_OPTIONS:
         options.append(AHEAD_OPTIONS[agent.style].format(name=agent.name))
-    if agent.sinks:
-        options.append(f"sink=[{', '.join(f'{sink}_sink' for sink in agent.sinks)}]")
+    options += _sink_option(agent)
     if followed := [table for step, table in FOLLOWED_TABLES.items() if step in agent.steps]:
         options.append(f'after=[{", ".join(followed)}], wait=float("inf")')
     return ", ".join(options)

@@ -13,11 +13,12 @@ from onceflow.simulation.kafka import CommittedTransaction
 from onceflow.simulation.simulation import GuaranteeViolation, Simulation
 from onceflow.simulation.sinks import SimulatedDatabase
 from onceflow.simulation.worker import SimulatedWorker, WorkerExit, WorkerUnavailable
-from simulation.workers import inputs, oracle, oracle_state
+from simulation.workers import inputs, oracle, oracle_state, oracle_ttl
 from simulation.workers.actions import Operator, QueryClient
 from simulation.workers.features import features_of
 from simulation.workers.ledger import Ledger
 from simulation.workers.model import Plan, Record, Sink, Source, Step
+from simulation.workers.oracle_deduplication import check_deduplication
 from simulation.workers.oracle_joins import check_joins, joined_records
 from simulation.workers.oracle_time import check_event_time
 from simulation.workers.program import Program
@@ -85,8 +86,9 @@ class _Run:
                 if record.at_s >= edit_s:
                     inputs.append(simulation.kafka, record)
         is_finished = plan.is_bounded and self._operator.run_until_end()
-        # A bounded run closes all windows, but leaves the entries of sliding ones in place.
-        is_finished = is_finished and Step.SLIDING not in plan.steps
+        # A bounded run closes all windows, but leaves the entries of sliding and TTL tables.
+        has_ttl = plan.ttl_tables or plan.deduplication
+        is_finished = is_finished and Step.SLIDING not in plan.steps and not has_ttl
         if (plan.state_edit or plan.is_bounded or plan.operations) and not is_finished:
             self._end_input()
         self._await_results()
@@ -155,6 +157,8 @@ class _Run:
         self._report(self._check_for_uncommitted_rows())
         self._processed = oracle.processed_records(self._ledger)
         self._report(oracle.check_commit(self._ledger, self._processed))
+        self._report(oracle_ttl.check_ttl_commit(self._ledger, self._processed))
+        self._report(check_deduplication(self._ledger))
         if database := self._databases.get(Sink.TWO_PHASE):
             rows = [*database.rows, *(row for rows in database.prepared.values() for row in rows)]
             durable = Counter(row["tag"] for row in rows)
@@ -233,9 +237,12 @@ class _Run:
         yield from oracle.check_commit(ledger, processed)
         yield from check_joins(ledger, processed)
         yield from check_event_time(ledger, processed, stores)
+        yield from oracle_ttl.check_ttl_results(ledger, processed, stores)
         yield from oracle_state.check_stores(ledger, processed, stores)
         yield from oracle_state.check_changelogs(ledger, simulation.kafka, workers[-1].app, stores)
-        yield from oracle_state.check_sinks(plan, processed, self._databases, simulation.directory)
+        yield from oracle_state.check_sinks(
+            ledger, processed, self._databases, simulation.directory
+        )
 
     def _report(self, problems: Iterable[GuaranteeViolation]) -> None:
         for problem in problems:

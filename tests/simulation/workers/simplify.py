@@ -26,6 +26,8 @@ T = TypeVar("T")
 
 SIMPLEST_VALUES = {
     "table_join": None,
+    "deduplication": None,
+    "reports_expiry_times": False,
     "pause": None,
     "state_edit": None,
     "is_bounded": False,
@@ -70,6 +72,7 @@ def _variants(plan: Plan) -> Iterator[Plan]:
 def _simpler_upgrades(versions: tuple[Version, ...]) -> Iterator[tuple[Version, ...]]:
     yield from (versions[:count] for count in range(1, len(versions)))
     yield tuple(replace(each, omitted=()) for each in versions)
+    yield tuple(replace(each, ttl_s=versions[0].ttl_s) for each in versions)
     for version in versions[1:]:
         for simpler in _simpler_versions(version, is_last=version is versions[-1]):
             yield tuple(simpler if each is version else each for each in versions)

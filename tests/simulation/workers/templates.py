@@ -5,7 +5,15 @@ Every record that a program sends to the topic "out" is a list whose first eleme
 
 from __future__ import annotations
 
-from simulation.workers.model import Sink, Source, Step, Style
+from simulation.workers.model import (
+    TTL_CALLBACK_STEPS,
+    TTL_STEPS,
+    IdScope,
+    Sink,
+    Source,
+    Step,
+    Style,
+)
 
 HEADER = """\
 import asyncio, operator, time
@@ -67,8 +75,24 @@ _AGGREGATE = """\
         onceflow.Output(app.topic("final-{table}", value_serializer="raw"), emit="final"),
     ],
 )"""
+_TTL = '{table} = app.Table("{name}", {ttl_options})'
+_TTL_CALLBACK = (
+    """
+{table}_archive = app.Table("{table}_archive", default=list)
+
+async def expire_{table}(key, tags):
+    await out.send(key=key, value=["ttl", "{table}", "expire", tags[-1], tags, {expiry_time}])
+    {table}_archive[key] += tags{expiry_row}
+    await service.finish_callback(f"{table} {{tags}}")
+
+"""
+    + _TTL
+)
+EXPIRY_ROW_CODE = """
+    yield {{"tag": f"{table} {{tags[-1]}}", "is_rejected": 0}}"""
 
 TABLE_CODE = {
+    **{step: _TTL_CALLBACK if step in TTL_CALLBACK_STEPS else _TTL for step in TTL_STEPS},
     Step.COUNT: '{table} = app.Table("{name}", default=int)',
     Step.BALANCE: '{table} = app.Table("{name}", default=int)',
     Step.LIST: '{table} = app.Table("{name}", default=list)',
@@ -151,7 +175,18 @@ else:
     {table}.set(item.key, at=at_s, value=item.tag)
 await out.send(key=item.key, value=["deadline", "{table}", "set", item.tag, at_s])"""
 
+_USE_TTL_TABLE = """\
+tags = {table}.get(item.key, [])
+if item.ttl_action == "append":
+    {table}[item.key] = [*tags, item.tag]
+elif item.ttl_action == "delete" and tags:
+    del {table}[item.key]
+await out.send(
+    key=item.key, value=["ttl", "{table}", item.ttl_action, item.tag, tags, time.time()]
+)"""
+
 STEP_CODE = {
+    **dict.fromkeys(TTL_STEPS, _USE_TTL_TABLE),
     Step.SEND: 'await out.send(key=item.key, value=["send", item.tag])',
     Step.SEND_HEADERS: """\
 await out.send(key=item.key, value=["send_headers", item.tag], headers={{"name": b"value"}})""",
@@ -229,6 +264,12 @@ async def group_of(value):
     return value["group"]
 stream = stream.group_by(group_of, name="{name}")
 """,
+}
+
+DEDUPLICATE_CODE = {
+    IdScope.RECORD_KEY: "stream = stream.deduplicate({options})\n",
+    IdScope.KEY: 'stream = stream.deduplicate(lambda v: v["group"], scope="key", {options})\n',
+    IdScope.TOPIC: 'stream = stream.deduplicate(operator.itemgetter("group"), {options})\n',
 }
 
 _PLAIN_LOOP = "async for value in stream:\n    values = [value]\n{body}"

@@ -20,10 +20,14 @@ from simulation.workers.model import (
     JOIN_SOURCES,
     LOOKUPS,
     PLAIN_TABLES,
+    TTL_CALLBACK_STEPS,
+    TTL_STEPS,
+    WALL_TTL_STEPS,
     Action,
     Agent,
     AimedFault,
     Error,
+    IdScope,
     Operation,
     Plan,
     Side,
@@ -112,8 +116,11 @@ def _without_timing(plan: Plan) -> Plan:
     times_ms = accumulate(
         (each.time_ms for each in plan.records), lambda last_ms, own_ms: max(last_ms + 1, own_ms)
     )
+    if call := plan.deduplication:
+        call = replace(call, agent=_with_repeatable_failures(call.agent))
     return replace(
         plan,
+        deduplication=call,
         agents=tuple(map(_with_repeatable_failures, plan.agents)),
         records=tuple(
             replace(each, time_ms=time_ms)
@@ -146,11 +153,13 @@ def _with_computed_tables(rng: Random, plan: Plan, versions: list[Version]) -> l
         if step in OPTIONAL_STEPS and agent.source not in JOIN_SOURCES
     ]
     changed = rng.choice(optional) if optional and rng.random() < 0.4 else None
+    is_repeatable = not any(_depends_on_timing(e, step) for e in plan.agents for step in e.steps)
+    is_repeatable &= not (plan.deduplication and plan.deduplication.scope is IdScope.TOPIC)
     drawn = []
     for version in versions:
         omitted = (changed,) if changed and rng.random() < 0.5 else ()
         is_rebuilt = version.number > 1 and rng.random() < 0.8
-        rebuilds_all = is_rebuilt and plan.steps.isdisjoint(DEADLINES) and rng.random() < 0.35
+        rebuilds_all = is_rebuilt and is_repeatable and rng.random() < 0.35
         chosen = rng.sample(units, min(len(units), rng.choice((1, 1, 2))))
         rebuild = {name for unit in chosen for name in unit if is_rebuilt and not rebuilds_all}
         drawn.append(
@@ -182,8 +191,14 @@ def rebuild_units(plan: Plan) -> Iterator[tuple[str, ...]]:
                 yield *join, table, f"{table}_timers", f"{table}_rollup"
             elif step is Step.DOWNSTREAM:
                 yield from ((table,), (f"{table}_total",), (table, f"{table}_total"))
-            elif step in TABLE_CODE and step not in DEADLINES:
-                yield *join, table
+            elif step in TABLE_CODE and not _depends_on_timing(agent, step):
+                yield *join, table, *[f"{table}_archive"] * (step in TTL_CALLBACK_STEPS)
+
+
+def _depends_on_timing(agent: Agent, step: Step) -> bool:
+    """Return whether two runs on the same input can give a step's table different entries."""
+    has_fixed_order = agent.source in DIRECT_SOURCES and agent.is_ordered
+    return step in (*DEADLINES, *WALL_TTL_STEPS) or (step in TTL_STEPS and not has_fixed_order)
 
 
 def renamable(plan: Plan) -> list[str]:

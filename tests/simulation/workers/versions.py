@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from onceflow.engine.clients.topic_creation import ROWS_SUFFIX
 from onceflow.simulation.kafka import Cluster
 from simulation.workers.model import APP_ID
 
@@ -30,4 +31,5 @@ def common_name(name: str) -> str:
 def internal_topics(kafka: Cluster, version: int) -> list[str]:
     """Return the topics through which a version sends records to its own agents."""
     names = (name for name in kafka.topics() if owner_of(name) in (version, None))
-    return [name for name in names if name.endswith(("-repartition", "-pairs", "-results"))]
+    suffixes = "-repartition", "-pairs", "-results", ROWS_SUFFIX
+    return [name for name in names if name.endswith(suffixes)]

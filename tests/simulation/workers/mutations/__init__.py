@@ -13,12 +13,17 @@ from contextlib import closing
 from itertools import count
 from typing import NamedTuple
 
-from simulation.workers.mutations import past_faults, protocol_variants, upgrade_variants
+from simulation.workers.mutations import (
+    past_faults,
+    protocol_variants,
+    ttl_variants,
+    upgrade_variants,
+)
 from simulation.workers.sweep import Outcome, run_requests, upgrade_seeds
 
 MUTATIONS = {
     each.name: each
-    for module in (past_faults, protocol_variants, upgrade_variants)
+    for module in (past_faults, protocol_variants, ttl_variants, upgrade_variants)
     for each in module.MUTATIONS
 }
 
