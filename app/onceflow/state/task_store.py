@@ -267,6 +267,11 @@ class TaskStore(StoreReader):
 
     def replace_ttl_index_range(self, table: str, stop: bytes, keys: Sequence[bytes]) -> None:
         """Delete a table's TTL index entries before ``stop``, and then add ``keys``, atomically."""
+        invariant(
+            table in self._ttl_tables,
+            "INV-TTL-1: entries expire only by an index that is complete and maintained",
+            table=table,
+        )
         batch = WriteBatch(raw_mode=True)
         index = self._database.handles[ttl_index.ttl_index_name(table)]
         batch.delete_range(b"", stop, index)
