@@ -6,8 +6,6 @@ of the state and fire exactly once.
 
 from __future__ import annotations
 
-from typing import Any
-
 import onceflow
 
 app = onceflow.App("keyed-timers", broker="onceflow://localhost:9092")
@@ -24,7 +22,7 @@ deadlines = app.Timers("deadlines", on_due=report, grace=10)
 
 
 @app.agent(heartbeats)
-async def watch(stream: Any) -> None:
+async def watch(stream: onceflow.Stream) -> None:
     """Move the device's deadline to five minutes after this heartbeat."""
     async for event in stream.events():
         deadlines.set(event.key, at=event.timestamp + 300, value=event.timestamp)

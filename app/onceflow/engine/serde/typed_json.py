@@ -183,12 +183,12 @@ def _write_with_round_trip(value: Any, given: type[Any] | None) -> tuple[bytes, 
     """Encode any table value. The JSON is decoded again to check whether it needs a type hint."""
     cls = value.__class__
     is_model = cls not in _BUILT_IN and isinstance(value, ModelT)
-    plain = value.to_representation() if is_model else value
+    plain: Any = value.to_representation() if is_model else value
     try:
         row = copy_bytes_to_free_spare_buffer(orjson.dumps(plain, None, _STRICT))
     except TypeError:
         return _write_with_hints(value, given), None
-    if cls is str or (cls is float and value - value == 0.0):
+    if cls is str or (cls is float and plain - plain == 0.0):
         return row, None
     # orjson also writes tuples, UUIDs and NaN, but they are read back as something else.
     copy = read_json(row)
