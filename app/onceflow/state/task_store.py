@@ -265,8 +265,10 @@ class TaskStore(StoreReader):
             ttl_index.stage_index_removal(batch, self._database.handles[name])
             self._write(batch, {}, None)
 
-    def replace_ttl_index_range(self, table: str, stop: bytes, keys: Sequence[bytes]) -> None:
-        """Delete a table's TTL index entries before ``stop``, and then add ``keys``, atomically."""
+    def replace_ttl_index_range(
+        self, table: str, key_range: tuple[bytes, bytes], keys: Sequence[bytes]
+    ) -> None:
+        """Delete a range ``[start, stop)`` of a table's TTL index, and add ``keys``, atomically."""
         invariant(
             table in self._ttl_tables,
             "INV-TTL-1: entries expire only by an index that is complete and maintained",
@@ -274,7 +276,7 @@ class TaskStore(StoreReader):
         )
         batch = WriteBatch(raw_mode=True)
         index = self._database.handles[ttl_index.ttl_index_name(table)]
-        batch.delete_range(b"", stop, index)
+        batch.delete_range(*key_range, index)
         ttl_index.stage_index_keys(batch, index, keys)
         self._write(batch, {}, None)
 

@@ -87,7 +87,8 @@ def _finish_index_range(
     """
     if not index_keys:
         return
-    part.index_stop = index_keys[-1] + b"\x00"
+    # A range from the start of the index would overlap all earlier ones, which slows reads.
+    part.handled_range = index_keys[0], index_keys[-1] + b"\x00"
     for store_key, row in remaining:
         if read_write_time_ms(row) is None:
             cell = cast("TableCacheEntry", part.find_cache_entry_by_store_key(store_key))

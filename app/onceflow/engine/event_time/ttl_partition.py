@@ -63,7 +63,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         watermark_ms: the table's watermark; None if it is unknown.
         unindexed: the entries that this epoch created, which need an index entry.
         purged_keys: the store keys of expired rows that this epoch deletes without caching them.
-        index_stop: the end of the index range that this epoch has handled; b"" if there is none.
+        handled_range: the index keys ``[start, stop)`` that this epoch has handled, if any.
         postponed: the index keys that replace handled entries whose rows still exist.
     """
 
@@ -74,7 +74,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         "_channel",
         "_is_wall_clock",
         "_watermarks",
-        "index_stop",
+        "handled_range",
         "postponed",
         "purged_keys",
         "ttl_ms",
@@ -97,7 +97,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         self.watermark_ms: int | None = None
         self.unindexed: list[TableCacheEntry] = []
         self.purged_keys: list[bytes] = []
-        self.index_stop = b""
+        self.handled_range: tuple[bytes, bytes] | None = None
         self.postponed: list[bytes] = []
         self._is_wall_clock = time_source is ExpiryTimeSource.WALL
         self._watermarks = watermarks
@@ -285,7 +285,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
     @property
     def is_dirty(self) -> bool:
         """Whether the epoch changed anything, or expired entries wait to be deleted."""
-        return bool(self.dirty or self.index_stop or self.expiry.backlog)
+        return bool(self.dirty or self.handled_range or self.expiry.backlog)
 
     @property
     def has_rows(self) -> bool:
@@ -306,19 +306,18 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
 
         A crash in between is harmless: the old entries are then handled again.
         """
-        kept, stop = self._added_keys, self.index_stop
-        if stop:
-            kept = [*self.postponed, *[each for each in kept if each < stop]]
-            self.store.replace_ttl_index_range(self.codec.name, stop, kept)
-            kept += self._added_keys
-        if kept:
-            self.expiry.rewind_scan_to(min(kept))
+        if self.handled_range is not None:
+            stop = self.handled_range[1]
+            kept = [*self.postponed, *filter(stop.__gt__, self._added_keys)]
+            self.store.replace_ttl_index_range(self.codec.name, self.handled_range, kept)
+        for keys in filter(None, (self.postponed, self._added_keys)):
+            self.expiry.rewind_scan_to(min(keys))
         super().on_commit()
 
     def clear_epoch_state(self) -> None:
         """Clear the per-epoch state."""
         self.unindexed, self.purged_keys, self.postponed, self._added_keys = [], [], [], []
-        self.index_stop, self._batch = b"", None
+        self.handled_range = self._batch = None
 
 
 class TtlCallbackPartition(TtlPartition, is_plain=True):
