@@ -166,6 +166,17 @@ class Operator:
         for worker in workers:
             worker.start()
 
+    def add_ttl(self) -> None:
+        """Stop all workers, and start them on the same stores with the code that has a TTL."""
+        simulation, ledger = self._simulation, self._ledger
+        simulation.wait_until(lambda: ledger.offsets, STOP_S)
+        if not self._stop_workers():
+            simulation.report_problem("workers did not stop", "before the TTL was added")
+        ledger.active = ledger.plan.versions[0]
+        self._program.deploy(ledger.active)
+        for worker in simulation.workers:
+            worker.start()
+
     def _stop_workers(self) -> bool:
         workers = self._simulation.workers
         for worker in workers:

@@ -93,7 +93,7 @@ class Ledger:
         self.consumed: defaultdict[str, list[Delivery]] = defaultdict(list)
         self.outputs: defaultdict[str, list[Output]] = defaultdict(list)
         self.dead_letters: list[DeadLetter] = []
-        self.active = plan.versions[0]
+        self.active = plan.first_version
         self.skipped: defaultdict[tuple[str, Position], list[str]] = defaultdict(list)
         self.edits: dict[tuple[str, str], int] = {}
         self.offsets: dict[Partition, int] = {}

@@ -7,7 +7,7 @@ leaves the behaviour of the others as it was.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum, auto
 
 from onceflow.decisions.upgrade.cutover import UpgradeStage
@@ -394,6 +394,8 @@ class Plan:
         reports_expiry_times: whether ``on_expire`` sends its timestamp. It needs the current event
             for that, so the engine must assume that it uses every table.
         is_bounded: whether the only worker closes all windows at the end, as ``--until-end`` does.
+        ttl_added_s: when the workers restart on their stores with a TTL, which the tables lack
+            until then. It counts like the time of a `StateEdit`.
         cleanups_s: when the brokers apply retention and compaction.
         limits: lowered limits on the work of one epoch; see `Environment.limit`.
         versions: version 1, and the versions that replace it in turn.
@@ -420,6 +422,7 @@ class Plan:
     queries: tuple[Query, ...] = ()
     pause: AgentPause | None = None
     state_edit: StateEdit | None = None
+    ttl_added_s: float | None = None
     cleanups_s: tuple[float, ...] = ()
     faults: tuple[Fault, ...] = ()
     limits: tuple[tuple[str, int], ...] = ()
@@ -428,6 +431,16 @@ class Plan:
     @property
     def operations(self) -> list[Operation]:
         return [each for version in self.versions for each in version.operations]
+
+    @property
+    def restart_s(self) -> float | None:
+        """When the operator stops all workers for a change, if ever."""
+        return self.state_edit.at_s if self.state_edit else self.ttl_added_s
+
+    @property
+    def first_version(self) -> Version:
+        """Version 1 as the workers first run it."""
+        return replace(self.versions[0], ttl_s=None) if self.ttl_added_s else self.versions[0]
 
     @property
     def all_agents(self) -> tuple[Agent, ...]:

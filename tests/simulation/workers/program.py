@@ -64,10 +64,17 @@ class Program:
     def __init__(
         self, plan: Plan, directory: Path, databases: dict[Sink, SimulatedDatabase]
     ) -> None:
-        self._code = {each.number: _compile(plan, each) for each in plan.versions}
+        self._plan = plan
+        self._code: dict[int, CodeType] = {}
+        for version in (plan.first_version, *plan.versions[1:]):
+            self.deploy(version)
         self.without_flags: set[int] = set()
         self.service = Service(plan)
         self._globals = {"service": self.service, "directory": directory, "databases": databases}
+
+    def deploy(self, version: Version) -> None:
+        """Set the code that a version's new processes run."""
+        self._code[version.number] = _compile(self._plan, version)
 
     def make_app(self, worker_id: str | None = None, version: int = 1) -> Any:
         """Run the source in a new namespace, as a new process would import it."""
@@ -92,7 +99,7 @@ def describe(plan: Plan) -> str:
     lines.append(
         f"# sleep_share={plan.sleep_share} callback_s={plan.callback_s} "
         f"callback_failure_share={plan.callback_failure_share} cleanups_s={plan.cleanups_s} "
-        f"is_bounded={plan.is_bounded} limits={dict(plan.limits)}"
+        f"is_bounded={plan.is_bounded} limits={dict(plan.limits)} ttl_added_s={plan.ttl_added_s}"
     )
     lines += [
         f"# {agent.name} fails on {each.record} before {failure_place(agent, each)}: "

@@ -65,9 +65,9 @@ class _Run:
     def run(self) -> None:
         plan, simulation = self._plan, self._simulation
         self._start()
-        edit_s = plan.state_edit.at_s if plan.state_edit else float("inf")
+        restart_s = plan.restart_s or float("inf")
         jobs = {
-            "input": partial(self._feed, [e for e in plan.records if 0 < e.at_s < edit_s]),
+            "input": partial(self._feed, [e for e in plan.records if 0 < e.at_s < restart_s]),
             "queries": partial(self._queries.run, self._start_s),
         }
         if plan.operations:
@@ -80,16 +80,13 @@ class _Run:
         inject_faults(simulation, plan.faults, list(self._databases.values()))
         for thread in threads:
             thread.join()
-        if plan.state_edit:
-            self._operator.edit_state(plan.state_edit, list(self._databases.values()))
-            for record in plan.records:
-                if record.at_s >= edit_s:
-                    inputs.append(simulation.kafka, record)
+        if plan.restart_s:
+            self._restart([each for each in plan.records if each.at_s >= restart_s])
         is_finished = plan.is_bounded and self._operator.run_until_end()
         # A bounded run closes all windows, but leaves the entries of sliding and TTL tables.
         has_ttl = plan.ttl_tables or plan.deduplication
         is_finished = is_finished and Step.SLIDING not in plan.steps and not has_ttl
-        if (plan.state_edit or plan.is_bounded or plan.operations) and not is_finished:
+        if (plan.restart_s or plan.is_bounded or plan.operations) and not is_finished:
             self._end_input()
         self._await_results()
         for feature in features_of(plan, self._ledger, self._program.service):
@@ -119,13 +116,22 @@ class _Run:
         )
         self._start_s = simulation.scheduler.now
 
+    def _restart(self, later: list[Record]) -> None:
+        """Stop all workers for the plan's change, and then append the rest of the input."""
+        if edit := self._plan.state_edit:
+            self._operator.edit_state(edit, list(self._databases.values()))
+        else:
+            self._operator.add_ttl()
+        for record in later:
+            inputs.append(self._simulation.kafka, record)
+
     def _feed(self, records: list[Record]) -> None:
         simulation = self._simulation
         for record in records:
             if (delay_s := self._start_s + record.at_s - simulation.scheduler.now) > 0:
                 simulation.sleep(delay_s)
             inputs.append(simulation.kafka, record)
-        if self._plan.state_edit is None and not self._plan.is_bounded:
+        if self._plan.restart_s is None and not self._plan.is_bounded:
             self._end_input()
 
     def _end_input(self) -> None:

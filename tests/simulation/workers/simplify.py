@@ -28,6 +28,7 @@ SIMPLEST_VALUES = {
     "table_join": None,
     "deduplication": None,
     "reports_expiry_times": False,
+    "ttl_added_s": None,
     "pause": None,
     "state_edit": None,
     "is_bounded": False,

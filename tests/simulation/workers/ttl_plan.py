@@ -40,11 +40,13 @@ def with_ttl_features(rng: Random, plan: Plan) -> Plan:
 
 
 def with_ttls(rng: Random, plan: Plan) -> Plan:
-    """Choose the TTL of each version. Versions that carry all tables may differ in it."""
+    """Choose the TTL of each version. An upgrade that carries all tables may change it."""
     if not plan.ttl_tables:
         return plan
     may_differ = plan.operations and plan.may_delete_input(plan.versions[1]) and rng.random() < 0.7
     choices = (*TTLS_S, None, None) if may_differ else (rng.choice(TTLS_S),)
+    if not (plan.operations or plan.state_edit or plan.pause) and rng.random() < 0.15:
+        plan = replace(plan, ttl_added_s=plan.records[len(plan.records) // 2].at_s or 0.001)
     reports_times = not plan.operations and rng.random() < 0.4
     versions = tuple(replace(each, ttl_s=rng.choice(choices)) for each in plan.versions)
     return replace(plan, versions=versions, reports_expiry_times=reports_times)
@@ -89,7 +91,7 @@ def _draw_duplicates(rng: Random, plan: Plan) -> list[Record]:
     positions = sorted(rng.choices(range(len(plan.records)), k=DEDUPLICATED_RECORDS))
     # With whole seconds, records are often exactly ``within`` or ``grace`` apart.
     unit_ms, keys = rng.choice((1, 1000)), KEYS[: rng.choice((2, 4, 5))]
-    return [
+    records = [
         Record(
             id=f"c{number}",
             topic="c",
@@ -101,3 +103,9 @@ def _draw_duplicates(rng: Random, plan: Plan) -> list[Record]:
         for number, position in enumerate(positions)
         for other in [plan.records[position]]
     ]
+    # A producer's retry has the timestamp of the original, so it lags behind the stream time.
+    for number in rng.sample(range(1, len(records)), len(records) // 3):
+        retry, original = records[number], rng.choice(records[:number][-4:])
+        key = rng.choice((original.key, original.key, retry.key))
+        records[number] = replace(original, id=retry.id, key=key, at_s=retry.at_s)
+    return records
