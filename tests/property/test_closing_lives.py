@@ -123,7 +123,7 @@ async def test_results_match_closing_second_by_second(seed, tmp_path, monkeypatc
     assert fewer < steps
     for bound, value in (
         ("event_time.window_closing.EXPIRED_ROWS_PER_EPOCH", (1, 3, 99)[seed % 3]),
-        ("stores.expiry.EXPIRED_ROWS_PER_EPOCH", (2, 7)[seed % 2]),
+        ("stores.window_expiry.EXPIRED_ROWS_PER_EPOCH", (2, 7)[seed % 2]),
         ("event_time.callbacks.CLOSING_S_MAX", seed % 5 > 0),
     ):
         monkeypatch.setattr(f"onceflow.engine.{bound}", value)

@@ -2,7 +2,7 @@
 
 A topic without a key serializer has string keys. A key of another type is written as its JSON, and
 a JSON string without its quotes: a `UUID` and its text are the same bytes, as in Java's
-``UUIDSerializer``. `clients.key_quoting` says which applications keep the quotes.
+``UUIDSerializer``. `json_key_quoting` says which applications keep the quotes.
 
 A repartition topic has the schema of its source, but the keys that a function returned. Such a key
 is decoded as the source's key type if its bytes are exactly how that type is encoded. Otherwise it

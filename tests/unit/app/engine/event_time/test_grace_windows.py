@@ -92,7 +92,7 @@ async def test_a_callback_finds_its_window_deleted(tmp_path):
 
 
 async def test_windows_wait_for_earlier_ones_that_an_epoch_did_not_read(tmp_path, monkeypatch):
-    for module in ("event_time.window_closing", "stores.expiry"):
+    for module in ("event_time.window_closing", "stores.window_expiry"):
         monkeypatch.setattr(f"onceflow.engine.{module}.EXPIRED_ROWS_PER_EPOCH", 2)
     app = onceflow.App("waiting", topic_partitions=1)
     told = []
