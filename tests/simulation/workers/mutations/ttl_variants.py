@@ -10,11 +10,7 @@ MUTATIONS = (
     Mutation(
         "expired-entry-readable",
         "An expired entry is readable until it is deleted.",
-        Edit(
-            TTL_PARTITION,
-            "if row is None or is_row_expired(row, self.ttl_ms, self.get_reader_time_ms()):",
-            "if row is None:",
-        ),
+        Edit(TTL_PARTITION, "if row is None or self.is_expired(row):", "if row is None:"),
     ),
     Mutation(
         "overwritten-entry-unreported",
