@@ -10,7 +10,11 @@ MUTATIONS = (
     Mutation(
         "expired-entry-readable",
         "An expired entry is readable until it is deleted.",
-        Edit(TTL_PARTITION, "if row is None or self.is_expired(row):", "if row is None:"),
+        Edit(
+            TTL_PARTITION,
+            "return is_row_expired(row, self.ttl_ms, self.get_reader_time_ms())",
+            "return False",
+        ),
     ),
     Mutation(
         "overwritten-entry-unreported",
