@@ -100,7 +100,7 @@ class EventTimeScenario:
             ("event_time.window_closing.EXPIRED_ROWS_PER_EPOCH", (1, 3, 99)),
             ("stores.window_expiry.EXPIRED_ROWS_PER_EPOCH", (1, 99)),
             ("joins.join_buffer.JOINED_ROWS_PER_EPOCH", (1, 2, 99)),
-            ("event_time.callbacks.CLOSING_S_MAX", (0, 1)),
+            ("event_time.window_and_timer_callbacks.CLOSING_S_MAX", (0, 1)),
         ):
             monkeypatch.setattr(f"onceflow.engine.{bound}", self.random.choice(values))
         add_offset_gaps(monkeypatch, "clicks", self.random.choice((1, 3)))
