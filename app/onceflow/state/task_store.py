@@ -100,7 +100,7 @@ class TaskStore(StoreReader):
         self._metadata = files.metadata
         self._budget = budget
         self._tables: frozenset[str] = frozenset()
-        self._ttl_tables: set[str] = set()
+        self._ttl_tables: dict[str, ttl_index.TtlIndexLayout] = {}
         self._dirty_since_ms: int | None = None
         self._closed = False
         budget.register(self.flush, self.flush_if_old)
@@ -235,7 +235,9 @@ class TaskStore(StoreReader):
         self._write(batch, {}, None)
         self._metadata.positions.pop(table, None)
 
-    def open_ttl_index(self, table: str, *, now_ms: int) -> Iterator[None]:
+    def open_ttl_index(
+        self, table: str, layout: ttl_index.TtlIndexLayout, *, now_ms: int
+    ) -> Iterator[None]:
         """Maintain a table's TTL index from now on, after rebuilding the index if it is outdated.
 
         The rebuild yields after each chunk of rows, so that the event loop can run. Raises the same
@@ -243,7 +245,7 @@ class TaskStore(StoreReader):
         """
         name = ttl_index.ttl_index_name(table)
         index = self._database.add_table(name, self._budget)
-        offset = ttl_index.encode_changelog_offset(self._metadata.positions.get(table))
+        offset = ttl_index.encode_changelog_offset(self._metadata.positions.get(table), layout)
         if self.get(name, ttl_index.CHANGELOG_OFFSET_KEY) != offset:
             batch, start = WriteBatch(raw_mode=True), b""
             ttl_index.stage_index_removal(batch, index)
@@ -255,7 +257,7 @@ class TaskStore(StoreReader):
                 yield
             batch.put(ttl_index.CHANGELOG_OFFSET_KEY, offset, index)
             self._write(batch, {}, now_ms)
-        self._ttl_tables.add(table)
+        self._ttl_tables[table] = layout
 
     def delete_ttl_index(self, table: str) -> None:
         """Delete the TTL index of a table that no longer has a TTL, if there is such an index."""
@@ -373,11 +375,15 @@ class TaskStore(StoreReader):
 
     def _stage_ttl_index(self, batch: WriteBatch, table: str, change: TableChanges) -> None:
         index, keys = self._database.handles[ttl_index.ttl_index_name(table)], change.ttl_index_keys
-        ttl_index.stage_index_keys(
-            batch, index, build_index_keys(change.rows) if keys is None else keys
-        )
+        layout = self._ttl_tables[table]
+        if keys is None:  # Restored rows have scattered times, so blocks would soon be split.
+            ttl_index.stage_index_keys(batch, index, build_index_keys(change.rows))
+        elif layout is ttl_index.TtlIndexLayout.BLOCKS:
+            ttl_index.stage_index_blocks(batch, index, keys)
+        else:
+            ttl_index.stage_index_keys(batch, index, keys)
         if change.position is not None:
-            offset = ttl_index.encode_changelog_offset(change.position)
+            offset = ttl_index.encode_changelog_offset(change.position, layout)
             batch.put(ttl_index.CHANGELOG_OFFSET_KEY, offset, index)
 
     def _write(

@@ -7,7 +7,7 @@ observes the deletion, so `purge_expired_entries` deletes the entries in bulk, a
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import filterfalse, islice
 from typing import cast
 
@@ -35,50 +35,48 @@ This is in addition to the fixed limit. It lets expiry keep up with any rate of 
 """
 
 
-def _scan_due_index_keys(part: TtlPartition, watermark_ms: int) -> list[bytes]:
-    """Return the oldest stored index keys that are due at a watermark, up to the epoch's limit."""
+def _scan_due_entries(part: TtlPartition, watermark_ms: int) -> tuple[list[bytes], list[bytes]]:
+    """Scan the index up to a watermark; see `ExpiryScanner.scan_ttl_index`."""
     extra = _SCANNED_PER_WRITE * len(part.dirty)
-    return part.expiry.scan_expired_keys(part.horizon_key(watermark_ms), extra)
+    return part.expiry.scan_ttl_index(part.horizon_key(watermark_ms), extra)
 
 
 def purge_expired_entries(part: TtlPartition, watermark_ms: int) -> int:
     """Delete the stored entries that have expired at a watermark, and return their number."""
-    index_keys = _scan_due_index_keys(part, watermark_ms)
+    stored_keys, index_keys = _scan_due_entries(part, watermark_ms)
+    horizon = part.horizon_key(watermark_ms)
+    part.postponed += filter(horizon.__le__, index_keys)  # the rest of a partly due block
+    rows = _read_indexed_rows(part, [*filter(horizon.__gt__, index_keys)])
     cutoff = encode_write_time(watermark_ms - part.ttl_ms)
-    indexed, start, suffix = (
-        _read_indexed_rows(part, index_keys),
-        -WRITE_TIME_BYTES,
-        WRITE_TIME_SUFFIX,
-    )
-    expired = [key for key, row in indexed if row[start:] <= cutoff and row.endswith(suffix)]
-    remaining: list[tuple[bytes, bytes]] = []
-    if len(expired) < len(indexed):
-        is_expired = frozenset(expired).__contains__
-        remaining = [each for each in indexed if not is_expired(each[0])]
+    start, suffix = -WRITE_TIME_BYTES, WRITE_TIME_SUFFIX
+    expired = [
+        k for k, row in rows.items() if row and row[start:] <= cutoff and row.endswith(suffix)
+    ]
     cached = part.by_store_key
     part.purged_keys += filterfalse(cached.__contains__, expired)
     for store_key in filter(cached.__contains__, expired):
         part.delete(cached[store_key])
-    _finish_index_range(part, index_keys, remaining, watermark_ms)
+    _finish_index_range(part, stored_keys, rows, expired, watermark_ms)
     return len(expired)
 
 
 def _read_indexed_rows(
     part: TtlPartition, index_keys: Sequence[bytes]
-) -> list[tuple[bytes, bytes]]:
-    """Return the store key and current row of each indexed entry that still exists."""
-    store_keys = [*dict.fromkeys([each[TIME_DIGITS:] for each in index_keys])]
+) -> dict[bytes, bytes | None]:
+    """Return the current rows of indexed entries by store key; None if an entry is deleted."""
+    store_keys = [each[TIME_DIGITS:] for each in index_keys]
     stored = part.store.get_many(part.codec.name, store_keys) if store_keys else []
     rows = dict(zip(store_keys, stored, strict=True))
     cached = part.by_store_key
     rows.update({key: cached[key].row for key in filter(cached.__contains__, store_keys)})
-    return [(key, row) for key, row in rows.items() if row is not None]
+    return rows
 
 
 def _finish_index_range(
     part: TtlPartition,
     index_keys: Sequence[bytes],
-    remaining: Sequence[tuple[bytes, bytes]],
+    rows: Mapping[bytes, bytes | None],
+    deleted_keys: Collection[bytes],
     watermark_ms: int,
 ) -> None:
     """Schedule the removal of handled index entries, and index the remaining rows again.
@@ -89,7 +87,12 @@ def _finish_index_range(
         return
     # A range from the start of the index would overlap all earlier ones, which slows reads.
     part.handled_range = index_keys[0], index_keys[-1] + b"\x00"
-    for store_key, row in remaining:
+    if len(deleted_keys) == len(rows):
+        return
+    deleted = frozenset(deleted_keys)
+    for store_key, row in rows.items():
+        if row is None or store_key in deleted:
+            continue
         if read_write_time_ms(row) is None:
             cell = cast("TableCacheEntry", part.find_cache_entry_by_store_key(store_key))
             env.reach("ttl_started")
@@ -117,7 +120,7 @@ class DueTtlEntries(DueEntryCollector):
 
     def read_due_rows(self) -> dict[bytes, bytes]:
         """Return the stored index entries that are due, up to the epoch's limit."""
-        return dict.fromkeys(_scan_due_index_keys(self.part, self.watermark_ms), b"")
+        return dict.fromkeys(_scan_due_entries(self.part, self.watermark_ms)[0], b"")
 
     def parse_index_key(self, store_key: bytes) -> tuple[int, bytes]:
         """Return the earliest time at which an index entry's row expires, and the row's key."""
@@ -158,7 +161,7 @@ class DueTtlEntries(DueEntryCollector):
         del is_left
         part, last = self.part, self._last_visited
         visited = [each for each in self.stored if last and self.parse_index_key(each) <= last]
-        _finish_index_range(part, visited, _read_indexed_rows(part, visited), self.watermark_ms)
+        _finish_index_range(part, visited, _read_indexed_rows(part, visited), (), self.watermark_ms)
         for each in islice(self.stored, len(visited), len(visited) + 1):
             part.expiry.resume_next_scan_at(each)
 

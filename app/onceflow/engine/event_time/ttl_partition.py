@@ -306,12 +306,13 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
 
         A crash in between is harmless: the old entries are then handled again.
         """
+        kept, added = self.postponed, self._added_keys
+        earliest = min(added)[:TIME_DIGITS] if added else INDEX_END
         if self.handled_range is not None:
-            stop = self.handled_range[1]
-            kept = [*self.postponed, *filter(stop.__gt__, self._added_keys)]
+            if earliest < self.handled_range[1]:  # The range may contain entries of this epoch.
+                kept += added
             self.store.replace_ttl_index_range(self.codec.name, self.handled_range, kept)
-        for keys in filter(None, (self.postponed, self._added_keys)):
-            self.expiry.rewind_scan_to(min(keys))
+        self.expiry.rewind_scan_to(min([earliest, *kept]))
         super().on_commit()
 
     def clear_epoch_state(self) -> None:

@@ -24,6 +24,7 @@ from onceflow.decisions.event_time.grace_period import lateness_watermark_ms
 from onceflow.decisions.event_time.watermarks import max_ignoring_none
 from onceflow.environment import env
 from onceflow.limits import EXPIRED_ROWS_PER_EPOCH
+from onceflow.state.ttl_index import unpack_index_entry
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.end_of_input import DueTimeRange
@@ -175,16 +176,25 @@ class ExpiryScanner:
         self._found_up_to = rows[-1][0] + b"\x00" if self.backlog else horizon
         return rows
 
-    def scan_expired_keys(self, horizon: bytes, extra: int) -> list[bytes]:
-        """Return the keys that `scan_expired` would, with a limit that is higher by ``extra``."""
-        if horizon <= self.floor:
-            self.backlog = False
-            return []
-        keys_max = env.limit("scanned_rows", EXPIRED_ROWS_PER_EPOCH + extra)
-        keys = [*islice(self.store.scan_keys(self.table, self.floor or None, horizon), keys_max)]
-        self.backlog = len(keys) == keys_max
-        self._found_up_to = keys[-1] + b"\x00" if self.backlog else horizon
-        return keys
+    def scan_ttl_index(self, horizon: bytes, extra: int) -> tuple[list[bytes], list[bytes]]:
+        """Scan a TTL index like `scan_expired`, with a limit that is higher by ``extra``.
+
+        Returns:
+            The keys of the stored entries, and the index keys that those entries stand for.
+        """
+        stored: list[bytes] = []
+        keys: list[bytes] = []
+        self.backlog = False
+        if horizon > self.floor:
+            keys_max = env.limit("scanned_rows", EXPIRED_ROWS_PER_EPOCH + extra)
+            for key, value in self.store.scan(self.table, self.floor or None, horizon):
+                stored.append(key)
+                keys += unpack_index_entry(key, value)
+                if len(keys) >= keys_max:
+                    self.backlog = True
+                    break
+            self._found_up_to = stored[-1] + b"\x00" if self.backlog else horizon
+        return stored, keys
 
     def has_rows_before(self, horizon: bytes) -> bool:
         """Return whether a row is stored before ``horizon``."""

@@ -42,6 +42,7 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.state.restore import RestoreLoader
 from onceflow.state.task_store import TableChanges, TaskStore
+from onceflow.state.ttl_index import TtlIndexLayout
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
@@ -514,6 +515,7 @@ async def _prepare_ttl_index(store: TaskStore, table: EventTimeTable) -> None:
     if not isinstance(table, StoredTable) or table.kind.ttl_ms is None:
         store.delete_ttl_index(table.name)
         return
-    for _ in store.open_ttl_index(table.name, now_ms=wall_ms()):
+    layout = TtlIndexLayout.SINGLE_KEYS if table.closes_windows() else TtlIndexLayout.BLOCKS
+    for _ in store.open_ttl_index(table.name, layout, now_ms=wall_ms()):
         env.reach("ttl_index_rebuilt")
         await asyncio.sleep(0)

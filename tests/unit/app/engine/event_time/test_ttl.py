@@ -17,7 +17,7 @@ from onceflow.engine.event_time import window_closing
 from onceflow.engine.stores import window_expiry
 from onceflow.errors import ConfigError
 from onceflow.state.ttl_codec import INDEX_END
-from onceflow.state.ttl_index import ttl_index_name
+from onceflow.state.ttl_index import ttl_index_name, unpack_index_entry
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 CHANGELOG = "shop-carts-changelog"
@@ -67,7 +67,8 @@ def changelog_keys(driver):
 
 def count_index_entries(app):
     store = app.tables["carts"].parts[0].store
-    return len([*store.scan_keys(ttl_index_name("carts"), None, INDEX_END)])
+    entries = store.scan(ttl_index_name("carts"), None, INDEX_END)
+    return sum(len(unpack_index_entry(*each)) for each in entries)
 
 
 def restarted(app, previous, directory):
@@ -182,11 +183,13 @@ async def test_results_do_not_depend_on_commits_failures_or_restarts(tmp_path, m
                 await feed(driver, record)
                 if draw.random() < commit_share:
                     await driver.settle()
-            await driver.settle()
+            for _ in range(1 if life < 2 else 30):  # An epoch may purge only two entries.
+                await driver.settle()
             table = driver.table("carts")
     seen, expired, kept = run_model(records, 25)
     assert outputs(driver, "seen") == seen
     assert table == kept
+    assert changelog_keys(driver) == sorted(kept)
     if has_callback:
         assert sorted(outputs(driver, "expired")) == expired
 
@@ -241,6 +244,16 @@ async def test_a_changed_ttl_applies_to_existing_entries_and_a_removed_one_keeps
         assert changelog_keys(driver) == []
     seen = [value for _, value in outputs(driver, "seen")]
     assert seen == [1, ["a", "b", "c"], ["b", "c"], []]
+
+
+async def test_a_callback_that_is_added_later_runs_for_existing_entries(tmp_path):
+    async with TopologyDriver(make_app(), tmp_path) as driver:
+        await feed(driver, (0, "b", 1), (1, "a", 2), (50, "c", 3))
+        await driver.settle()
+    async with restarted(make_app(has_callback=True), driver, tmp_path) as driver:
+        await feed(driver, (61, "c", "read"))
+        await driver.settle()
+        assert outputs(driver, "expired") == [("b", 1), ("a", 2)]
 
 
 class Cart(faust.Record):
