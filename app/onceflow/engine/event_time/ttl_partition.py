@@ -235,24 +235,27 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
             self.unindexed.append(cell)
         elif before[-WRITE_TIME_BYTES:] > write_time:
             write_time = before[-WRITE_TIME_BYTES:]
-        self._replace_row(cell, cell.mark + encoded + write_time)
-        cell.fresh, cell.value = is_stable, value if is_stable else copy
-
-    def start_ttl(self, cell: TableCacheEntry, time_ms: int) -> None:
-        """Give a write time to an entry that was written before the table had a TTL."""
-        self._replace_row(cell, (cell.row or b"") + encode_write_time(time_ms))
-        self.unindexed.append(cell)
-
-    def _replace_row(self, cell: TableCacheEntry, row: bytes) -> None:
         if self.saved is not None:
             self.saved.setdefault(cell, (cell.row, cell.value, cell.fresh))
+        row = cell.row = cell.mark + encoded + write_time
+        cell.fresh, cell.value = is_stable, value if is_stable else copy
         if cell.dirty:
-            self.changed_bytes += len(row) - len(cell.row or b"")
+            self.changed_bytes += len(row) - len(before or b"")
         else:
             cell.dirty = True
             self.dirty.append(cell)
             self.changed_bytes += len(row) + len(cell.store_key)
-        cell.row = row
+
+    def start_ttl(self, cell: TableCacheEntry, time_ms: int) -> None:
+        """Give a write time to an entry that was written before the table had a TTL.
+
+        Call this only at the end of an epoch, when there is no savepoint.
+        """
+        cell.row = (cell.row or b"") + encode_write_time(time_ms)
+        self.unindexed.append(cell)
+        if not cell.dirty:
+            cell.dirty = True
+            self.dirty.append(cell)
 
     # -- the index --
 
