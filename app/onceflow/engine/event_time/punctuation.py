@@ -339,7 +339,17 @@ class DueCallbackPunctuator:
     async def _fire_first_due_callback(
         self, schedule: _TaskCallbackSchedule, due_ms: int, rank: int
     ) -> None:
-        """Delete the task's first due timer or window, and run its callback."""
+        """Delete the task's first due timer or window, and run its callback.
+
+        As at the end of an epoch, the entries with a TTL that a record has replaced come first.
+        """
+        replaced = [
+            (arguments.timestamp_ms, each_rank)
+            for each_rank, each in enumerate(schedule.tables)
+            if isinstance(each.part, TtlCallbackPartition)
+            for arguments in each.part.overwritten
+        ]
+        due_ms, rank = min(replaced, default=(due_ms, rank))
         for other_rank, other in enumerate(schedule.tables):
             # As at the end of an epoch: windows whose turn comes later are still open.
             other.set_watermark(min(due_ms - (other_rank > rank), other.watermark_ms))
@@ -348,13 +358,16 @@ class DueCallbackPunctuator:
         due, context = schedule.tables[rank], self.context
         if due.queue is None:
             return
-        arguments = due.queue.pop()
-        due.part.record_closed(due_ms)
-        context.metrics.update(metric_definitions.WINDOWS_CLOSED, 1, due.table.name)
         if self._callbacks is None:
             self._callbacks = WindowAndTimerCallbackRunner(
                 context, self.state, self.sender, self.watermarks.tasks, self.skipped
             )
+        if replaced:
+            await self._callbacks.expire_overwritten_entries()
+            return
+        arguments = due.queue.pop()
+        due.part.record_closed(due_ms)
+        context.metrics.update(metric_definitions.WINDOWS_CLOSED, 1, due.table.name)
         await self._callbacks.run_callback(
             due.table, due.part, arguments, arguments.timestamp_ms, due_ms
         )

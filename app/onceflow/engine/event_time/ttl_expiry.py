@@ -116,6 +116,8 @@ class DueTtlEntries(DueEntryCollector):
         self._seen = len(part.unindexed)
         """The number of newly created entries that are already in the queue."""
         self._last_visited: tuple[int, bytes] | None = None
+        self._overdue: set[bytes] = set()
+        """The entries that a callback created after their turn. They wait for the next epoch."""
         super().__init__(table, part, watermark_ms)
 
     def read_due_rows(self) -> dict[bytes, bytes]:
@@ -140,8 +142,8 @@ class DueTtlEntries(DueEntryCollector):
             yield entry
 
     def get_due_ms(self, row_key: bytes) -> int | None:
-        """Return when an entry expires; None if it is missing or has no write time."""
-        return self.part.get_due_ms(row_key)
+        """Return when an entry expires; None if it is missing, overdue or has no write time."""
+        return None if row_key in self._overdue else self.part.get_due_ms(row_key)
 
     def pop_due(self, row_key: bytes) -> WindowOrTimerCallbackArgs:
         """Delete an expired entry, and return the arguments of its callback."""
@@ -152,8 +154,11 @@ class DueTtlEntries(DueEntryCollector):
         """Queue the entries that a callback created, if they expire after this watermark."""
         created = self.part.unindexed
         for cell in created[self._seen :]:
-            if (self.get_due_ms(cell.store_key) or watermark_ms) > watermark_ms:
+            if (self.part.get_due_ms(cell.store_key) or watermark_ms) > watermark_ms:
+                self._overdue.discard(cell.store_key)
                 self.entries.requeue(cell.store_key)
+            else:
+                self._overdue.add(cell.store_key)
         self._seen = len(created)
 
     def finish(self, *, is_left: bool) -> None:
@@ -180,11 +185,6 @@ class TtlQueue(DueTimeQueue):
         """Return when the next entry expired. An overwritten entry is due at any watermark."""
         overwritten = self.part.overwritten
         return overwritten[0].timestamp_ms if overwritten else super().first_due_ms(watermark_ms)
-
-    def pop(self) -> WindowOrTimerCallbackArgs:
-        """Delete the entry that `first_due_ms` found, and return its callback's arguments."""
-        overwritten = self.part.overwritten
-        return overwritten.popleft() if overwritten else super().pop()
 
     def _to_heap_item(self, store_key: bytes) -> tuple[int, bytes]:
         written_ms, row_key = split_index_key(store_key)

@@ -73,6 +73,9 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         "_batch_times_ms",
         "_channel",
         "_is_wall_clock",
+        "_wall_batch",
+        "_wall_index",
+        "_wall_ms",
         "_watermarks",
         "handled_range",
         "postponed",
@@ -105,6 +108,8 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         self._batch: object = None
         self._batch_times_ms: list[int] = []
         self._channel: object = None
+        self._wall_batch: object = None
+        self._wall_index = self._wall_ms = 0
 
     # -- time --
 
@@ -117,9 +122,15 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         """Return the time by which entries are expired for the running code."""
         reference = get_current_ref(None)
         record: Any = None if reference is None else reference()
-        if self._is_wall_clock or record.__class__ is not RecordEvent:
+        if record.__class__ is not RecordEvent:
             return self.committed_time_ms
         batch = record.batch
+        if self._is_wall_clock:
+            # The clock is read once per record, so no entry expires between a read and a write.
+            if batch is not self._wall_batch or record.index != self._wall_index:
+                self._wall_batch, self._wall_index = batch, record.index
+                self._wall_ms = self._watermarks.wall_ms()
+            return self._wall_ms
         if batch.__class__ is CallbackBatch:
             return batch.due_ms
         now_ms = self._watermarks.get_stream_time_ms(record)
@@ -321,7 +332,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
     def clear_epoch_state(self) -> None:
         """Clear the per-epoch state."""
         self.unindexed, self.purged_keys, self.postponed, self._added_keys = [], [], [], []
-        self.handled_range = self._batch = None
+        self.handled_range = self._batch = self._wall_batch = None
 
 
 class TtlCallbackPartition(TtlPartition, is_plain=True):

@@ -279,7 +279,7 @@ class WindowCloseTimeStore:
 
     @cached_property
     def _closed_before_ms(self) -> int | None:
-        """The time up to which windows were already closed when the partition was opened."""
+        """The time up to which windows are closed, by earlier epochs or by this one."""
         stored = self._read_row()
         return None if stored is None else stored.closed_ms
 
@@ -289,7 +289,9 @@ class WindowCloseTimeStore:
 
     def record_closed(self, watermark_ms: int) -> None:
         """Record that this epoch closes the windows that are due at this watermark."""
-        self._closed_ms = watermark_ms - self._grace_ms
+        self._closed_ms = max_ignoring_none(self._closed_ms, watermark_ms - self._grace_ms)
+        # The ``on_expire`` call for a late record's entry runs at an earlier watermark.
+        self._closed_before_ms = max_ignoring_none(self._closed_before_ms, self._closed_ms)
         self._is_stored = False
 
     @property
@@ -300,6 +302,7 @@ class WindowCloseTimeStore:
     def on_abort(self) -> None:
         """Discard the closing progress of the aborted epoch."""
         self._closed_ms = None
+        vars(self).pop("_closed_before_ms", None)  # It is read from the store again.
 
     def add_to(self, rows: PartitionRowChanges, changelog_key: bytes) -> None:
         """Add the row with the closing time to an epoch's changes, unless it is up to date."""

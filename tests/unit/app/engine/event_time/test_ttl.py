@@ -13,7 +13,9 @@ import pytest
 
 import onceflow
 from harness.sampling import seeds
+from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.event_time import window_closing
+from onceflow.engine.event_time.task_watermarks import TaskWatermarks
 from onceflow.engine.stores import window_expiry
 from onceflow.errors import ConfigError
 from onceflow.state.ttl_codec import INDEX_END
@@ -389,3 +391,96 @@ async def test_a_batch_cannot_write_entries_that_expire_in_event_time(tmp_path):
 def test_an_unsupported_declaration_is_rejected(declare, problem):
     with pytest.raises(ConfigError, match=problem):
         declare(onceflow.App("shop"))
+
+
+def make_windowed_app():
+    """Return an app whose expired carts are summed per minute. A command lists the keys."""
+    app = onceflow.App("shop", topic_partitions=1)
+    seen = app.topic("seen", key_type=str, value_serializer="json")
+
+    async def report(key, total):
+        await seen.send(key=key[0], value=[key[1][0], total])
+
+    def add_to_total(_, value):
+        totals["all"] += value
+
+    totals = app.Table("totals", default=int, on_window_close=report).tumbling(60, grace=0)
+    carts = app.Table("carts", ttl=60, on_expire=add_to_total)
+
+    @app.agent(app.topic("commands", key_type=str, value_serializer="json"))
+    async def handle(stream):
+        async for keys in stream:
+            for key in keys:
+                carts[key] = 1
+
+    return app
+
+
+async def feed_and_commit(driver, records, commit_every):
+    for start in range(0, len(records), commit_every):
+        await feed(driver, *records[start : start + commit_every])
+        await driver.settle()
+
+
+@pytest.mark.parametrize("commit_every", [1, 10])
+async def test_on_expire_for_a_late_record_does_not_reopen_a_closed_window(tmp_path, commit_every):
+    records = [(0, "k", "a"), (500, "k", ""), (1, "k", "b"), (501, "k", ""), (502, "k", "")]
+    async with TopologyDriver(make_windowed_app(), tmp_path) as driver:
+        await feed_and_commit(driver, records, commit_every)
+        assert outputs(driver, "seen") == [("all", [1020, 1])]
+
+
+@pytest.mark.parametrize("commit_every", [1, 10])
+async def test_the_entries_that_one_record_replaces_all_reach_their_windows(tmp_path, commit_every):
+    records = [(0, "k", "a"), (50, "k", "b"), (500, "k", "ba"), (501, "k", "")]
+    async with TopologyDriver(make_windowed_app(), tmp_path) as driver:
+        await feed_and_commit(driver, records, commit_every)
+        assert outputs(driver, "seen") == [("all", [1020, 1]), ("all", [1080, 1])]
+
+
+async def test_a_timer_can_write_an_entry_that_has_already_expired(tmp_path):
+    app = onceflow.App("shop", topic_partitions=1)
+    expired = app.topic("expired", key_type=str, value_serializer="json")
+
+    async def report(key, value):
+        await expired.send(key=key, value=value)
+
+    def recreate(key, _):
+        del carts[key]
+        carts[key] = "from the timer"
+
+    carts = app.Table("carts", ttl=10, on_expire=report)
+    timers = app.Timers("checks", on_due=recreate, grace=60)
+
+    @app.agent(app.topic("commands", key_type=str, value_serializer="json"))
+    async def handle(stream):
+        async for event in stream.events():
+            if event.value == "timer":
+                timers.set(event.key, event.timestamp)
+            elif event.value == "write":
+                carts[event.key] = "from the record"
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await feed_and_commit(driver, [(0, "a", "timer"), (55, "a", "write"), (99, "a", "")], 1)
+        await driver.settle()
+        assert outputs(driver, "expired") == [("a", "from the timer")]
+
+
+async def test_an_entry_does_not_expire_by_the_wall_clock_during_a_record(tmp_path):
+    app = make_app(has_callback=True, ttl_clock="wall")
+    carts = app.tables["carts"]
+
+    @app.agent(app.topic("slow", key_type=str, value_type=int))
+    async def add_slowly(stream):
+        async for key, amount in stream.items():
+            before = carts[key]
+            watermarks = get_component_registry(app)[TaskWatermarks]
+            later_ms = watermarks.wall_ms() + 61_000
+            watermarks.wall_ms = lambda at_ms=later_ms: at_ms
+            carts[key] = before + amount
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await feed_and_commit(driver, [(0, "a", 1)], 1)
+        await driver.feed("slow", 2, key="a")
+        await driver.settle()
+        assert (driver.table("carts"), outputs(driver, "expired")) == ({"a": 3}, [])
