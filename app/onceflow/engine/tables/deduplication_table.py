@@ -103,7 +103,10 @@ class DeduplicationTable(Table[bytes, int]):
         part, run = cast("TtlPartition", self.parts[event.batch.number]), event.batch.run
         key = b"%b%b%b" % (run.keys[event.index], _SEPARATOR, id_json)
         at_ms, now_ms = run.event_times[event.index], part.get_reader_time_ms()
-        if at_ms < 0:  # The record has no timestamp.
+        # If a topic's event time comes from its values, a tombstone has no timestamp either.
+        if at_ms < 0 or (
+            run.values[event.index] is None and run.event_times is not run.kafka_timestamps
+        ):
             at_ms = round(env.time() * 1000) if now_ms is None else now_ms
         now_ms = at_ms if now_ms is None else now_ms
         first_ms = part.get_value(key)

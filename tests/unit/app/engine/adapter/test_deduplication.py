@@ -571,3 +571,18 @@ async def test_an_unsupported_call_stops_the_worker(tmp_path, derive, options, m
     with pytest.raises(ConfigError, match=message):
         async with TopologyDriver(app, tmp_path) as driver:
             await process(driver, (1, "a", 0))
+
+
+async def test_a_tombstone_without_an_event_time_does_not_suppress_later_records(tmp_path):
+    app, payments, output = make_shop(time=lambda value: value["at"], allow_empty=True)
+
+    @app.agent(payments, name="book")
+    async def book(stream):
+        async for payment in stream.deduplicate(within=60):
+            await output.send(value=payment["at"] if payment else 0)
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        for key, value in [("b", {"at": 1.7e9}), ("a", None), ("a", {"at": 1.71e9})]:
+            await driver.feed("payments", value, key=key, partition=0)
+        await driver.settle()
+        assert booked(driver) == [0, 1.7e9, 1.71e9]
