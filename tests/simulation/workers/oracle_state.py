@@ -20,7 +20,7 @@ from onceflow.simulation.kafka import Cluster
 from onceflow.simulation.simulation import GuaranteeViolation
 from onceflow.simulation.sinks import SimulatedDatabase
 from onceflow.state.ttl_codec import INDEX_END
-from onceflow.state.ttl_index import ttl_index_name
+from onceflow.state.ttl_index import ttl_index_name, unpack_index_entry
 from simulation.workers.ledger import Ledger
 from simulation.workers.library import SENTINEL
 from simulation.workers.model import KEYS, PLAIN_TABLES, Plan, Sink, Step
@@ -50,13 +50,12 @@ async def read_stores(app: Any) -> Stores:
 
 def _read_ttl_keys(table: Any) -> dict[tuple[int, str, bytes], None]:
     """Return the stored keys of a table and of its TTL index. ``items()`` hides expired rows."""
-    return {
-        (number, name, key): None
-        for number, part in table.parts.items()
-        for name in (table.name, ttl_index_name(table.name))
-        for key in part.store.scan_keys(name, None, INDEX_END)
-        if f"{SENTINEL}-".encode() not in key
-    }
+    index, found = ttl_index_name(table.name), list[tuple[int, str, bytes]]()
+    for number, part in table.parts.items():
+        found += [(number, table.name, key) for key in part.store.scan_keys(table.name)]
+        for entry in part.store.scan(index, None, INDEX_END):
+            found += [(number, index, key) for key in unpack_index_entry(*entry)]
+    return dict.fromkeys(each for each in found if f"{SENTINEL}-".encode() not in each[2])
 
 
 def merge_stores(plan: Plan, workers: list[Stores]) -> tuple[Stores, list[GuaranteeViolation]]:
