@@ -16,13 +16,14 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
 
 from onceflow.engine.event_time.grace_window_table import is_part_of_batch
 from onceflow.engine.event_time.window_and_timer_callbacks import (
     CallbackBatch,
     WindowOrTimerCallbackArgs,
 )
-from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
+from onceflow.engine.execution.record_event import RecordEvent, current_record, get_current_ref
 from onceflow.engine.execution.uncommitted_records import get_watermark_times
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.table_partition import TableCodec, TablePartition
@@ -73,9 +74,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         "_batch_times_ms",
         "_channel",
         "_is_wall_clock",
-        "_wall_batch",
-        "_wall_index",
-        "_wall_ms",
+        "_read_alive",
         "_watermarks",
         "handled_range",
         "postponed",
@@ -108,8 +107,8 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         self._batch: object = None
         self._batch_times_ms: list[int] = []
         self._channel: object = None
-        self._wall_batch: object = None
-        self._wall_index = self._wall_ms = 0
+        self._read_alive: WeakKeyDictionary[RecordEvent, set[bytes]] = WeakKeyDictionary()
+        """With the wall clock, the store keys that each record found alive at its last read."""
 
     # -- time --
 
@@ -122,15 +121,9 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         """Return the time by which entries are expired for the running code."""
         reference = get_current_ref(None)
         record: Any = None if reference is None else reference()
-        if record.__class__ is not RecordEvent:
+        if self._is_wall_clock or record.__class__ is not RecordEvent:
             return self.committed_time_ms
         batch = record.batch
-        if self._is_wall_clock:
-            # The clock is read once per record, so no entry expires between a read and a write.
-            if batch is not self._wall_batch or record.index != self._wall_index:
-                self._wall_batch, self._wall_index = batch, record.index
-                self._wall_ms = self._watermarks.wall_ms()
-            return self._wall_ms
         if batch.__class__ is CallbackBatch:
             return batch.due_ms
         now_ms = self._watermarks.get_stream_time_ms(record)
@@ -142,9 +135,27 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
             return None if now_ms == _NO_TIMESTAMP else now_ms
         return record_ms if now_ms == _NO_TIMESTAMP or record_ms > now_ms else now_ms
 
-    def is_expired(self, row: bytes) -> bool:
-        """Return whether a row has expired for the running code."""
+    def _is_expired(self, row: bytes) -> bool:
         return is_row_expired(row, self.ttl_ms, self.get_reader_time_ms())
+
+    def _is_expired_for_read(self, store_key: bytes, row: bytes) -> bool:
+        """Return whether the running code must not see a row."""
+        is_expired = self._is_expired(row)
+        if self._is_wall_clock and (record := current_record()) is not None:
+            alive = self._read_alive.setdefault(record, set())
+            (alive.discard if is_expired else alive.add)(store_key)
+        return is_expired
+
+    def _is_expired_for_write(self, store_key: bytes, row: bytes) -> bool:
+        """Return whether a write replaces an expired row.
+
+        The wall clock may pass the expiry time between a record's read and its write. The entry
+        then counts as renewed. Otherwise its value would be both kept and reported as expired.
+        """
+        record = current_record() if self._is_wall_clock else None
+        if record is not None and store_key in self._read_alive.get(record, ()):
+            return False
+        return self._is_expired(row)
 
     def _get_write_time_ms(self, record: Any) -> int:
         """Return the time from which the TTL of a record's write counts.
@@ -181,7 +192,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         """Return the value of ``key``, or ABSENT if it is missing or has expired."""
         cell = self.cell_to_read(key)
         row = cell.row
-        if row is None or self.is_expired(row):
+        if row is None or self._is_expired_for_read(cell.store_key, row):
             return ABSENT
         return cell.value if cell.fresh else self.decode_cell(cell)
 
@@ -205,7 +216,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         """Return the cache entry for a write of ``key``. An expired entry is deleted first."""
         cell = TablePartition.cell_to_write(self, key)
         row = cell.row
-        if row is not None and self.is_expired(row):
+        if row is not None and self._is_expired_for_write(cell.store_key, row):
             self._evict_expired(cell)
         return cell
 
@@ -239,7 +250,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         else:
             encoded, copy = codec.encode_with_copy(value)
         write_time, before = encode_write_time(time_ms), cell.row
-        if before is not None and self.is_expired(before):
+        if before is not None and self._is_expired_for_write(cell.store_key, before):
             self._evict_expired(cell)
             before = None
         if before is None or not before.endswith(WRITE_TIME_SUFFIX):
@@ -332,7 +343,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
     def clear_epoch_state(self) -> None:
         """Clear the per-epoch state."""
         self.unindexed, self.purged_keys, self.postponed, self._added_keys = [], [], [], []
-        self.handled_range = self._batch = self._wall_batch = None
+        self.handled_range = self._batch = None
 
 
 class TtlCallbackPartition(TtlPartition, is_plain=True):

@@ -599,8 +599,8 @@ class StoredTable(TableMapping[K, V]):
             part: Any = self.parts.get(record.batch.number)
             if part is not None and part.is_plain and get_ident() == self.gate.loop.thread_id:
                 cell = part.cells.get(key) or part.cell_to_read(key)
-                if part.__class__ is not TablePartition and cell.row and part.is_expired(cell.row):
-                    return ABSENT
+                if part.__class__ is not TablePartition and cell.row:  # It may have expired.
+                    return part.get_value(key)
                 return cell.value if cell.fresh else part.decode_cell(cell)
         return super().found(key)
 

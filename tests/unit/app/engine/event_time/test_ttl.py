@@ -484,3 +484,23 @@ async def test_an_entry_does_not_expire_by_the_wall_clock_during_a_record(tmp_pa
         await driver.feed("slow", 2, key="a")
         await driver.settle()
         assert (driver.table("carts"), outputs(driver, "expired")) == ({"a": 3}, [])
+
+
+async def test_a_slow_record_cannot_read_an_entry_that_expired_meanwhile(tmp_path):
+    app = make_app(has_callback=True, ttl_clock="wall")
+    carts = app.tables["carts"]
+
+    @app.agent(app.topic("slow", key_type=str, value_type=int))
+    async def add_slowly(stream):
+        async for key, amount in stream.items():
+            assert carts[key] == 1
+            watermarks = get_component_registry(app)[TaskWatermarks]
+            later_ms = watermarks.wall_ms() + 61_000
+            watermarks.wall_ms = lambda at_ms=later_ms: at_ms
+            carts[key] += amount
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await feed_and_commit(driver, [(0, "a", 1)], 1)
+        await driver.feed("slow", 2, key="a")
+        await driver.settle()
+        assert (driver.table("carts"), outputs(driver, "expired")) == ({"a": 2}, [("a", 1)])
