@@ -21,7 +21,7 @@ NAMES = {name: spec for name, spec in vars(metric_definitions).items() if spec i
 
 
 def updates(module: Module) -> Iterator[tuple[str, str]]:
-    """Each ``update(metric_definitions.NAME, value, *labels)``: the name, and what is wrong with it."""
+    """Yield the metric of each ``update`` call, and what is wrong with the call."""
     for node in nodes(module):
         if not isinstance(node, ast.Call) or not node.args:
             continue
