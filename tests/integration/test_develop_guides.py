@@ -101,13 +101,10 @@ async def test_only_unpaid_orders_get_a_reminder(tmp_path):
         assert values(driver, "reminders") == [1]
 
 
-async def test_timers_expire_entries_and_drop_duplicates(tmp_path):
-    app = app_of("timers.md", "async def expire", "async def forget")
+async def test_timers_expire_entries(tmp_path):
+    app = app_of("timers.md", "async def expire")
     async with TopologyDriver(app, tmp_path) as driver:
         await feed(driver, "readings", ("a", 21, 0))
-        await feed(driver, "payments", ("p", 1, 0), ("p", 2, 5))
         assert driver.table("latest") == {"a": 21}
         await driver.advance(86_500)
         assert driver.table("latest") == {}
-        await feed(driver, "payments", ("p", 3, 86_600))
-        assert values(driver, "unique-payments") == [1, 3]

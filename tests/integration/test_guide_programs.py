@@ -54,7 +54,10 @@ async def test_a_program_of_the_guides_runs(name, tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, module.__name__, module)
     registry = 'schema_registry="mock://tests", schema_registration="allow"'
     program = UPGRADE.sub(r"\1after=None", REGISTRY.sub(registry, PROGRAMS[name]))
-    exec(compile(program, name, "exec"), vars(module))
+    source = tmp_path / f"{module.__name__}.py"  # deduplicate() is found in the source file.
+    source.write_text(program, "utf-8")
+    module.__file__ = str(source)
+    exec(compile(program, source, "exec"), vars(module))
     if hasattr(module, "app"):
         async with TopologyDriver(module.app, tmp_path) as driver:
             await driver.settle()
