@@ -7,17 +7,12 @@ import gc
 import logging
 import os
 import sys
-import threading
 
 import pytest
-import pytest_timeout
 from hypothesis import HealthCheck, settings
 
 from harness.programs.prerequisites import search_path
 from harness.sampling import SAMPLE_EXAMPLES
-
-TEARDOWN_S = 300
-"""Ends the whole run: pytest's own timeout is off once a test has failed."""
 
 GC_THRESHOLDS = (20_000, 5, 5)
 """At Python's default of 700 new objects, the garbage collector takes a tenth of the CPU time."""
@@ -89,16 +84,3 @@ def _restore_logging():
     yield
     root.setLevel(level)
     root.handlers[:] = handlers
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_teardown(item):
-    """End the run, with all stacks, where a failed test does not let go of what it used."""
-    limits = pytest_timeout.get_env_settings(item.config)
-    bound = threading.Timer(TEARDOWN_S, pytest_timeout.timeout_timer, (item, limits))
-    bound.daemon = True
-    bound.start()
-    try:
-        return (yield)
-    finally:
-        bound.cancel()

@@ -22,6 +22,7 @@ from onceflow.errors import DataAtRisk, Fenced, TransactionAborted, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.backpressure import BackpressureState
 from onceflow.kafka.configuration import ClientHooks, GroupProtocol
+from onceflow.kafka.group_membership import close_group_member
 from onceflow.kafka.librdkafka_statistics import parse_consumer_stats
 from onceflow.kafka.poll_thread import PollLimits
 from onceflow.kafka.records import UNREADABLE_NAME
@@ -267,7 +268,7 @@ async def test_an_assignment_that_arrives_while_leaving_the_group_is_ignored(kaf
                 turn(consumer)
             elif following.answers:
                 following.release()
-                time.sleep(0.2)  # it waits to be served by ``close`` then
+                time.sleep(0.2)  # The assignment is now pending in the client.
                 first.thread._stopping = True
 
         first.thread._run_iteration = stand_still_before_the_next_assignment
@@ -278,6 +279,30 @@ async def test_an_assignment_that_arrives_while_leaving_the_group_is_ignored(kaf
                 await second.thread.subscribe([topic])
                 await until(lambda: not first.thread._thread.is_alive())
         assert first.kinds() == ["assigned", "revoked", "released"]
+
+
+async def test_a_pending_assignment_is_served_before_the_consumer_closes(kafka, admin, unique):
+    """Serving it inside ``close`` can freeze the process (librdkafka issue 4884)."""
+    topic, group, calls = unique("in"), unique("group"), []
+    await admin.create_topic(topic, 1)
+
+    class RecordingConsumer(Consumer):
+        def close(self):
+            calls.append("close")
+            super().close()
+
+    consumer = RecordingConsumer({"bootstrap.servers": kafka.bootstrap, "group.id": group})
+    consumer.subscribe([topic], on_assign=lambda *_: calls.append("assign"))
+    client = AdminClient({"bootstrap.servers": kafka.bootstrap})
+
+    def is_assigned():
+        members = client.describe_consumer_groups([group])[group].result(30).members
+        return any(each.assignment.topic_partitions for each in members)
+
+    await until(is_assigned)
+    await asyncio.sleep(1)
+    await asyncio.to_thread(close_group_member, consumer)
+    assert calls == ["assign", "close"]
 
 
 async def test_a_large_record_counts_by_its_bytes(kafka, admin, unique):

@@ -11,13 +11,13 @@ There are three gaps:
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from typing import TYPE_CHECKING, NamedTuple, cast
+from contextlib import suppress
+from typing import NamedTuple, cast
+
+from confluent_kafka import Consumer, KafkaException, TopicPartition
 
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
-
-if TYPE_CHECKING:
-    from confluent_kafka import TopicPartition
 
 IDLE_S = 2.0
 """How long a member waits for partitions before it reports an empty assignment.
@@ -113,3 +113,19 @@ TOO_OLD = (
     "join, such brokers reject the commits of a worker that keeps its partitions"
 )
 TOO_OLD_ACTION = "Set group_protocol=classic, or upgrade the brokers to 4.3 or later."
+
+
+def close_group_member(consumer: Consumer) -> None:
+    """Serve the consumer's pending rebalance callback, if there is one, and close the consumer.
+
+    ``close`` would serve the callback too, but librdkafka shuts its group thread down at the same
+    time. The callback's ``assign`` call may then never return (librdkafka issue 4884), and because
+    that call holds the GIL, the whole process would freeze.
+    """
+    try:
+        # A pending rebalance discards prefetched records, so only errors can precede it.
+        with suppress(KafkaException):
+            while any(message.error() for message in consumer.consume(1, 0.0)):
+                pass
+    finally:
+        consumer.close()

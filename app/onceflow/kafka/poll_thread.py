@@ -85,6 +85,7 @@ from onceflow.kafka.group_membership import (
     JOIN_AGAIN_S,
     EmptyAssignmentDetector,
     PartitionAssignment,
+    close_group_member,
     from_topic_partitions,
 )
 from onceflow.kafka.poll_thread_commands import PollCommand, PollCommandQueue
@@ -392,7 +393,7 @@ class PollThread:
             self._post_to_loop(self._on_failure, error)
         finally:
             self._stopping = True
-            consumer.close()
+            close_group_member(consumer)
             self._position.clear()
             self._commands.close()
 
@@ -471,7 +472,7 @@ class PollThread:
         if self._owned:  # a fenced client reports no loss when it is closed
             self._release_partitions(self._owned, self._on_lost, self._limits.lost_s)
         self.assignment = None
-        old_consumer.close()
+        close_group_member(old_consumer)
         self._subscribed = topics
         env.sleep(JOIN_AGAIN_S)
         consumer = env.kafka_client(Consumer, self._settings)

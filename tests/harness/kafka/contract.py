@@ -53,6 +53,7 @@ from onceflow.kafka.configuration import (
     build_reader_config,
 )
 from onceflow.kafka.errors import unwrap_kafka_error_from_system_error
+from onceflow.kafka.group_membership import close_group_member
 from onceflow.localkafka import LocalKafka
 from onceflow.simulation.kafka import Fate
 from onceflow.simulation.simulation import Simulation
@@ -217,8 +218,9 @@ class Member:
         self.messages += self.consumer.consume(100, STEP_S)
 
     def close(self):
-        self._is_closing = True
-        self.consumer.close()
+        if not self._is_closing:
+            self._is_closing = True
+            close_group_member(self.consumer)
 
     def _assign(self, consumer, partitions):
         starts = [TopicPartition(p.topic, p.partition, OFFSET_BEGINNING) for p in partitions]

@@ -31,6 +31,7 @@ from onceflow.engine.runtime.fatal_error_handler import RaisingCrashEvent
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.tables.global_table import ReplicatedTable
 from onceflow.engine.tables.stream_join_table import StreamJoinBufferTable
+from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.environment import env
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
@@ -408,6 +409,20 @@ class Conductor(FaustConductor):
             await self.sleep(self._resubscribe_sleep_lock_seconds)
             while app.rebalancing and not self.should_stop:
                 await self.sleep(self._resubscribe_sleep_lock_seconds)
+
+    async def _update_indices(self) -> Iterable[str]:
+        """Return the topics to subscribe to, including those of isolated agents without actors.
+
+        An agent with ``isolated_partitions`` has no readers while this worker owns none of its
+        partitions. Unsubscribing would break co-partitioning, because the range assignor needs all
+        members to subscribe to the same topics.
+        """
+        await super()._update_indices()
+        for agent in self.app.agents.values():
+            if agent.isolated_partitions:
+                for name in get_topic_names(agent.channel):
+                    self._topic_name_index.setdefault(name, set())
+        return self._topic_name_index
 
     def add(self, topic: TopicT) -> None:
         """Register a subscription. Reply topics are read without the consumer group."""

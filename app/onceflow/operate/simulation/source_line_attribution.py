@@ -9,7 +9,7 @@ from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 from types import FrameType
-from typing import Final
+from typing import Final, cast
 
 import onceflow
 import onceflow_consensus
@@ -120,7 +120,7 @@ def current_event() -> RecordEvent | None:
     """Return the event of the running agent, ``ahead=`` function or callback."""
     reference = get_current_ref(None)
     event = None if reference is None else reference()
-    return event if isinstance(event, RecordEvent) else None
+    return cast("RecordEvent", event) if isinstance(event, RecordEvent) else None
 
 
 def is_callback_event(event: RecordEvent) -> bool:

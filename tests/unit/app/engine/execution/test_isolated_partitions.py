@@ -6,6 +6,7 @@ import asyncio
 import json
 
 import pytest
+from faust.types import TP
 
 import onceflow
 from harness.driver.rebalancing import RebalanceDriver
@@ -83,3 +84,19 @@ async def test_partitions_that_go_and_come_back_during_an_abort_keep_their_reade
             await driver.feed("numbers", number, partition=number % 3)
         await driver.settle()
         assert sorted(values(driver, "copies")) == list(range(9))
+
+
+async def test_a_worker_without_partitions_stays_subscribed(tmp_path):
+    """Otherwise the next rebalance splits co-partitioned topics between workers (seed 1956)."""
+    app = onceflow.App("subscribed", topic_partitions=1)
+
+    @app.agent(app.topic("numbers", value_type=int), isolated_partitions=True)
+    async def read(stream):
+        async for _ in stream:
+            pass
+
+    group = RebalanceDriver(app)
+    async with TopologyDriver(app, tmp_path):
+        await group.revoke(NUMBERS)
+        await read.on_isolated_partitions_revoked({TP(*NUMBERS)})
+        assert "numbers" in await app.topics._update_indices()
