@@ -66,6 +66,14 @@ class GroupProtocol(StrEnum):
     CONSUMER = "consumer"
 
 
+class OnRetriesExhausted(StrEnum):
+    """The error policy for a record that has failed all of its retries."""
+
+    DEAD_LETTER = "dead_letter"
+    STOP = "stop"
+    SKIP = "skip"
+
+
 class LogFormat(StrEnum):
     """The format of log lines. ``auto`` means console on a terminal and JSON otherwise."""
 

@@ -36,7 +36,7 @@ from pydantic import (
 
 from onceflow.decisions.commit.crash_points import CrashAt, crash_at
 from onceflow.errors import ConfigError
-from onceflow.ids import GroupProtocol, LogFormat
+from onceflow.ids import GroupProtocol, LogFormat, OnRetriesExhausted
 from onceflow.limits import WORKER_PROCESSES_MAX
 from onceflow.text_sanitizing import read_span_ms
 
@@ -95,14 +95,6 @@ class OnError(StrEnum):
 
     RETRY = "retry"
     WAIT = "wait"
-    DEAD_LETTER = "dead_letter"
-    STOP = "stop"
-    SKIP = "skip"
-
-
-class OnRetriesExhausted(StrEnum):
-    """The error policy for a record that has failed all of its retries."""
-
     DEAD_LETTER = "dead_letter"
     STOP = "stop"
     SKIP = "skip"

@@ -25,13 +25,13 @@ from harness.monitoring.page_documents import (
     troubled_worker,
 )
 from harness.programs.prerequisites import require_program
-from onceflow.http.server import HttpAddress, HttpDataSources, HttpServer, ListenAddressOrigin
+from onceflow.http.server import HttpDataSources, HttpServer, ListenAddress, ListenAddressOrigin
 from onceflow.limits import PAGE_PARTITIONS_MAX
 from onceflow.observe.health import WorkerHealth
 from onceflow.observe.metrics import WorkerMetrics
 from onceflow.observe.status_snapshot import WorkerStatusValues, truncate_rows
 
-ANY_PORT = HttpAddress(port=0, origin=ListenAddressOrigin.EXPLICIT)
+ANY_PORT = ListenAddress(port=0, origin=ListenAddressOrigin.EXPLICIT)
 
 TEXT = "document.getElementById('{}').textContent.trim()"
 WORKER_SECTIONS = [

@@ -28,7 +28,6 @@ from onceflow.decisions.error_policy import (
     PROBE_ONE_IN,
     AbortAndRetry,
     CommitAttemptCountBeforeRetry,
-    FailureAction,
     FailureKind,
     FailureOptions,
     FailurePolicy,
@@ -39,7 +38,7 @@ from onceflow.decisions.error_policy import (
     RepeatedFailureTracker,
     is_sampled_for_retries,
 )
-from onceflow.ids import Offset, Partition
+from onceflow.ids import Offset, OnRetriesExhausted, Partition
 from onceflow.sinks.row_conversion import bisect_rejected_rows
 
 PARTITIONS = [Partition("in", number) for number in range(3)]
@@ -164,7 +163,7 @@ class Application:
         if len(batch) == 1 and not policy.has_no_pending_failures:
             ending = policy.get_failure_action(partition, Offset(batch[0]), "agent")
             if ending is not None:
-                assert ending is FailureAction.DEAD_LETTER
+                assert ending is OnRetriesExhausted.DEAD_LETTER
                 dead.append((partition, batch[0]))
                 return None
         given_up = policy.get_exhausted_records(partition)
@@ -271,7 +270,10 @@ def test_policy_and_commit_marker_agree_on_recorded_attempts():
         {PARTITIONS[0]: PartitionStartPosition(Offset(5), attempts=2 + OPTIONS.retries_max + 1)}
     )
     assert count_single_record_attempts(2 + OPTIONS.retries_max + 1) == OPTIONS.retries_max + 1
-    assert policy.get_failure_action(PARTITIONS[0], Offset(5), "agent") is FailureAction.DEAD_LETTER
+    assert (
+        policy.get_failure_action(PARTITIONS[0], Offset(5), "agent")
+        is OnRetriesExhausted.DEAD_LETTER
+    )
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -319,7 +321,7 @@ def test_a_cause_that_failed_many_records_in_a_row_is_dead_lettered_without_retr
         policy.on_commit(
             dict.fromkeys(PARTITIONS, Offset(offset + 1)), dict.fromkeys(PARTITIONS, 0)
         )
-    assert policy.get_action_if_not_retried(failed(100)) is FailureAction.DEAD_LETTER
+    assert policy.get_action_if_not_retried(failed(100)) is OnRetriesExhausted.DEAD_LETTER
     assert policy.get_action_if_not_retried(failed(100, "another")) is None
     policy.handle_failure(failed(100, "another"))
     policy.on_commit(dict.fromkeys(PARTITIONS, Offset(101)), dict.fromkeys(PARTITIONS, 0))

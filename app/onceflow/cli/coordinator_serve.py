@@ -30,7 +30,7 @@ from onceflow.coordinator.messages import (
 from onceflow.coordinator.transaction_log_client import LEARNER, build_in_doubt_row
 from onceflow.errors import ConfigError
 from onceflow.http.access_control import HttpSecurity
-from onceflow.http.server import HttpAddress, HttpDataSources, HttpServer, ListenAddressOrigin
+from onceflow.http.server import HttpDataSources, HttpServer, ListenAddress, ListenAddressOrigin
 from onceflow.limits import PAGE_ROWS_MAX
 from onceflow.observe.coordinator_monitoring import (
     NodeIdentity,
@@ -108,7 +108,7 @@ def _serve_http_if_enabled(
     if http == HTTP_OFF:
         return nullcontext(lambda _member: None)
     address = (
-        HttpAddress() if http is None else HttpAddress.parse(http, ListenAddressOrigin.EXPLICIT)
+        ListenAddress() if http is None else ListenAddress.parse(http, ListenAddressOrigin.EXPLICIT)
     )
     return serve_http(address, security, machine, options)
 
@@ -161,7 +161,7 @@ async def _publish_status_loop(member: ClusterNode, publish_status: PublishStatu
 
 @contextmanager
 def serve_http(
-    address: HttpAddress,
+    address: ListenAddress,
     security: HttpSecurity,
     machine: ClusterStateMachine,
     options: ServerOptions,

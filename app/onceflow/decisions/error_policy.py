@@ -34,7 +34,7 @@ from msgspec.structs import replace
 
 from onceflow.decisions.commit.commit_marker import PROBATION_ATTEMPTS, count_single_record_attempts
 from onceflow.errors import invariant
-from onceflow.ids import Offset, Partition
+from onceflow.ids import Offset, OnRetriesExhausted, Partition
 from onceflow.limits import CAREFUL_GROWTH, CAREFUL_RECORDS_MAX
 
 if TYPE_CHECKING:
@@ -103,14 +103,6 @@ def is_sampled_for_retries(offset: int) -> bool:
     return offset * _HASH_MULTIPLIER % 2**32 * PROBE_ONE_IN < 2**32
 
 
-class FailureAction(StrEnum):
-    """The action for a record whose retries are exhausted."""
-
-    DEAD_LETTER = "dead_letter"
-    STOP = "stop"
-    SKIP = "skip"
-
-
 UNLIMITED_RETRIES: Final = 2**63
 """The ``retries_max`` of an agent with ``on_error="wait"``, which retries forever."""
 
@@ -118,7 +110,7 @@ UNLIMITED_RETRIES: Final = 2**63
 class FailureOptions(Struct, frozen=True):
     """The error policy (``on_error``) of an agent. ``retries_max=0`` disables retries."""
 
-    action: FailureAction = FailureAction.DEAD_LETTER
+    action: OnRetriesExhausted = OnRetriesExhausted.DEAD_LETTER
     retries_max: int = 3
     backoff_s: float = 0.1
     """The delay before the first retry. It doubles with each further retry."""
@@ -161,7 +153,7 @@ class ApplyFailureActionNow(Struct, frozen=True):
     No abort is needed, because the record has not sent or written anything in this epoch.
     """
 
-    action: FailureAction
+    action: OnRetriesExhausted
 
 
 class AbortAndRetry(Struct, frozen=True):
@@ -315,7 +307,7 @@ class FailurePolicy:
     @property
     def writes_dead_letters(self) -> bool:
         """Whether any agent's error policy writes to the dead-letter topic."""
-        return any(each.action is FailureAction.DEAD_LETTER for each in self.options.values())
+        return any(each.action is OnRetriesExhausted.DEAD_LETTER for each in self.options.values())
 
     @property
     def has_no_pending_failures(self) -> bool:
@@ -417,7 +409,7 @@ class FailurePolicy:
             failure=failure,
         )
         options = self.get_options(failure.agent)
-        if failure.kind is FailureKind.DECODE and options.action is not FailureAction.STOP:
+        if failure.kind is FailureKind.DECODE and options.action is not OnRetriesExhausted.STOP:
             return ApplyFailureActionNow(options.action)
         if failure.count == 1 and self.get_action_if_not_retried(failure) is not None:
             self._mark_retries_exhausted(failure)
@@ -451,7 +443,7 @@ class FailurePolicy:
         options = self.get_options(failure.agent)
         if self.get_action_if_not_retried(failure) is None and tried <= options.retries_max:
             return AbortAndRetry(after_s=_compute_backoff_s(options, tried))
-        if options.action is FailureAction.STOP:
+        if options.action is OnRetriesExhausted.STOP:
             return AbortAndRetry(stop_message=_format_stop_message(failure))
         self._mark_retries_exhausted(failure)
         return ApplyFailureActionNow(options.action)
@@ -465,7 +457,7 @@ class FailurePolicy:
         exhausted = self._exhausted.setdefault(failure.partition, {})
         exhausted.setdefault(failure.offset, set()).add(failure.agent)
 
-    def get_action_if_not_retried(self, failure: RecordFailure) -> FailureAction | None:
+    def get_action_if_not_retried(self, failure: RecordFailure) -> OnRetriesExhausted | None:
         """Return whether to dead-letter or to skip a failed record that gets no retry.
 
         Return None if the record will be retried, or will stop the worker. If the record has not
@@ -481,7 +473,11 @@ class FailurePolicy:
                 and self._causes.is_permanent(failure.agent, failure.cause, failure.offset)
             )
         )
-        return options.action if is_permanent and options.action is not FailureAction.STOP else None
+        return (
+            options.action
+            if is_permanent and options.action is not OnRetriesExhausted.STOP
+            else None
+        )
 
     def on_action_applied(self, failure: RecordFailure) -> None:
         """Count a record that was dead-lettered or skipped in the open epoch without a retry."""
@@ -506,7 +502,7 @@ class FailurePolicy:
         suspect.attempts[failure.agent] = before + 1
         used_up = suspect.attempts[failure.agent] > options.retries_max
         decode = failure.kind is FailureKind.DECODE
-        if options.action is FailureAction.STOP and (used_up or decode):
+        if options.action is OnRetriesExhausted.STOP and (used_up or decode):
             return AbortAndRetry(stop_message=_format_stop_message(failure))
         if used_up:
             self._causes.count_exhausted_record(failure.agent, failure.cause)
@@ -515,7 +511,7 @@ class FailurePolicy:
 
     def get_failure_action(
         self, partition: Partition, offset: Offset, agent: str
-    ) -> FailureAction | None:
+    ) -> OnRetriesExhausted | None:
         """Return the failure action for a record if ``agent`` must not receive it again.
 
         Return None if the record may be delivered. While any failing record is being isolated, this

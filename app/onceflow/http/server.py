@@ -96,7 +96,7 @@ class ListenAddressOrigin(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class HttpAddress:
+class ListenAddress:
     """The address to listen on. Port 0 selects any free port."""
 
     host: str = DEFAULT_HOST
@@ -166,7 +166,10 @@ class HttpServer:
     """Serves a process's metrics, health and status. Call ``start`` once, ``stop`` at any time."""
 
     def __init__(
-        self, address: HttpAddress, served: HttpDataSources, protection: HttpSecurity | None = None
+        self,
+        address: ListenAddress,
+        served: HttpDataSources,
+        protection: HttpSecurity | None = None,
     ) -> None:
         """Create the server; it does not listen before ``start``."""
         self._address = address
@@ -437,7 +440,7 @@ def _build_json_response(status: HTTPStatus, document: object) -> web.Response:
     )
 
 
-def _open_listener(address: HttpAddress) -> _ConnectionLimitingSocket:
+def _open_listener(address: ListenAddress) -> _ConnectionLimitingSocket:
     """Open a listening socket on an address.
 
     If the port is in use, the following ports are tried in two cases: the address is the default,

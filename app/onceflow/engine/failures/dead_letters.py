@@ -22,13 +22,12 @@ from typing import TYPE_CHECKING, Any, Final
 import orjson
 
 from onceflow.decisions.commit import state_machine_events as ev
-from onceflow.decisions.error_policy import FailureAction
 from onceflow.engine.clients.upgrade_version_history import DeadLetterLocation, VersionLineage
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
 from onceflow.engine.execution.stream_reader import FailureOffsetRange, SuspectedFailureRecords
 from onceflow.errors import SerializationError
-from onceflow.ids import Partition
+from onceflow.ids import OnRetriesExhausted, Partition
 from onceflow.kafka.records import Headers, RecordRun
 from onceflow.limits import DEAD_LETTER_HEADER_BYTES_MAX
 from onceflow.observe import metric_definitions
@@ -314,7 +313,7 @@ class DeadLetterWriter(EpochListener):
         return text
 
     def apply_failure_action(
-        self, action: FailureAction, run: RecordRun, index: int, agent: str, *others: str
+        self, action: OnRetriesExhausted, run: RecordRun, index: int, agent: str, *others: str
     ) -> None:
         """Dead-letter a failed record, skip it, or stop the worker, within the open epoch.
 
@@ -327,14 +326,14 @@ class DeadLetterWriter(EpochListener):
         }
         error = _merge_errors(errors)
         where = {"topic": partition.topic, "partition": partition.number, "offset": offset}
-        if action is FailureAction.SKIP:
+        if action is OnRetriesExhausted.SKIP:
             self.context.metrics.update(
                 metric_definitions.RECORDS_DROPPED, 1, metric_definitions.RecordDropReason.SKIPPED
             )
             if _count_failure_and_should_log(self._ended, agent):
                 log.warning(LogEvent.RECORD_SKIPPED, agent=agent, error=error.reason, **where)
             return
-        if action is FailureAction.STOP:
+        if action is OnRetriesExhausted.STOP:
             message = (
                 f"{agent or 'an agent'} failed or crashed the worker on every attempt to process "
                 f"{partition.topic}[{partition.number}] offset {offset}. The record was not "

@@ -19,7 +19,6 @@ from onceflow.decisions.error_policy import (
     UNLIMITED_RETRIES,
     AbortAndRetry,
     ApplyFailureActionNow,
-    FailureAction,
     FailureKind,
     FailureOptions,
     FailurePolicy,
@@ -75,7 +74,7 @@ from onceflow.errors import (
     TransactionAborted,
     Unreachable,
 )
-from onceflow.ids import AttemptId, CommitEpoch, Offset, Partition
+from onceflow.ids import AttemptId, CommitEpoch, Offset, OnRetriesExhausted, Partition
 from onceflow.limits import REFUSED_BACKOFF_S, RETRY_BACKOFF_S_MAX, WATCH_S
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -109,7 +108,7 @@ def resolve_failure_options(
     retries_max = settings.retries_max if retries_max is None else retries_max
     backoff_ms = settings.retry_backoff_ms if backoff_ms is None else backoff_ms
     retrying = FailureOptions(
-        action=FailureAction(settings.on_retries_exhausted.value),
+        action=settings.on_retries_exhausted,
         retries_max=UNLIMITED_RETRIES if on_error is OnError.WAIT else retries_max,
         backoff_s=backoff_ms / 1000,
         backoff_s_max=max(RETRY_BACKOFF_S_MAX, backoff_ms / 1000),
@@ -117,7 +116,7 @@ def resolve_failure_options(
     if on_error in {OnError.RETRY, OnError.WAIT}:
         return retrying
     return without_retries(
-        FailureOptions(action=FailureAction(on_error.value), backoff_s=retrying.backoff_s)
+        FailureOptions(action=OnRetriesExhausted(on_error.value), backoff_s=retrying.backoff_s)
     )
 
 

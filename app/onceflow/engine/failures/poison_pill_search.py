@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, Final
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.error_policy import (
     CommitAttemptCountBeforeRetry,
-    FailureAction,
     FailurePolicy,
     IsolationPlan,
     PauseSuspectPartitions,
@@ -32,7 +31,7 @@ from onceflow.decisions.error_policy import (
 )
 from onceflow.engine.execution.input_partition import InputPartition, InputPartitions
 from onceflow.environment import env
-from onceflow.ids import Offset, Partition
+from onceflow.ids import Offset, OnRetriesExhausted, Partition
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import RETRY_BACKOFF_S_MAX
 from onceflow.observe.log_events import LogEvent
@@ -282,18 +281,22 @@ class PoisonPillIsolator:
         self, run: RecordRun, excluded: frozenset[str]
     ) -> list[SubscriptionCursor]:
         """Apply the failure action for agents with no retries left, and return their cursors."""
-        actions: dict[SubscriptionCursor, FailureAction] = {}
+        actions: dict[SubscriptionCursor, OnRetriesExhausted] = {}
         for cursor in self.cursors(run.partition):
             action = self.policy.get_failure_action(
                 run.partition, Offset(run.offsets[0]), cursor.owner
             )
             if action is not None and cursor.owner not in excluded:
                 actions[cursor] = action
-        exhausted = [each.owner for each in actions if actions[each] is FailureAction.DEAD_LETTER]
+        exhausted = [
+            each.owner for each in actions if actions[each] is OnRetriesExhausted.DEAD_LETTER
+        ]
         if exhausted:
-            self.dead_letters.apply_failure_action(FailureAction.DEAD_LETTER, run, 0, *exhausted)
+            self.dead_letters.apply_failure_action(
+                OnRetriesExhausted.DEAD_LETTER, run, 0, *exhausted
+            )
         for cursor, action in actions.items():
-            if action is not FailureAction.DEAD_LETTER:
+            if action is not OnRetriesExhausted.DEAD_LETTER:
                 self.dead_letters.apply_failure_action(action, run, 0, cursor.owner)
         return list(actions)
 

@@ -44,7 +44,7 @@ from onceflow.errors import ApplicationEnded, ConfigError, DataAtRisk
 from onceflow.http.access_control import HttpSecurity
 from onceflow.http.query_api import QueryClient
 from onceflow.http.query_thread_bridge import WorkerQueryReceiver
-from onceflow.http.server import HttpAddress, HttpDataSources, HttpServer, ListenAddressOrigin
+from onceflow.http.server import HttpDataSources, HttpServer, ListenAddress, ListenAddressOrigin
 from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.kafka.admin import MetadataCache
 from onceflow.kafka.configuration import librdkafka_version
@@ -325,7 +325,7 @@ class EngineRuntime(EngineComponents):
                 "trusted",
             )
         self._http = HttpServer(
-            HttpAddress(address.host, address.port, origin),
+            ListenAddress(address.host, address.port, origin),
             HttpDataSources(
                 self.context.metrics,
                 self.context.health,

@@ -8,7 +8,6 @@ from onceflow.decisions.error_policy import (
     AbortAndRetry,
     ApplyFailureActionNow,
     CommitAttemptCountBeforeRetry,
-    FailureAction,
     FailureKind,
     FailureOptions,
     FailurePolicy,
@@ -19,7 +18,7 @@ from onceflow.decisions.error_policy import (
     without_retries,
 )
 from onceflow.errors import InvariantViolation
-from onceflow.ids import Offset, Partition
+from onceflow.ids import Offset, OnRetriesExhausted, Partition
 from onceflow.limits import CAREFUL_GROWTH, CAREFUL_RECORDS_MAX
 
 P = Partition("in", 0)
@@ -68,7 +67,7 @@ def test_retries_back_off_up_to_a_limit_and_end_in_the_dead_letter_topic():
     failures = policy()
     waits = [failures.handle_failure(failure(7)) for _ in range(3)]
     assert waits == [AbortAndRetry(0.1), AbortAndRetry(0.15), AbortAndRetry(0.0)]
-    assert failures.get_failure_action(P, Offset(7), "a") is FailureAction.DEAD_LETTER
+    assert failures.get_failure_action(P, Offset(7), "a") is OnRetriesExhausted.DEAD_LETTER
     assert failures.get_failure_action(P, Offset(7), "another") is None
     assert failures.get_failure_action(P, Offset(6), "a") is None
     assert plan(failures, 7, 7) == ProcessRecordsInOwnEpoch(P, 1)
@@ -78,7 +77,7 @@ def test_a_failure_in_an_unnamed_task_does_not_dead_letter_the_record_for_agents
     failures = policy()
     for _ in range(OPTIONS.retries_max + 1):
         failures.handle_failure(failure(7, agent=""))
-    assert failures.get_failure_action(P, Offset(7), "") is FailureAction.DEAD_LETTER
+    assert failures.get_failure_action(P, Offset(7), "") is OnRetriesExhausted.DEAD_LETTER
     assert failures.get_failure_action(P, Offset(7), "agent") is None
 
 
@@ -115,18 +114,18 @@ def test_a_half_that_succeeds_moves_the_search_to_the_other_half():
 
 
 def test_undecodable_bytes_are_not_retried():
-    failures = policy(skipping=replace(OPTIONS, action=FailureAction.SKIP))
+    failures = policy(skipping=replace(OPTIONS, action=OnRetriesExhausted.SKIP))
     assert failures.handle_failure(failure(7, kind=FailureKind.DECODE)) == ApplyFailureActionNow(
-        FailureAction.DEAD_LETTER
+        OnRetriesExhausted.DEAD_LETTER
     )
     skipped = failure(7, agent="skipping", kind=FailureKind.DECODE)
-    assert failures.handle_failure(skipped) == ApplyFailureActionNow(FailureAction.SKIP)
+    assert failures.handle_failure(skipped) == ApplyFailureActionNow(OnRetriesExhausted.SKIP)
     assert failures.has_no_pending_failures
 
 
 @pytest.mark.parametrize("kind", [FailureKind.DECODE, FailureKind.TOO_SLOW])
 def test_stop_exits_after_the_abort_and_names_the_record(kind):
-    failures = policy(a=without_retries(replace(OPTIONS, action=FailureAction.STOP)))
+    failures = policy(a=without_retries(replace(OPTIONS, action=OnRetriesExhausted.STOP)))
     decision = failures.handle_failure(failure(7, kind=kind))
     assert isinstance(decision, AbortAndRetry)
     assert decision.stop_message is not None
@@ -179,7 +178,7 @@ def test_a_failure_inside_a_suspect_range_blames_its_own_record_alone():
     failures.handle_failure(failure(7, count=3, agent="b"))
     failures.handle_failure(failure(8, agent="a"))
     assert failures.get_failure_action(P, Offset(7), "a") is None
-    assert failures.get_failure_action(P, Offset(8), "a") is FailureAction.DEAD_LETTER
+    assert failures.get_failure_action(P, Offset(8), "a") is OnRetriesExhausted.DEAD_LETTER
     assert plan(failures, 7, 7) == ProcessRecordsInOwnEpoch(P, 1)
     commit(failures, 8)
     assert failures.get_exhausted_records(P) == {8: {"a"}}
@@ -226,7 +225,7 @@ def test_the_first_record_after_a_gap_is_the_suspect():
     failures = policy()
     failures.on_partitions_taken_over({P: PartitionStartPosition(Offset(7), attempts=5)})
     assert plan(failures, 7, 9) == ProcessRecordsInOwnEpoch(P, 1)
-    assert failures.get_failure_action(P, Offset(9), "any agent") is FailureAction.DEAD_LETTER
+    assert failures.get_failure_action(P, Offset(9), "any agent") is OnRetriesExhausted.DEAD_LETTER
 
 
 def test_poison_pills_get_the_failure_action_for_every_agent():
@@ -234,7 +233,7 @@ def test_poison_pills_get_the_failure_action_for_every_agent():
     failures.on_partitions_taken_over({P: PartitionStartPosition(Offset(7), attempts=4)})
     assert failures.get_failure_action(P, Offset(7), "a") is None
     failures.on_partitions_taken_over({P: PartitionStartPosition(Offset(7), attempts=5)})
-    assert failures.get_failure_action(P, Offset(7), "a") is FailureAction.DEAD_LETTER
+    assert failures.get_failure_action(P, Offset(7), "a") is OnRetriesExhausted.DEAD_LETTER
 
 
 def test_the_least_tried_suspect_comes_first():
@@ -270,6 +269,6 @@ def test_a_range_is_tried_up_to_the_bad_record_in_it_and_no_further():
     assert plan(failures, 10, 10) == ProcessRecordsInOwnEpoch(P, 2)
     commit(failures, 12)
     assert plan(failures, 12, 12) == ProcessRecordsInOwnEpoch(P, 1)
-    assert failures.get_failure_action(P, Offset(12), "a") is FailureAction.DEAD_LETTER
+    assert failures.get_failure_action(P, Offset(12), "a") is OnRetriesExhausted.DEAD_LETTER
     commit(failures, 13)
     assert plan(failures, 13, 13) == ProcessRecordsInOwnEpoch(P, 4)

@@ -12,7 +12,7 @@ import pytest
 
 from onceflow.errors import ConfigError
 from onceflow.http.access_control import HttpSecurity, is_loopback, parse_auth_token
-from onceflow.http.server import HttpAddress, HttpDataSources, HttpServer, ListenAddressOrigin
+from onceflow.http.server import HttpDataSources, HttpServer, ListenAddress, ListenAddressOrigin
 from onceflow.observe.health import WorkerHealth
 from onceflow.observe.metrics import WorkerMetrics
 from onceflow.observe.status_snapshot import WorkerStatusTracker
@@ -20,7 +20,7 @@ from onceflow.settings import HttpExposure, Settings
 
 TOKEN = "correct-horse-battery"
 CERTIFICATES = Path(__file__).parents[3] / "harness" / "certificates" / "ours"
-LOOPBACK = HttpAddress(port=0, origin=ListenAddressOrigin.EXPLICIT)
+LOOPBACK = ListenAddress(port=0, origin=ListenAddressOrigin.EXPLICIT)
 
 
 def protection(**values) -> HttpSecurity:
@@ -91,7 +91,7 @@ def test_a_url_that_would_send_the_query_token_in_cleartext_is_detected():
 def test_an_unprotected_address_is_rejected_before_anything_listens():
     health = WorkerHealth()
     board = HttpDataSources(WorkerMetrics(), health, WorkerStatusTracker(health))
-    server = HttpServer(HttpAddress("0.0.0.0", 0, ListenAddressOrigin.EXPLICIT), board)
+    server = HttpServer(ListenAddress("0.0.0.0", 0, ListenAddressOrigin.EXPLICIT), board)
     with pytest.raises(ConfigError, match="no records were processed"):
         server.start()
     assert server.port == 0

@@ -18,7 +18,7 @@ from onceflow.http.access_control import HttpSecurity
 from onceflow.http.key_lookup_fast_path import FastLookupConnectionManager, LookupConnection
 from onceflow.http.query_api import InputPosition, QueryClient, StateQuery
 from onceflow.http.query_thread_bridge import PendingQuery, WorkerQueryReceiver
-from onceflow.http.server import HttpAddress, HttpDataSources, HttpServer, ListenAddressOrigin
+from onceflow.http.server import HttpDataSources, HttpServer, ListenAddress, ListenAddressOrigin
 from onceflow.observe.health import WorkerHealth
 from onceflow.observe.metrics import WorkerMetrics
 from onceflow.observe.status_snapshot import WorkerStatusTracker
@@ -65,7 +65,7 @@ def rows(tmp_path: Path, answering: WorkerQueryReceiver):
     served = HttpDataSources(WorkerMetrics(), health, WorkerStatusTracker(health), answering)
     guarded = HttpSecurity(TOKEN, files.certificate, files.key, rows_token=ROWS_TOKEN)
     with HttpServer(
-        HttpAddress("127.0.0.1", 0, ListenAddressOrigin.EXPLICIT), served, guarded
+        ListenAddress("127.0.0.1", 0, ListenAddressOrigin.EXPLICIT), served, guarded
     ) as server:
         yield server, authority, answering.take
 
@@ -98,7 +98,7 @@ async def test_workers_query_each_other_with_their_token_and_verify_the_certific
 def test_queries_need_a_setting_and_their_own_token(tmp_path: Path, answering: WorkerQueryReceiver):
     health = WorkerHealth()
     served = HttpDataSources(WorkerMetrics(), health, WorkerStatusTracker(health), answering)
-    with HttpServer(HttpAddress("127.0.0.1", 0), served, HttpSecurity(TOKEN)) as server:
+    with HttpServer(ListenAddress("127.0.0.1", 0), served, HttpSecurity(TOKEN)) as server:
         connection = http.client.HTTPConnection("127.0.0.1", server.port)
         connection.request("GET", "/state/spent/ann", headers={"Authorization": f"Bearer {TOKEN}"})
         response = connection.getresponse()
@@ -116,9 +116,9 @@ def test_queries_need_a_setting_and_their_own_token(tmp_path: Path, answering: W
 def test_a_worker_advertises_its_host_name():
     health = WorkerHealth()
     served = HttpDataSources(WorkerMetrics(), health, WorkerStatusTracker(health))
-    everywhere = HttpServer(HttpAddress("0.0.0.0", 9464), served)
+    everywhere = HttpServer(ListenAddress("0.0.0.0", 9464), served)
     assert everywhere.advertised_url == f"http://{socket.gethostname()}:9464"
-    assert HttpServer(HttpAddress("::1", 9464), served).advertised_url == "http://[::1]:9464"
+    assert HttpServer(ListenAddress("::1", 9464), served).advertised_url == "http://[::1]:9464"
 
 
 @pytest.fixture
@@ -128,7 +128,7 @@ def plain(answering: WorkerQueryReceiver):
     served = HttpDataSources(WorkerMetrics(), health, WorkerStatusTracker(health), answering)
     guarded = HttpSecurity(rows_token=ROWS_TOKEN)
     with (
-        HttpServer(HttpAddress("127.0.0.1", 0), served, guarded) as server,
+        HttpServer(ListenAddress("127.0.0.1", 0), served, guarded) as server,
         socket.create_connection(("127.0.0.1", server.port), timeout=30) as connection,
     ):
         yield connection, answering.take

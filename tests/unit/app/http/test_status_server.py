@@ -19,7 +19,7 @@ from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, UpgradeRole, Upgra
 from onceflow.errors import ConfigError
 from onceflow.http import server as server_module
 from onceflow.http.access_control import HttpSecurity
-from onceflow.http.server import HttpAddress, HttpDataSources, HttpServer, ListenAddressOrigin
+from onceflow.http.server import HttpDataSources, HttpServer, ListenAddress, ListenAddressOrigin
 from onceflow.limits import HTTP_CONNECTIONS_MAX, HTTP_LINE_BYTES_MAX
 from onceflow.observe.health import WorkerHealth
 from onceflow.observe.metric_definitions import DEAD_LETTERS
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 WAIT_S = 600.0
 CERTIFICATES = Path(__file__).parents[3] / "harness" / "certificates" / "ours"
-ANY_PORT = HttpAddress(port=0, origin=ListenAddressOrigin.EXPLICIT)
+ANY_PORT = ListenAddress(port=0, origin=ListenAddressOrigin.EXPLICIT)
 
 
 def get(port: int, path: str, headers: dict[str, str] | None = None) -> tuple[int, str, str]:
@@ -161,7 +161,7 @@ def test_a_stalled_main_thread_is_seen_and_answered() -> None:
 def test_a_taken_explicit_port_is_a_configuration_error(
     taken_port: int, health: WorkerHealth
 ) -> None:
-    address = HttpAddress(port=taken_port, origin=ListenAddressOrigin.EXPLICIT)
+    address = ListenAddress(port=taken_port, origin=ListenAddressOrigin.EXPLICIT)
     server = HttpServer(address, served(health))
     with pytest.raises(ConfigError, match=f"127.0.0.1:{taken_port}, is in use") as caught:
         server.start()
@@ -171,14 +171,14 @@ def test_a_taken_explicit_port_is_a_configuration_error(
 
 def test_a_second_application_in_a_process_uses_a_nearby_port(health: WorkerHealth) -> None:
     with HttpServer(ANY_PORT, served(health)) as first:
-        address = HttpAddress(port=first.port, origin=ListenAddressOrigin.EXPLICIT)
+        address = ListenAddress(port=first.port, origin=ListenAddressOrigin.EXPLICIT)
         with HttpServer(address, served(health)) as second:
             assert first.port < second.port <= first.port + 64
             assert get(second.port, "/health/live")[0] == 200
 
 
 def test_a_taken_default_port_moves_on_to_a_free_one(taken_port: int, health: WorkerHealth) -> None:
-    address = HttpAddress(port=taken_port, origin=ListenAddressOrigin.DEFAULT)
+    address = ListenAddress(port=taken_port, origin=ListenAddressOrigin.DEFAULT)
     with HttpServer(address, served(health)) as server:
         assert taken_port < server.port <= taken_port + 64
         assert get(server.port, "/health/live")[0] == 200
@@ -188,13 +188,13 @@ def test_when_no_port_near_the_default_is_free_the_range_is_named(
     taken_port: int, health: WorkerHealth, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server_module.limits, "HTTP_PORTS_TRIED_MAX", 0)
-    server = HttpServer(HttpAddress(port=taken_port), served(health))
+    server = HttpServer(ListenAddress(port=taken_port), served(health))
     with pytest.raises(ConfigError, match=f"{taken_port}-{taken_port}"):
         server.start()
 
 
 def test_a_host_that_is_not_ours_is_a_configuration_error(health: WorkerHealth) -> None:
-    address = HttpAddress("192.0.2.1", 0, ListenAddressOrigin.EXPLICIT)
+    address = ListenAddress("192.0.2.1", 0, ListenAddressOrigin.EXPLICIT)
     meant = HttpSecurity(exposure=HttpExposure.ALLOW)
     with pytest.raises(ConfigError, match="cannot be used"):
         HttpServer(address, served(health), meant).start()
@@ -278,11 +278,11 @@ def test_an_overlong_header_is_rejected(server: HttpServer) -> None:
     ],
 )
 def test_addresses_are_read(text: str, host: str, port: int) -> None:
-    address = HttpAddress.parse(text, ListenAddressOrigin.EXPLICIT)
+    address = ListenAddress.parse(text, ListenAddressOrigin.EXPLICIT)
     assert (address.host, address.port) == (host, port)
 
 
 @pytest.mark.parametrize("text", ["", "host", "host:", "host:x", "h:65536", "h:-1", "h:٣"])
 def test_an_invalid_address_is_a_configuration_error(text: str) -> None:
     with pytest.raises(ConfigError, match="host:port"):
-        HttpAddress.parse(text, ListenAddressOrigin.EXPLICIT)
+        ListenAddress.parse(text, ListenAddressOrigin.EXPLICIT)

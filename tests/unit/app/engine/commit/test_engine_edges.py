@@ -18,13 +18,12 @@ from harness.awaiting import until
 from harness.driver.table_driver import SOURCE, make_app
 from onceflow.decisions.commit import state_machine_effects as fx
 from onceflow.decisions.commit import state_machine_events as ev
-from onceflow.decisions.error_policy import FailureAction
 from onceflow.engine.adapter.view_router import KeyOwnerUnknown
 from onceflow.engine.output import sender as sender_module
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.stores.task import Task
 from onceflow.errors import ConfigError
-from onceflow.ids import Partition, TaskId
+from onceflow.ids import OnRetriesExhausted, Partition, TaskId
 from onceflow.kafka.errors import ProducerFull
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import STORE_MEMORY_BYTES_MIN
@@ -151,7 +150,9 @@ def dead_letter(refusals):
     runtime.inbox.post = posted.append
     run = RecordRun(P0, [5], [b"k"], [b"v"], [0], None, 2, 0)
     runtime.failures.dead_letters.store_error(P0, 5, "agent", ValueError("no"))
-    runtime.failures.dead_letters.apply_failure_action(FailureAction.DEAD_LETTER, run, 0, "agent")
+    runtime.failures.dead_letters.apply_failure_action(
+        OnRetriesExhausted.DEAD_LETTER, run, 0, "agent"
+    )
     return runtime, posted
 
 

@@ -6,12 +6,11 @@ import onceflow
 from harness.monitoring.page_documents import MARKUP_NAME
 from harness.sinks.small_apps import sample
 from harness.sinks.sqlite_participant import SqliteParticipant
-from onceflow.decisions.error_policy import FailureAction
 from onceflow.engine.runtime import status_collector
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.status_collector import build_topology_diagram
 from onceflow.http.status_page import render_status_page
-from onceflow.ids import Partition
+from onceflow.ids import OnRetriesExhausted, Partition
 from onceflow.kafka.librdkafka_statistics import PartitionLagStats
 from onceflow.kafka.records import RecordRun
 from onceflow.observe.status_snapshot import PartitionState
@@ -95,13 +94,13 @@ async def test_a_dead_letter_of_an_aborted_attempt_is_not_counted(tmp_path):
         runtime = get_runtime(app)
         run = RecordRun(Partition("words", 0), [5], [b"k"], [b"v"], [0], None, 2, 0)
         runtime.failures.dead_letters.apply_failure_action(
-            FailureAction.DEAD_LETTER, run, 0, "count"
+            OnRetriesExhausted.DEAD_LETTER, run, 0, "count"
         )
         await runtime.epochs.abort_and_reprocess()
         assert shown(app).dead_letters_total == 0
         assert sample(app, "onceflow_dead_letters_total", topic="words") == 0
         runtime.failures.dead_letters.apply_failure_action(
-            FailureAction.DEAD_LETTER, run, 0, "count"
+            OnRetriesExhausted.DEAD_LETTER, run, 0, "count"
         )
         await driver.settle()
         assert shown(app).dead_letters_total == 1
