@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator
+from itertools import compress
 from typing import Any, ClassVar, cast
 
 from onceflow.decisions.event_time.end_of_input import DueTimeRange
@@ -90,6 +91,10 @@ class TimerOrSessionCodec:
     def changelog_key(self, store_key: bytes) -> bytes:
         """Return the changelog key, in the same format as window keys."""
         return to_changelog_key(store_key)
+
+    def changelog_keys(self, store_keys: list[bytes]) -> list[bytes]:
+        """Return the changelog keys of a column of store keys."""
+        return to_changelog_keys(store_keys)
 
     def decode_key(self, store_key: bytes, row: bytes = b"") -> Any:
         """Decode a store key into the key that the agent passed."""
@@ -337,7 +342,7 @@ class TimerOrSessionPartition(TablePartition):
         rows.changelog_keys += to_changelog_keys(self.index_changes)
         rows.values += self.index_changes.values()
         earliest_index_key = min(
-            (key for key, row in self.index_changes.items() if row is not None), default=None
+            compress(self.index_changes, self.index_changes.values()), default=None
         )
         if earliest_index_key is not None:
             self.expiry.rewind_scan_to(earliest_index_key)
