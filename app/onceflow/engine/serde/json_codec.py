@@ -239,6 +239,17 @@ def _prepare_decimal(self: Any, value: Any, *, coerce: bool | None = None) -> An
     return to_decimal(value) if self.should_coerce(value, coerce) else value
 
 
+_FAUST_FIELD_SETTER: Callable[[Any, Any, Any], None] = cast("Any", fields.FieldDescriptor).__set__
+
+
+def _set_field(self: Any, instance: Any, value: Any) -> None:
+    """Set a record's field as Faust does, without its calls that would leave the value as it is."""
+    if type(self) in _PLAIN_FIELDS and not (self.coerce or self.tag):
+        instance.__dict__[self.field] = value
+    else:
+        _FAUST_FIELD_SETTER(self, instance, value)
+
+
 _FAUST_TYPING = cast("Any", faust_typing)  # It does not export the function that is patched.
 _FAUST_DECIMAL_PARSER: Callable[[Any], Decimal | None] = _FAUST_TYPING.str_to_decimal
 
@@ -269,10 +280,11 @@ def has_decimals(kind: Any) -> bool:
 
 
 def install_json_codec() -> None:
-    """Install this codec and the time and decimal parsers in Faust and existing models."""
+    """Install this codec, the parsers and the field setter in Faust and existing models."""
     if type(faust_codecs.codecs["json"]) is faust_codecs.json:
         faust_codecs.codecs["json"] = LosslessJsonCodec()
     fields.DecimalField.prepare_value = _prepare_decimal
+    fields.FieldDescriptor.__set__ = _set_field
     _FAUST_TYPING.str_to_decimal = _parse_nested_decimal
     if iso8601.parse is not parse_iso_time:
         iso8601.parse = parse_iso_time
