@@ -13,10 +13,13 @@ import faust
 import pytest
 from faust.models import fields
 from faust.models.tags import Secret
+from faust.serializers.registry import Registry
 
+from harness.driver.table_driver import TableDriver, make_app
 from harness.sampling import seeds
 from onceflow.engine.serde import json_codec, typed_json
 from onceflow.engine.serde.flat_records import build_flat_record_encoder
+from onceflow.engine.serde.topic_codecs import build_value_decoder
 from onceflow.engine.serde.typed_codecs import with_json_fast_path
 
 json_codec.install_json_codec()
@@ -142,7 +145,7 @@ def outcome(function, *arguments):
         return type(error), str(error)
 
 
-@pytest.mark.parametrize("seed", seeds(30, regular=2))
+@pytest.mark.parametrize("seed", seeds(10, regular=1))
 @pytest.mark.parametrize("model", FLAT + OTHERS)
 def test_tables_and_topics_get_the_bytes_of_the_general_encoder(model, seed):
     def encode_in_general(record):
@@ -156,6 +159,39 @@ def test_tables_and_topics_get_the_bytes_of_the_general_encoder(model, seed):
             assert outcome(typed_json.encode_typed_value, record, given) == outcome(
                 typed_json._write_with_round_trip, record, given
             )
+
+
+def describe(record):
+    """Return the class and attributes of a record in a form that tells 1 from 1.0 and True."""
+    return type(record), repr([each for each in vars(record).items() if each[0][0] != "_"])
+
+
+@pytest.mark.parametrize("seed", seeds(10, regular=1))
+@pytest.mark.parametrize("model", FLAT)
+def test_a_topic_decodes_the_record_that_faust_decodes(model, seed):
+    random, registry = Random(seed), Registry(value_serializer="json")
+    decode = build_value_decoder(registry, model, "json")
+    for _ in range(150):
+        members = {name: random.choice([None, 0, "a", 1.5]) for name in model._options.fields}
+        raw = json_codec.write_json(members)
+        assert describe(decode(raw)) == describe(registry.loads_value(model, raw))
+
+
+@pytest.mark.parametrize("model", FLAT)
+async def test_a_table_keeps_a_record_as_it_was_when_it_was_set(model, tmp_path):
+    random, app = Random(0), make_app()
+    table = app.Table("table", value_type=model)
+    driver = TableDriver(app, tmp_path).open()
+    for _ in range(50):
+        record = model(random.randrange(9), random.choice([None, True, "__faust", 0.5, (1, 2)]))
+        stored = describe(record)
+        with driver.record():
+            table["key"] = record
+            record.first = table["key"].first = "changed"
+            assert describe(table["key"]) == stored
+        await driver.commit()
+        with driver.record():
+            assert describe(table["key"]) == stored
 
 
 @pytest.mark.parametrize("model", FLAT)

@@ -361,12 +361,15 @@ def is_direct_json_field(record: Any, name: str) -> bool:
 def get_unconverted_field_names(record: type[Any]) -> list[str] | None:
     """Return a Faust record's field names, if its fields need no conversion after decoding.
 
-    The decoded JSON can then be used directly as the record's ``__dict__``. Return None if Faust
-    converts values of the class, or replaces null with defaults.
+    The decoded JSON can then be used directly as the record's ``__dict__``, unless a null in it
+    stands for a default. Return None if Faust converts values of the class.
     """
-    options = record._options  # noqa: SLF001 - as above
-    has_defaults = any(default is not None for default in options.defaults.values())
-    return None if has_defaults or _has_field_conversions(record) else [*options.fields]
+    return None if _has_field_conversions(record) else [*get_faust_model_options(record).fields]
+
+
+def has_field_defaults(record: type[Any]) -> bool:
+    """Return whether Faust replaces null with a default in any field of a record class."""
+    return any(each is not None for each in get_faust_model_options(record).defaults.values())
 
 
 def _has_field_conversions(record: type[Any]) -> bool:
@@ -388,7 +391,7 @@ def build_record_factory(record: type[Any]) -> Callable[[dict[str, Any]], Any]:
         return create_via_faust
     names, new = [*options.fields], object.__new__
     empty = dict.fromkeys(names)
-    has_defaults = any(default is not None for default in options.defaults.values())
+    has_defaults = has_field_defaults(record)
     # Shared by all instances: no field is converted on access, so Faust never adds to it.
     record.__evaluated_fields__ = set()
 
