@@ -11,8 +11,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from msgspec import Struct
-
 
 class TimerOrSession(NamedTuple):
     """A timer, or an open session window. Both are stored in the same form.
@@ -30,7 +28,7 @@ class TimerOrSession(NamedTuple):
     row: bytes | None
 
 
-class TimerOrSessionRow(Struct, frozen=True, gc=False):
+class TimerOrSessionRow(NamedTuple):
     """The stored timer or open sessions of one key.
 
     Fields:
@@ -46,11 +44,7 @@ class TimerOrSessionRow(Struct, frozen=True, gc=False):
 
 
 def total_value_bytes(spans: Iterable[TimerOrSession]) -> int:
-    """Return the total size of the encoded values of timers or sessions."""
-    total = 0
-    for span in spans:
-        total += len(span.row or b"")
-    return total
+    return sum([len(row) for _, _, row in spans if row is not None])
 
 
 def timer_due_ms(wanted_ms: int, watermark_ms: int | None, closing_ms: int | None) -> int:
