@@ -39,6 +39,16 @@ async def turns(reader, count=5):
         await until(lambda turned_s=turned_s: reader.thread._last_iteration_s != turned_s)
 
 
+async def wait_for_assignment_on_broker(kafka, group):
+    client = AdminClient({"bootstrap.servers": kafka.bootstrap})
+
+    def is_assigned():
+        members = client.describe_consumer_groups([group])[group].result(30).members
+        return any(each.assignment.topic_partitions for each in members)
+
+    await until(is_assigned)
+
+
 async def test_every_record_arrives_once_and_in_order(kafka, admin, unique):
     topic = unique("in")
     await admin.create_topic(topic, 4)
@@ -115,13 +125,7 @@ async def test_a_consumer_being_replaced_ignores_a_late_assignment(kafka, admin,
     thread._subscribed = [topic]
     refused = Consumer(thread._settings)
     thread._join_group(refused)
-    client = AdminClient({"bootstrap.servers": kafka.bootstrap})
-
-    def is_assigned():
-        members = client.describe_consumer_groups([group])[group].result(30).members
-        return any(each.assignment.topic_partitions for each in members)
-
-    await until(is_assigned)
+    await wait_for_assignment_on_broker(kafka, group)
     await asyncio.sleep(0.5)
     consumer = await asyncio.to_thread(thread._rejoin_with_new_client, refused)
     assert thread.assignment is None
@@ -293,16 +297,11 @@ async def test_a_pending_assignment_is_served_before_the_consumer_closes(kafka, 
 
     consumer = RecordingConsumer({"bootstrap.servers": kafka.bootstrap, "group.id": group})
     consumer.subscribe([topic], on_assign=lambda *_: calls.append("assign"))
-    client = AdminClient({"bootstrap.servers": kafka.bootstrap})
-
-    def is_assigned():
-        members = client.describe_consumer_groups([group])[group].result(30).members
-        return any(each.assignment.topic_partitions for each in members)
-
-    await until(is_assigned)
+    await wait_for_assignment_on_broker(kafka, group)
     await asyncio.sleep(1)
     await asyncio.to_thread(close_group_member, consumer)
     assert calls == ["assign", "close"]
+    close_group_member(consumer)  # The poll thread closes it again if no new client can be created.
 
 
 async def test_a_large_record_counts_by_its_bytes(kafka, admin, unique):

@@ -18,6 +18,7 @@ from confluent_kafka import Consumer, KafkaException, TopicPartition
 
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
+from onceflow.kafka.errors import unwrap_kafka_error_from_system_error
 
 IDLE_S = 2.0
 """How long a member waits for partitions before it reports an empty assignment.
@@ -120,11 +121,13 @@ def close_group_member(consumer: Consumer) -> None:
 
     ``close`` would serve the callback too, but librdkafka shuts its group thread down at the same
     time. The callback's ``assign`` call may then never return (librdkafka issue 4884), and because
-    that call holds the GIL, the whole process would freeze.
+    that call holds the GIL, the whole process would freeze. A rebalance that begins between this
+    poll and ``close`` can still cause that.
     """
     try:
         # A pending rebalance discards prefetched records, so only errors can precede it.
-        with suppress(KafkaException):
+        # RuntimeError means that the consumer is already closed.
+        with suppress(KafkaException, RuntimeError), unwrap_kafka_error_from_system_error():
             while any(message.error() for message in consumer.consume(1, 0.0)):
                 pass
     finally:

@@ -218,9 +218,8 @@ class Member:
         self.messages += self.consumer.consume(100, STEP_S)
 
     def close(self):
-        if not self._is_closing:
-            self._is_closing = True
-            close_group_member(self.consumer)
+        self._is_closing = True
+        close_group_member(self.consumer)
 
     def _assign(self, consumer, partitions):
         starts = [TopicPartition(p.topic, p.partition, OFFSET_BEGINNING) for p in partitions]
