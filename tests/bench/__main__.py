@@ -15,6 +15,7 @@ import platform
 import sys
 import tempfile
 from dataclasses import replace
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 # Run by its folder, as `make bench` does, this file's own folder heads the path; the modules are
@@ -34,6 +35,7 @@ from bench.contestants import (  # noqa: E402
     UNMEASURED,
 )
 from bench.nexmark import PREFIX  # noqa: E402
+from bench.orders import turns as orders  # noqa: E402
 from bench.places import CACHE  # noqa: E402
 from bench.rounds import Bench, Size  # noqa: E402
 from bench.table import MEASURES, goals_with, medians, render, verdicts  # noqa: E402
@@ -50,6 +52,7 @@ QUICK = Size(
     rows=100_000,
     changes=50_000,
     bound_s=120.0,
+    orders_plan=orders.Plan(portion_orders=10_000),
 )
 ROUNDS = 5
 
@@ -64,9 +67,22 @@ def parse(arguments):
     )
     parser.add_argument("--row-bytes", type=int, help=f"of each row's value; {FULL.row_bytes}")
     parser.add_argument("--round-trip-ms", type=int, help=f"of round-trip; {FULL.round_trip_ms}")
+    parser.add_argument(
+        "--portions",
+        type=int,
+        nargs=2,
+        metavar=("WARM_UP", "MEASURED"),
+        help=f"of orders; {FULL.orders_plan.warm_up} {FULL.orders_plan.measured}",
+    )
+    parser.add_argument(
+        "--baseline",
+        type=Path,
+        metavar="PYTHON",
+        help="of another checkout, which also runs orders",
+    )
     parser.add_argument("--rounds", type=int, help=f"interleaved; {ROUNDS}")
     parser.add_argument(
-        "--only", default="", help="names or their first words, comma separated; see --list"
+        "--only", default="", help="names or their first words, comma separated; * matches any text"
     )
     parser.add_argument("--quick", action="store_true", help="a tenth of it, one round")
     parser.add_argument("--output", type=Path, help="JSON lines; .cache/bench/results.jsonl")
@@ -78,6 +94,10 @@ def size_of(options):
     """How much is to be done."""
     size = QUICK if options.quick else FULL
     named = {name: getattr(options, name) for name in ("restored", "row_bytes", "round_trip_ms")}
+    named["baseline"] = options.baseline
+    if options.portions:
+        warm_up, measured = options.portions
+        named["orders_plan"] = replace(size.orders_plan, warm_up=warm_up, measured=measured)
     if options.rows:
         named |= {"rows": options.rows[0], "more_rows": tuple(options.rows[1:])}
     size = replace(size, **{name: value for name, value in named.items() if value is not None})
@@ -88,20 +108,30 @@ def size_of(options):
     )
 
 
+def is_selected(name, pattern):
+    """Return whether a name is, or begins with, the words of a pattern.
+
+    The growth of the orders application is selected only by a pattern that names it.
+    """
+    if name.startswith(orders.GROWTH) and not f"{pattern}-".startswith(orders.GROWTH):
+        return False
+    return fnmatchcase(f"{name}-", f"{pattern}-*")
+
+
 def selected(turns, only):
     """The turns whose names are, or begin with, the words of one of ``only``.
 
     Without it all but a few.
     """
-    wanted = [f"{name}-" for name in only.split(",") if name]
-    unknown = [name for name in wanted if not any(f"{turn[0]}-".startswith(name) for turn in turns)]
+    wanted = [name for name in only.split(",") if name]
+    unknown = [name for name in wanted if not any(is_selected(turn[0], name) for turn in turns)]
     if unknown:
         known = ", ".join(turn[0] for turn in turns)
-        sys.exit(f"bench: nobody is called {', '.join(unknown)[:-1]}; there are {known}")
+        sys.exit(f"bench: nobody is called {', '.join(unknown)}; there are {known}")
     if not wanted:
         on_request = (UNMEASURED, GROWTH, BESIDE, ROUND_TRIP, PREFIX, *LARGE_STATE_BY_TIME)
-        return [turn for turn in turns if not turn[0].startswith(on_request)]
-    return [turn for turn in turns if f"{turn[0]}-".startswith(tuple(wanted))]
+        return [turn for turn in turns if not turn[0].startswith((*on_request, orders.GROWTH))]
+    return [turn for turn in turns if any(is_selected(turn[0], name) for name in wanted)]
 
 
 def machine():
@@ -130,7 +160,7 @@ def main(arguments):
     output = options.output or CACHE / "results.jsonl"
     if options.list:
         for name, title, _ in Bench("", CACHE, size, say).turns():
-            say(f"{name:22} {title}")
+            say(f"{name:26} {title}")
         return 0
     with (
         tempfile.TemporaryDirectory(dir=CACHE, prefix="run-") as root,

@@ -11,7 +11,7 @@ import os
 import tempfile
 import uuid
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import product
 from pathlib import Path
 
@@ -31,6 +31,7 @@ from bench.distant import distant
 from bench.latency import Latency, phases_of
 from bench.load import fill_events
 from bench.nexmark import Nexmark, programs
+from bench.orders import turns as orders
 from bench.pipeline import Pipeline
 from bench.places import NotRun, RunFailed
 from bench.process import ContestantProcess
@@ -48,7 +49,8 @@ DISTANT_LATENCY_SHARE = 0.25
 class Size:
     """How much is done: events of the full input, records restored, seconds of latency, events of
     Nexmark and of the whole application, rows of a large table and of larger ones, their bytes
-    and how many change; and the round-trip time to a distant Kafka."""
+    and how many change; the round-trip time to a distant Kafka; the portions of the orders
+    application, and the Python of another checkout that runs it as well."""
 
     events: int
     restored: int
@@ -61,6 +63,8 @@ class Size:
     changes: int = 500_000
     bound_s: float = 300.0
     round_trip_ms: int = 25
+    orders_plan: orders.Plan = field(default_factory=orders.Plan)
+    baseline: Path | None = None
 
 
 class Bench:
@@ -85,7 +89,10 @@ class Bench:
     def turns(self):
         """Every name with its title and the function that takes its turn."""
         contestants = (*CONTESTANTS, *ON_REQUEST)
-        found = [(each.name, each.title, self._throughput, (each,)) for each in contestants]
+        plan = self._size.orders_plan
+        entrants = orders.comparison(plan, self._size.baseline) + orders.growth(plan)
+        found = [(each.name, each.title, self._orders, (each,)) for each in entrants]
+        found += [(each.name, each.title, self._throughput, (each,)) for each in contestants]
         for kind, (commit_ms, rate, environ) in LATENCY_WITH.items():
             for name, each in LATENCY_OF.items():
                 title = f"{each.title}, {rate:,} events/s, commit every {commit_ms} ms"
@@ -119,6 +126,11 @@ class Bench:
             return line | {"verified": False, "not_run": str(error)}
         except (RunFailed, TimeoutError) as error:
             return line | {"verified": False, "failed": str(error)}
+
+    def _orders(self, entrant):
+        prepared = self._prepare(entrant)
+        with self._job(entrant.name, None, COMMIT_MS) as job:
+            return orders.measure(entrant, prepared, job)
 
     def _throughput(self, contestant, address=None):
         prepared = self._prepare(contestant)

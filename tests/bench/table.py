@@ -33,7 +33,14 @@ class Goal:
 KEPT_RATES = {"new": 0.8, "skewed": 0.8, "even": 0.5}
 """By the kind of keys: how much of its rate an agent keeps with a larger table."""
 
+ORDERS_WORKLOADS = ("totals", "sales", "visits", "paid", "whole")
+
 GOALS = (
+    *(
+        Goal(f"orders-{workload}-onceflow", "per_cpu_s", 3, f"orders-{workload}-streams")
+        for workload in ORDERS_WORKLOADS
+    ),
+    Goal("orders-totals-onceflow", "per_cpu_s", 0.4, "orders-totals-bare"),
     Goal("batch-1k", "per_cpu_s", 400_000),
     Goal("batch-1k", "per_wall_s", 350_000),
     Goal("batch-100k", "per_cpu_s", 90_000),
@@ -54,6 +61,19 @@ GOALS = (
     Goal("restore", "per_wall_s", 300_000),
     Goal("restore", "peak_rss_mb", 600, at_most=True),
 )
+
+
+RATIOS = (
+    *(
+        (f"orders-{workload}-onceflow", f"orders-{workload}-{peer}")
+        for workload, peer in product(ORDERS_WORKLOADS, ("streams", "bare", "quix", "baseline"))
+    ),
+    *(
+        (f"orders-growth-{variant}", "orders-growth-base")
+        for variant in ("keys", "partitions", "orders", "workers")
+    ),
+)
+"""Pairs of contestants whose rates and memory are shown as ratios."""
 
 
 def goals_with(more_rows):
@@ -142,6 +162,8 @@ def render(lines, titles, goals=GOALS, *, full=True):
     found, text = medians(lines, MEASURES), []
     head = ("", "events/s wall", "events/s CPU", "peak MB", "disk MB", "p50 ms", "p99 ms", "runs")
     text.append(_columns([head, *(_row(name, title, found, lines) for name, title in titles)]))
+    if ratios := _ratio_rows(found):
+        text.append(_columns([("ratio", *head[1:4]), *ratios]))
     phases = phase_medians(lines)
     if phases:
         names = list(dict.fromkeys(name for each in phases.values() for name in each))
@@ -158,12 +180,20 @@ def render(lines, titles, goals=GOALS, *, full=True):
     if pauses:
         text.append(_columns([("pause per commit", "round trips"), *pauses]))
     reached = [
-        (row["goal"], row["wanted"], _number(row["value"]), VERDICTS[row["holds"]])
+        (row["goal"], row["wanted"], _goal_number(row["value"]), VERDICTS[row["holds"]])
         for row in verdicts(found, goals, full=full)
     ]
     if reached:
         text.append(_columns([("goal", "wanted", "measured", ""), *reached]))
     return "\n\n".join(text)
+
+
+def _ratio_rows(found):
+    return [
+        (f"{name} / {peer}", *(f"{found[name][m] / found[peer][m]:.2f}" for m in MEASURES[:3]))
+        for name, peer in RATIOS
+        if name in found and peer in found
+    ]
 
 
 def _row(name, title, found, lines):
@@ -186,6 +216,10 @@ def _number(value):
     if value is None:
         return "-"
     return f"{value:,.0f}" if value >= 100 else f"{value:,.1f}"
+
+
+def _goal_number(value):
+    return f"{value:.2f}" if value < 10 else _number(value)
 
 
 def _columns(rows):

@@ -45,10 +45,13 @@ def _wait_led(admin, names, partitions):
         time.sleep(0.05)
 
 
-def drop_topics(bootstrap, prefix):
-    """Remove every topic of a run, so that the next one finds the same disk and page cache."""
+def drop_topics(bootstrap, run):
+    """Remove every topic of a run, so that the next one finds the same disk and page cache.
+
+    The name of the run may stand anywhere in that of a topic, as it does for ``group_by()``.
+    """
     admin = AdminClient({"bootstrap.servers": bootstrap, "log_level": WARNINGS})
-    names = [name for name in admin.list_topics(timeout=10).topics if name.startswith(prefix)]
+    names = [name for name in admin.list_topics(timeout=10).topics if run in name]
     if names:
         for future in admin.delete_topics(names).values():
             future.result()

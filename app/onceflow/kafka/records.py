@@ -13,8 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from itertools import compress, count, islice
-from operator import ne
+from itertools import groupby
 from types import MappingProxyType
 from typing import Final, NamedTuple, TypeAlias, cast
 
@@ -99,25 +98,10 @@ def split_by_partition(messages: list[Message]) -> PolledMessages:
         errors = [m for m in messages if m.error() is not None]
         messages = [m for m in messages if m.error() is None]
     groups: dict[Partition, list[Message]] = {}
-    total = len(messages)
-    if not total:
-        return PolledMessages(groups, errors)
-    # librdkafka delivers long chunks of one partition, so it is enough to find where one ends.
-    numbers = list(map(_number, messages))
-    topics = list(map(_topic, messages))
-    borders = {
-        *compress(count(1), map(ne, numbers, islice(numbers, 1, None))),
-        *compress(count(1), map(ne, topics, islice(topics, 1, None))),
-    }
-    start = 0
-    for end in (*sorted(borders), total):
-        partition = Partition(topics[start], numbers[start])
-        chunk = messages[start:end] if end - start < total else messages
-        if partition in groups:
-            groups[partition] += chunk
-        else:
-            groups[partition] = chunk
-        start = end
+    # librdkafka delivers long chunks of one partition, so these loops run only a few times.
+    for topic, of_topic in groupby(messages, _topic):
+        for number, chunk in groupby(of_topic, _number):
+            groups.setdefault(Partition(topic, number), []).extend(chunk)
     return PolledMessages(groups, errors)
 
 

@@ -25,7 +25,8 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Iterator
+from operator import neg
 from typing import NamedTuple, cast
 
 import orjson
@@ -142,7 +143,10 @@ def from_changelog_key(key: bytes) -> bytes:
 
 def to_changelog_key(store_key: bytes) -> bytes:
     """Convert a windowed store key back to its exact changelog key."""
-    return to_changelog_keys((store_key,))[0]
+    bounds, inner = store_key[:BOUNDS_BYTES], store_key[BOUNDS_BYTES:]
+    if inner[:1] == _WHOLE_KEY:
+        return inner[1:]
+    return b"[" + inner + (_suffix_of_bounds.get(bounds) or _cache_bounds_suffix(bounds))
 
 
 def from_changelog_keys(keys: Iterable[bytes]) -> list[bytes]:
@@ -160,19 +164,35 @@ def from_changelog_keys(keys: Iterable[bytes]) -> list[bytes]:
     return store_keys
 
 
-def to_changelog_keys(store_keys: Iterable[bytes]) -> list[bytes]:
-    """Convert a column of store keys to changelog keys."""
-    keys: list[bytes] = []
-    add = keys.append
-    known = _suffix_of_bounds.get
-    for store_key in store_keys:
-        inner = store_key[BOUNDS_BYTES:]
-        if inner.startswith(_WHOLE_KEY):
-            add(inner[1:])
-            continue
-        bounds = store_key[:BOUNDS_BYTES]
-        add(b"[" + inner + (known(bounds) or _cache_bounds_suffix(bounds)))
-    return keys
+def to_changelog_keys(store_keys: Collection[bytes]) -> list[bytes]:
+    """Convert a column of store keys to changelog keys.
+
+    The distinct bounds are formatted together and are not cached, because the bounds of timer index
+    entries rarely repeat.
+    """
+    bounds = [key[:BOUNDS_BYTES] for key in store_keys]
+    distinct = dict.fromkeys(bounds)
+    texts = dict(zip(distinct, _format_bounds_column(distinct), strict=True))
+    join = b"".join
+    return [
+        key[BOUNDS_BYTES + 1 :]
+        if key[BOUNDS_BYTES : BOUNDS_BYTES + 1] == _WHOLE_KEY
+        else join((b"[", key[BOUNDS_BYTES:], b",[", texts[each], b"]]"))
+        for key, each in zip(store_keys, bounds, strict=True)
+    ]
+
+
+def _format_bounds_column(bounds: Collection[bytes]) -> list[bytes]:
+    """Format each of these encoded window bounds as ``start,end``."""
+    if not bounds:
+        return []
+    joined = b"".join(bounds)
+    seconds: Iterator[float]
+    if min(joined[::8]) & 0x80:  # No time is negative, so only the sign bits differ.
+        seconds = map(neg, struct.unpack(f">{len(joined) // 8}d", joined))
+    else:
+        seconds = (decode_sortable_seconds(joined[at : at + 8]) for at in range(0, len(joined), 8))
+    return orjson.dumps([*zip(seconds, seconds, strict=True)])[2:-2].split(b"],[")
 
 
 # Two memos of pure functions, emptied when full: windows come in time order, so an entry that was

@@ -109,6 +109,10 @@ def due_timers_end_key(watermark_ms: int) -> bytes:
 
 def pack_timer_or_session_row(timed: TimerOrSessionRow) -> bytes:
     """Encode the timers or sessions of one key as a row."""
+    if len(timed.spans) == 1 and not timed.pages:  # Most keys have one timer or session.
+        first, last, row = timed.spans[0]
+        if row:
+            return b"[%d,[%d,%d,%d]]\n%b" % (timed.index_time_ms, first, last, len(row), row)
     spans = "".join(
         [
             f",[{first},{last},{0 if row is None else len(row) or _EMPTY}]"

@@ -32,12 +32,11 @@ def prepare():
     return python
 
 
-def command(python, job):
+def command(python, job, program="quix_program.py"):
     """The command line of the contestant."""
-    program = str(PEERS / "quix_program.py")
     commit_s = str(job.commit_ms / 1000)
     where = [job.bootstrap, job.source, job.output, job.group]
-    return [str(python), program, *where, commit_s, str(job.directory / "state")]
+    return [str(python), str(PEERS / program), *where, commit_s, str(job.directory / "state")]
 
 
 def _run(arguments):

@@ -60,6 +60,11 @@ class SessionWindows:
         """
         return NOTHING_CLOSED if watermark_ms is None else watermark_ms - self.close_delay_ms
 
+    def is_touched(self, span: TimerOrSession, at_ms: int, closed_until_ms: int) -> bool:
+        """Return whether a session is open, and a record at ``at_ms`` extends it."""
+        last_ms, gap_ms = span.last_ms, self.gap_ms
+        return last_ms > closed_until_ms and span.first_ms - gap_ms <= at_ms <= last_ms + gap_ms
+
     def find_touched_sessions(
         self, spans: Sequence[TimerOrSession], at_ms: int, closed_until_ms: int
     ) -> tuple[int, int]:
@@ -179,7 +184,26 @@ class PagedSessionRows:
         return tuple(ends_ms), rows
 
 
-def _is_row_full(row: list[TimerOrSession], added: TimerOrSession) -> bool:
+def replace_newest_sessions(
+    spans: tuple[TimerOrSession, ...],
+    removed: Sequence[tuple[int, TimerOrSession]],
+    added: TimerOrSession,
+) -> tuple[TimerOrSession, ...] | None:
+    """Return the sessions of a key without pages, after ``added`` replaces the newest ones.
+
+    This is a fast path of `PagedSessionRows.plan_session_replacement` for records that arrive in
+    order. It returns None if a later session remains, or if the row has to be split.
+    """
+    kept = len(spans) - len(removed)
+    if kept <= 0:
+        return None if kept else (added,)
+    if spans[kept - 1].last_ms > added.last_ms or (removed and removed[0][1] is not spans[kept]):
+        return None
+    row = (*spans[:kept], added)
+    return None if _is_row_full(row, added) else row
+
+
+def _is_row_full(row: Sequence[TimerOrSession], added: TimerOrSession) -> bool:
     if len(row) > ENTRIES_MAX:
         return True
     # Skip the size check for small values, or each record would take time linear in the sessions.

@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from msgspec import Struct
+
 
 class TimerOrSession(NamedTuple):
     """A timer, or an open session window. Both are stored in the same form.
@@ -28,7 +30,7 @@ class TimerOrSession(NamedTuple):
     row: bytes | None
 
 
-class TimerOrSessionRow(NamedTuple):
+class TimerOrSessionRow(Struct, frozen=True, gc=False):
     """The stored timer or open sessions of one key.
 
     Fields:
@@ -44,7 +46,11 @@ class TimerOrSessionRow(NamedTuple):
 
 
 def total_value_bytes(spans: Iterable[TimerOrSession]) -> int:
-    return sum([len(row) for _, _, row in spans if row is not None])
+    """Return the total size of the encoded values of timers or sessions."""
+    total = 0
+    for span in spans:
+        total += len(span.row or b"")
+    return total
 
 
 def timer_due_ms(wanted_ms: int, watermark_ms: int | None, closing_ms: int | None) -> int:

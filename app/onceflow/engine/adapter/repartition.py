@@ -12,9 +12,11 @@ from decimal import Decimal
 from functools import cached_property, reduce
 from inspect import isawaitable, iscoroutine
 from itertools import compress
+from operator import attrgetter
 from typing import Any, NamedTuple, cast
 
 from faust.exceptions import KeyDecodeError, Skip
+from faust.models import FieldDescriptor, Record
 from faust.types import ModelT
 from faust.types.models import FieldDescriptorT
 from mode.utils.futures import maybe_async
@@ -34,7 +36,7 @@ from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.engine.output.send_validation import wrap_encoding_error
 from onceflow.engine.runtime.repartition_topic_names import get_group_by_topic_prefixes
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.serde.json_codec import is_json_serializer
+from onceflow.engine.serde.json_codec import is_json_serializer, is_record_without_conversions
 from onceflow.engine.serde.key_codecs import RAW, build_key_header
 from onceflow.engine.serde.key_equality import check_key_lossless, encode_canonical_key
 from onceflow.engine.serde.schema_codec import check_forwarding_serializers, get_schema_aware_codec
@@ -47,6 +49,9 @@ _RAW_KEY_TYPES = (None, str, bytes, int, float, Decimal)
 
 With these types and no explicit serializer, Faust accepts only str and bytes keys.
 """
+
+_TEXT_KEY_TYPES = (None, str, bytes)
+"""The declared key types with which a string key needs neither checks nor a header."""
 
 _RECORDS_PER_TURN = 512
 """The number of records to rekey before yielding to the event loop: a few ms of work."""
@@ -87,7 +92,7 @@ class _RepartitionKeyEncoder:
         self._codecs, self._kind = target.codecs, target.schema.key_type
         serializer = target.schema.key_serializer or target.app.serializers.key_serializer
         self._is_raw = serializer in RAW
-        self._is_known = self._is_raw or is_json_serializer(serializer)
+        self.has_stock_codec = self._is_raw or is_json_serializer(serializer)
         self._spellings: dict[bytes, bytes] = {}
 
     def encode_key(self, key: Any) -> tuple[bytes | None, tuple[str, bytes] | None]:
@@ -98,8 +103,8 @@ class _RepartitionKeyEncoder:
                 partition than an equal key.
         """
         encode, cls = self._codecs.encode_key, key.__class__
-        is_text = cls is str and self._kind in (None, str, bytes)
-        if is_text or key is None or cls is bytes or not self._is_known:
+        is_text = cls is str and self._kind in _TEXT_KEY_TYPES
+        if is_text or key is None or cls is bytes or not self.has_stock_codec:
             return encode(key), None
         check_key_lossless(key)
         if isinstance(key, set | frozenset) and str in map(type, cast("set[Any]", key)):
@@ -153,6 +158,12 @@ class _RepartitionKeyEncoder:
         raw, header = self.encode_key(key)
         return raw if header is None else _NEEDS_HEADER
 
+    @property
+    def string_encoder(self) -> Callable[[str], Any]:
+        """A function that equals `encode_without_header` for strings."""
+        is_text = self._kind in _TEXT_KEY_TYPES
+        return self._codecs.encode_key if is_text else self.encode_without_header
+
 
 class Repartitioner:
     """Forwards the records of a stream to a topic under new keys."""
@@ -160,6 +171,7 @@ class Repartitioner:
     def __init__(self, stream: Any, key: Any, target: Any) -> None:
         self.target = target
         self._stream = stream
+        self._declared_key = key
         self._key = build_key_function(key)
         self._is_one_by_one = False
         """Whether records must be forwarded one by one instead of in bulk.
@@ -175,6 +187,27 @@ class Repartitioner:
             return None
         is_own = str(target) in get_runtime(target.app).context.repartition_topics
         return _RepartitionKeyEncoder(target) if is_own else None
+
+    @cached_property
+    def _needs_events(self) -> bool:
+        """Whether rekeying may run the program's own code, which may read the current event.
+
+        It does not if the key is a field of a plain record, and Faust's codecs do all the rest.
+        """
+        source, field, new_keys = self._stream.channel, self._declared_key, self._key_encoder
+        model, serializer = source.schema.value_type, source.schema.value_serializer
+        return not (
+            _is_stock_field(field)
+            and field.model is model
+            and isinstance(model, type)
+            and issubclass(model, Record)
+            and is_record_without_conversions(model)
+            and field.parent is None
+            and not field.lazy_coercion
+            and is_json_serializer(serializer or source.app.serializers.value_serializer)
+            and new_keys is not None
+            and new_keys.has_stock_codec
+        )
 
     async def forward(self, event: Any, value: Any) -> None:
         """Forward one record under its new key. Errors count as failures of the record."""
@@ -215,14 +248,12 @@ class Repartitioner:
         Raises:
             Exception: the key function raised after it had sent or written something.
         """
-        stream, make_key = self._stream, self._key
+        stream, make_key, run = self._stream, self._key, batch.run
         source = cast("Topic", stream.channel)
-        decode, new_keys = source.read_only_decoder, self._key_encoder
-        encode = (
-            self.target.codecs.encode_key if new_keys is None else new_keys.encode_without_header
-        )
-        known, keys, run = _EncodedKeyCache(encode), list[bytes | None](), batch.run
-        for index in range(start, min(start + _RECORDS_PER_TURN, len(run.values))):
+        decode, (encode, known) = source.read_only_decoder, self._create_key_encoders()
+        stop = min(start + _RECORDS_PER_TURN, len(run.values))
+        keys = [] if self._needs_events else self._encode_key_fields(run.values[start:stop])
+        for index in range(start + len(keys), stop):
             # The key function may read the current event.
             event = stream.current_event = RecordEvent(source, batch, index, None)
             current_event_ref.set(CurrentRecordWeakRef(event))
@@ -242,14 +273,44 @@ class Repartitioner:
                 break
             event.live = False
             keys.append(key)
-        stop, is_forwarded = start + len(keys), [key is not _SKIPPED for key in keys]
+        stop = start + len(keys)
         values, times_ms = run.values[start:stop], run.event_times[start:stop]
+        if _SKIPPED not in keys:
+            return RekeyedRecords(stop, keys, values, times_ms)
+        is_forwarded = [key is not _SKIPPED for key in keys]
         return RekeyedRecords(
             stop,
             [*compress(keys, is_forwarded)],
             [*compress(values, is_forwarded)],
             [*compress(times_ms, is_forwarded)],
         )
+
+    def _create_key_encoders(self) -> tuple[Callable[[Any], Any], _EncodedKeyCache]:
+        """Return the encoder of new keys, and an empty cache that encodes string keys."""
+        new_keys = self._key_encoder
+        if new_keys is None:
+            encode = self.target.codecs.encode_key
+            return encode, _EncodedKeyCache(encode)
+        return new_keys.encode_without_header, _EncodedKeyCache(new_keys.string_encoder)
+
+    def _encode_key_fields(self, values: list[bytes | None]) -> list[bytes | None]:
+        """Return the new keys of the leading records, without creating events for them.
+
+        Stops before a record that fails, or whose key needs a header.
+        """
+        decode, get_field = self._stream.channel.read_only_decoder, self._key
+        encode, known = self._create_key_encoders()
+        keys: list[bytes | None] = []
+        for value in values:
+            try:
+                new = get_field(decode(value))
+                key = known[new] if new.__class__ is str else encode(new)
+            except Exception:  # noqa: BLE001 - it fails again when the record has its event
+                break
+            if key.__class__ is not bytes and key is not None:
+                break
+            keys.append(key)
+        return keys
 
     def _discard_key_result(self, key: Any) -> None:
         """Discard the key function's result. If it is awaitable, disable bulk forwarding."""
@@ -275,6 +336,9 @@ def build_key_function(key: Any, operation: str = "group_by") -> Callable[[Any],
     Raises:
         ConfigError: ``key`` is neither a field nor a function.
     """
+    if _is_stock_field(key):
+        # Faust's `getattr` would build this getter again for each value.
+        return attrgetter(".".join(reversed([*key._parents_path()])))  # noqa: SLF001 - Faust's own
     if isinstance(key, FieldDescriptorT):
         return key.getattr
     if isinstance(key, str):
@@ -285,6 +349,11 @@ def build_key_function(key: Any, operation: str = "group_by") -> Callable[[Any],
             "the name of a field, or a field of a faust.Record."
         )
     return key
+
+
+def _is_stock_field(key: Any) -> bool:
+    """Return whether a key is a field of a model, and its value is looked up in Faust's way."""
+    return isinstance(key, FieldDescriptor) and type(key).getattr is FieldDescriptor.getattr
 
 
 def _get_field(value: Any, name: str) -> Any:

@@ -222,18 +222,18 @@ class Topic(SubscribedTopic[K, V]):
             partition = partition_for(strip_schema_prefix(key_bytes), count)
         try:
             sent = sender.send(
-                name, key_bytes, value_bytes, partition, timestamp, headers, delivery=delivery
+                name, key_bytes, value_bytes, partition, timestamp, headers, delivery
             )
         except (TypeError, StaleAttempt) as error:
             check_key_and_value_encoded(name, key_bytes, value_bytes)
             sent = self._get_calling_app_sender(error).send(
-                name, key_bytes, value_bytes, partition, timestamp, headers, delivery=delivery
+                name, key_bytes, value_bytes, partition, timestamp, headers, delivery
             )
         except ProducerFull:
             again = partial(
-                sender.send, name, key_bytes, value_bytes, partition, timestamp, headers
+                sender.send, name, key_bytes, value_bytes, partition, timestamp, headers, delivery
             )
-            sent = await sender.pace.retry_while_full(partial(again, delivery=delivery))
+            sent = await sender.pace.retry_while_full(again)
         if callback is not None:
             record = key_bytes, value_bytes, partition, timestamp, headers
             message = self.as_future_message(

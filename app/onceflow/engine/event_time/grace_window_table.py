@@ -7,8 +7,9 @@ with the list of windows that it missed. It still counts in those of its windows
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
+from itertools import repeat
 from typing import TYPE_CHECKING, Any, cast
 
 from onceflow.decisions.event_time.grace_period import (
@@ -33,7 +34,7 @@ from onceflow.engine.execution.record_event import (
 from onceflow.engine.execution.side_effect_guard import LATE_RECORD, admit_send_or_write
 from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.engine.execution.worker_event_loop import WrongThreadError, callable_from_any_thread
-from onceflow.engine.stores.cache_entry import ABSENT
+from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.table_base import StoredTable, parse_duration_ms
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.stores.window_expiry import WindowCloseTimeStore
@@ -112,14 +113,13 @@ class GraceWindowSet(WindowSet):
 
     def apply(self, op: Callable[[Any, Any], Any], value: Any, event: Any = None) -> Any:
         """Change the key's value in every open window that the record falls into."""
-        table: Any = self.table
         wrapper: Any = self.wrapper
+        table: Any = wrapper.table
         try:
             part: TablePartition = table.part_for_write()
         except WrongThreadError as wrong:
             return wrong.loop.call(self.apply, op, value, event)
-        for window_range in wrapper.select_open_windows(part, event or self.event):
-            cell = part.cell_to_write((self.key, window_range))
+        for cell in wrapper.select_open_cells(part, self.key, event or self.event):
             present = cell.value if cell.fresh else part.decode_cell(cell)
             if present is ABSENT:
                 present = table.__missing__(self.key)
@@ -155,6 +155,23 @@ class GraceWindowWrapper(WindowWrapper):
 
     ValueType = GraceWindowSet
 
+    def select_open_cells(self, part: Any, key: Any, event: Any) -> Iterable[TableCacheEntry]:
+        """Return a key's cached entries in the windows that `select_open_windows` selects."""
+        if (
+            self.is_tumbling
+            and key.__class__ is str
+            and event.__class__ is RecordEvent
+            and part.__class__ is GraceWindowPartition
+            and event.batch is part.checked_batch
+        ):
+            # Fast path for a record that is on time, so that its window is open.
+            timestamp = event.batch.run.event_times[event.index] / 1000.0
+            if timestamp >= part.late.late_before_s:
+                pane = part.panes.get(int(timestamp // self.pane_s))
+                return (pane and pane.get(key)) or self.get_window_cells(part, key, timestamp)
+        windows = self.select_open_windows(part, event)
+        return map(part.cell_to_write, zip(repeat(key), windows))
+
     def select_open_windows(self, part: TablePartition, event: Any) -> list[WindowRange]:
         """Return a record's open windows, oldest first. If any of the record's windows is closed,
         also report the record as late.
@@ -177,13 +194,16 @@ class GraceWindowWrapper(WindowWrapper):
             part.checked_batch = event.batch
         return part.late
 
-    @callable_from_any_thread
     def __setitem__(self, key: Any, value: Any) -> None:
-        if isinstance(value, WindowSet):
-            return
+        # `table[key] += 1` assigns the updated window set. `isinstance` is slow for its subclasses.
+        if value.__class__ is not self.ValueType and not isinstance(value, WindowSet):
+            self._write_open_windows(key, value)
+
+    @callable_from_any_thread
+    def _write_open_windows(self, key: Any, value: Any) -> None:
         part = cast("StoredTable", self.table).part_for_write()
-        for window_range in self.select_open_windows(part, current_record()):
-            part.write(part.cell_to_write((key, window_range)), value)
+        for cell in self.select_open_cells(part, key, current_record()):
+            part.write(cell, value)
 
     @callable_from_any_thread
     def __delitem__(self, key: Any) -> None:

@@ -20,6 +20,7 @@ from onceflow.decisions.event_time.session_windows import (
     HEAD_PAGE,
     PagedSessionRows,
     SessionWindows,
+    replace_newest_sessions,
 )
 from onceflow.decisions.event_time.timer_index import (
     TimerOrSession,
@@ -175,11 +176,13 @@ class SessionTablePartition(TimerOrSessionPartition):
         ``cell`` is the cache entry of the record's key.
         """
         timed = cell.value if cell.fresh else self.decode_cell(cell)
-        return (
-            []
-            if timed is ABSENT
-            else self._find_sessions_in_row(timed, partial(self._read_page, cell), at_ms)
-        )
+        if timed is ABSENT:
+            return []
+        if len(timed.spans) == 1 and not timed.pages:  # Most keys have one session.
+            span = timed.spans[0]
+            is_touched = self.windows.is_touched(span, at_ms, self.closed_until_ms)
+            return [(HEAD_PAGE, span)] if is_touched else []
+        return self._find_sessions_in_row(timed, partial(self._read_page, cell), at_ms)
 
     def find_committed_sessions(self, key: Any, at_ms: int) -> TouchedSessions:
         """Return the sessions to which a record belongs, as of the last commit."""
@@ -211,11 +214,26 @@ class SessionTablePartition(TimerOrSessionPartition):
         self, cell: TableCacheEntry, removed: TouchedSessions, added: TimerOrSession | None
     ) -> None:
         """Replace the ``removed`` sessions with ``added``, or just delete them if it is None."""
-        timed = self._read_page(cell, HEAD_PAGE)
-        is_alone = timed is None or (not timed.pages and len(timed.spans) == len(removed))
-        if added is not None and is_alone:
+        timed = cell.value if cell.fresh else self.decode_cell(cell)
+        if added is not None and timed is ABSENT:
             self.store_timers_or_sessions(cell, (added,))
-            return
+        elif (
+            added is not None
+            and not timed.pages
+            and (spans := replace_newest_sessions(timed.spans, removed, added))
+        ):
+            grown_bytes = len(added.row or b"")
+            for _, span in removed:
+                grown_bytes -= len(span.row or b"")
+            self.store_timers_or_sessions(cell, spans, None, grown_bytes)
+        else:
+            self._replace_sessions_in_pages(cell, removed, added)
+
+    def _replace_sessions_in_pages(
+        self, cell: TableCacheEntry, removed: TouchedSessions, added: TimerOrSession | None
+    ) -> None:
+        """Replace any sessions of a key, and split or drop its pages as needed."""
+        timed = self._read_page(cell, HEAD_PAGE)
         pages = self._build_session_pages(timed, partial(self._read_page, cell))
         ends_ms, rows = pages.plan_session_replacement(removed, added, self.closed_until_ms)
         first = rows.pop(HEAD_PAGE, None)
@@ -267,6 +285,8 @@ class SessionTablePartition(TimerOrSessionPartition):
 
     def merge_sessions(self, touched: TouchedSessions) -> Any:
         """Return the merged value of these sessions, or ABSENT if there are none."""
+        if len(touched) == 1:
+            return self.codec.value_of(touched[0][1].row or b"")
         return (
             reduce(self.merge, [self._decode_value(span) for _, span in touched])
             if touched
@@ -341,7 +361,11 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
         touched = part.find_touched_sessions(cell, at_ms)
         first_ms = last_ms = at_ms
         if touched:
-            first_ms, last_ms = min(touched[0][1][0], at_ms), max(touched[-1][1][1], at_ms)
+            first_ms, last_ms = touched[0][1].first_ms, touched[-1][1].last_ms
+            if at_ms > last_ms:
+                last_ms = at_ms
+            elif at_ms < first_ms:
+                first_ms = at_ms
         elif at_ms <= part.closed_until_ms:
             divert_late_record(table, part, event, [part.session_window(at_ms, at_ms)])
             return
@@ -370,7 +394,8 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
         return self.at(key, self.get_timestamp()) is not ABSENT
 
     def __setitem__(self, key: Any, value: Any) -> None:
-        if not isinstance(value, WindowSet):
+        # `table[key] += 1` assigns the updated window set. `isinstance` is slow for its subclasses.
+        if value.__class__ is not MergedWindowSet and not isinstance(value, WindowSet):
             self.change(key, current_record(), lambda _: value)
 
     @callable_from_any_thread

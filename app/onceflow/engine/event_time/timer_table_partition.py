@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator
+from itertools import compress
 from typing import Any, ClassVar, cast
 
 from onceflow.decisions.event_time.end_of_input import DueTimeRange
@@ -91,6 +92,10 @@ class TimerOrSessionCodec:
         """Return the changelog key, in the same format as window keys."""
         return to_changelog_key(store_key)
 
+    def changelog_keys(self, store_keys: list[bytes]) -> list[bytes]:
+        """Return the changelog keys of a column of store keys."""
+        return to_changelog_keys(store_keys)
+
     def decode_key(self, store_key: bytes, row: bytes = b"") -> Any:
         """Decode a store key into the key that the agent passed."""
         return self._key_of_text(to_main_row_key(store_key)[BOUNDS_BYTES:], row)
@@ -148,11 +153,15 @@ class TimerOrSessionPartition(TablePartition):
         message = f"{self.codec.name}: nothing was written. {self.write_hint}"
         raise NotImplementedError(message)
 
-    def get_timer_or_session_cell(self, key: Any) -> TableCacheEntry:
-        return super().cell_to_write(key)
+    get_timer_or_session_cell = TablePartition.cell_to_write
+    """Return the cache entry of a key's main row, for a write."""
 
     def find_cache_entry_by_store_key(self, store_key: bytes) -> TableCacheEntry:
-        return super().find_cache_entry_by_store_key(store_key) or TableCacheEntry(store_key, None)
+        return (
+            self.by_store_key.get(store_key)
+            or super().find_cache_entry_by_store_key(store_key)
+            or TableCacheEntry(store_key, None)
+        )
 
     def read_row_timers_or_sessions(self, cell: TableCacheEntry) -> tuple[TimerOrSession, ...]:
         timed = cell.value if cell.fresh else self.decode_cell(cell)
@@ -183,30 +192,27 @@ class TimerOrSessionPartition(TablePartition):
                 with many spans.
         """
         timed = cell.value if cell.fresh else self.decode_cell(cell)
-        if spans:
-            index_time_ms = self.due_ms(spans)
+        if not spans:
+            if timed is not ABSENT:
+                self.index_changes[timer_index_key(cell.store_key, timed.index_time_ms)] = None
+                self.set_value_without_encoding(cell, ABSENT)
+            return
+        last_ms = spans[0].last_ms
+        index_time_ms = last_ms + self.close_delay_ms
+        if timed is not ABSENT:
             # After a change to a shorter grace the index entry is later than the old spans' due
             # time.
-            if timed is not ABSENT and (
-                index_time_ms > timed.index_time_ms or index_time_ms >= self.due_ms(timed.spans)
-            ):
+            if index_time_ms > timed.index_time_ms or last_ms >= timed.spans[0].last_ms:
                 index_time_ms = timed.index_time_ms
-            if pages is None and timed is not ABSENT:
+            if pages is None:
                 pages = timed.pages
-            self._write_row(cell, TimerOrSessionRow(index_time_ms, spans, pages or ()), grown_bytes)
-        elif timed is not ABSENT:
-            self.index_changes[timer_index_key(cell.store_key, timed.index_time_ms)] = None
-            self.delete(cell)
+        self._write_row(cell, TimerOrSessionRow(index_time_ms, spans, pages or ()), grown_bytes)
 
     def store_first_timer_or_session(self, key: Any, span: TimerOrSession) -> None:
         """Store the first timer or session of a new key, without reading the store."""
         store_key = self.codec.store_key(key)
         cell = self.by_store_key[store_key] = TableCacheEntry(store_key, None)
         self._write_row(cell, TimerOrSessionRow(span.last_ms + self.close_delay_ms, (span,)))
-
-    def due_ms(self, spans: tuple[TimerOrSession, ...]) -> int:
-        """Return the watermark at which a key's timer or earliest session is due."""
-        return spans[0][1] + self.close_delay_ms
 
     def _write_row(
         self, cell: TableCacheEntry, timed: TimerOrSessionRow, grown_bytes: int | None = None
@@ -294,13 +300,19 @@ class TimerOrSessionPartition(TablePartition):
         """
         cell = self.find_cache_entry_by_store_key(row_key)
         timed = cell.value if cell.fresh else self.decode_cell(cell)
-        return None if timed is ABSENT else max(timed.index_time_ms, self.due_ms(timed.spans))
+        if timed is ABSENT:
+            return None
+        due_ms = timed.spans[0].last_ms + self.close_delay_ms
+        return due_ms if due_ms > timed.index_time_ms else timed.index_time_ms  # noqa: FURB136 - `max` is slower
 
     def postpone_index_entry(self, row_key: bytes) -> None:
         """Move a row's index entry forward to the row's actual due time."""
-        due_ms, cell = self.get_due_ms(row_key), self.find_cache_entry_by_store_key(row_key)
-        if due_ms is not None and cell.value.index_time_ms < due_ms:
-            self._write_row(cell, cell.value._replace(index_time_ms=due_ms), 0)
+        cell = self.find_cache_entry_by_store_key(row_key)
+        timed = cell.value if cell.fresh else self.decode_cell(cell)
+        if timed is not ABSENT:
+            due_ms = timed.spans[0].last_ms + self.close_delay_ms
+            if due_ms > timed.index_time_ms:
+                self._write_row(cell, TimerOrSessionRow(due_ms, timed.spans, timed.pages), 0)
 
     def first_index_time_ms(self) -> int | None:
         """Return the time of the earliest stored index entry, or None."""
@@ -337,7 +349,7 @@ class TimerOrSessionPartition(TablePartition):
         rows.changelog_keys += to_changelog_keys(self.index_changes)
         rows.values += self.index_changes.values()
         earliest_index_key = min(
-            (key for key, row in self.index_changes.items() if row is not None), default=None
+            compress(self.index_changes, self.index_changes.values()), default=None
         )
         if earliest_index_key is not None:
             self.expiry.rewind_scan_to(earliest_index_key)

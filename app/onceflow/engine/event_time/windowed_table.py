@@ -42,6 +42,7 @@ from onceflow.state.key_encoding import (
     build_window_store_key,
     split_window_key,
     to_changelog_key,
+    to_changelog_keys,
 )
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.set_table_codec import BYTES_REPR_PREFIXES
@@ -108,6 +109,10 @@ class WindowedCodec:
     def changelog_key(self, store_key: bytes) -> bytes:
         """Return Faust's key: ``[key,[start,end]]`` as JSON."""
         return to_changelog_key(store_key)
+
+    def changelog_keys(self, store_keys: list[bytes]) -> list[bytes]:
+        """Return the changelog keys of a column of store keys."""
+        return to_changelog_keys(store_keys)
 
     def decode_key(self, store_key: bytes, row: bytes = b"") -> Any:
         """Decode a store key into (key, (start, end))."""

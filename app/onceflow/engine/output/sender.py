@@ -144,7 +144,6 @@ class OutputRecordSender(EpochListener):
         partition: int | None = None,
         timestamp: float | None = None,
         headers: Any = None,
-        *,
         delivery: str = "exactly_once",
     ) -> Awaitable[RecordMetadata]:
         """Send one encoded record.

@@ -239,6 +239,17 @@ def _prepare_decimal(self: Any, value: Any, *, coerce: bool | None = None) -> An
     return to_decimal(value) if self.should_coerce(value, coerce) else value
 
 
+_FAUST_FIELD_SETTER: Callable[[Any, Any, Any], None] = cast("Any", fields.FieldDescriptor).__set__
+
+
+def _set_field(self: Any, instance: Any, value: Any) -> None:
+    """Set a record's field as Faust does, without its calls that would leave the value as it is."""
+    if type(self) in _PLAIN_FIELDS and not (self.coerce or self.tag):
+        instance.__dict__[self.field] = value
+    else:
+        _FAUST_FIELD_SETTER(self, instance, value)
+
+
 _FAUST_TYPING = cast("Any", faust_typing)  # It does not export the function that is patched.
 _FAUST_DECIMAL_PARSER: Callable[[Any], Decimal | None] = _FAUST_TYPING.str_to_decimal
 
@@ -269,10 +280,11 @@ def has_decimals(kind: Any) -> bool:
 
 
 def install_json_codec() -> None:
-    """Install this codec and the time and decimal parsers in Faust and existing models."""
+    """Install this codec, the parsers and the field setter in Faust and existing models."""
     if type(faust_codecs.codecs["json"]) is faust_codecs.json:
         faust_codecs.codecs["json"] = LosslessJsonCodec()
     fields.DecimalField.prepare_value = _prepare_decimal
+    fields.FieldDescriptor.__set__ = _set_field
     _FAUST_TYPING.str_to_decimal = _parse_nested_decimal
     if iso8601.parse is not parse_iso_time:
         iso8601.parse = parse_iso_time
@@ -349,12 +361,15 @@ def is_direct_json_field(record: Any, name: str) -> bool:
 def get_unconverted_field_names(record: type[Any]) -> list[str] | None:
     """Return a Faust record's field names, if its fields need no conversion after decoding.
 
-    The decoded JSON can then be used directly as the record's ``__dict__``. Return None if Faust
-    converts values of the class, or replaces null with defaults.
+    The decoded JSON can then be used directly as the record's ``__dict__``, unless a null in it
+    stands for a default. Return None if Faust converts values of the class.
     """
-    options = record._options  # noqa: SLF001 - as above
-    has_defaults = any(default is not None for default in options.defaults.values())
-    return None if has_defaults or _has_field_conversions(record) else [*options.fields]
+    return None if _has_field_conversions(record) else [*get_faust_model_options(record).fields]
+
+
+def has_field_defaults(record: type[Any]) -> bool:
+    """Return whether Faust replaces null with a default in any field of a record class."""
+    return any(each is not None for each in get_faust_model_options(record).defaults.values())
 
 
 def _has_field_conversions(record: type[Any]) -> bool:
@@ -376,7 +391,7 @@ def build_record_factory(record: type[Any]) -> Callable[[dict[str, Any]], Any]:
         return create_via_faust
     names, new = [*options.fields], object.__new__
     empty = dict.fromkeys(names)
-    has_defaults = any(default is not None for default in options.defaults.values())
+    has_defaults = has_field_defaults(record)
     # Shared by all instances: no field is converted on access, so Faust never adds to it.
     record.__evaluated_fields__ = set()
 

@@ -26,6 +26,7 @@ from onceflow.engine.serde.json_codec import (
     get_unconverted_field_names,
     has_custom_decoding,
     has_decimals,
+    has_field_defaults,
     is_json_serializer,
     to_decimal,
 )
@@ -68,13 +69,17 @@ def _build_record_decoder(model: type[Any], slow: Callable[[bytes | None], Any])
         build_record_factory(model),
         get_unconverted_field_names(model),
     )
-    new = object.__new__
+    new, has_defaults = object.__new__, has_field_defaults(model)
 
     def decode(raw: Any) -> Any:
         try:
             try:
                 data = loads(raw)
-                if data.__class__ is dict and [*data] == names:
+                if (
+                    data.__class__ is dict
+                    and [*data] == names
+                    and not (has_defaults and None in data.values())
+                ):
                     record = new(model)
                     record.__dict__ = data
                     return record

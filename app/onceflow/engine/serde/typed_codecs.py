@@ -20,6 +20,7 @@ from onceflow.columns.model_decoding import (
     to_table_storage_form,
 )
 from onceflow.columns.type_inspection import CLASSES_CACHED_MAX
+from onceflow.engine.serde.flat_records import FlatRecordEncoder, build_flat_record_encoder
 from onceflow.engine.serde.json_codec import (
     get_faust_model_options,
     is_json_first_codec,
@@ -129,11 +130,19 @@ def with_json_fast_path(
             return value
         if cls is dict or cls is str or cls is int or cls is float or cls is list:
             return write_json(value)
+        encode_flat = _get_flat_record_encoder(cls)
+        if encode_flat is not None and (text := encode_flat(value)) is not None:
+            return text
         if _is_default_json_record(cls):
             return write_json(value.to_representation())
         return slow(value)
 
     return encode
+
+
+@cache
+def _get_flat_record_encoder(cls: type[Any]) -> FlatRecordEncoder | None:
+    return build_flat_record_encoder(cls) if _is_default_json_record(cls) else None
 
 
 @cache

@@ -51,6 +51,7 @@ from onceflow.columns.json_parsing import (
     read_json,
 )
 from onceflow.columns.scalar_conversion import to_builtin_scalar
+from onceflow.engine.serde.flat_records import FlatRecordEncoder, build_flat_record_encoder
 from onceflow.engine.serde.json_codec import (
     format_json_key,
     get_faust_model_options,
@@ -176,7 +177,18 @@ def encode_typed_value(value: Any, given: type[Any] | None = None) -> tuple[byte
             return encode_simple_json(value), value.copy()
         except ValueError:
             return _write_with_hints(value, given), None
+    encode_flat = None if cls in _BUILT_IN else _get_flat_record_encoder(cls)
+    row = None if encode_flat is None else encode_flat(value)
+    if row is not None and (cls is given or (given is None and row.count(_MODEL_BYTES) == 1)):
+        return row, None
     return _write_with_round_trip(value, given)
+
+
+@cache
+def _get_flat_record_encoder(cls: type[Any]) -> FlatRecordEncoder | None:
+    """Return the encoder for a class whose flat records Faust restores exactly, or else None."""
+    encode = build_flat_record_encoder(cls)
+    return None if encode is None or _get_defaulted_fields(cls) is None else encode
 
 
 def _write_with_round_trip(value: Any, given: type[Any] | None) -> tuple[bytes, Any]:

@@ -605,14 +605,17 @@ class StoredTable(TableMapping[K, V]):
         return super().found(key)
 
     def __getitem__(self, key: K) -> V:
-        # Fast path that skips `found`, for a cached number or string.
+        # Fast path that skips `found`, for a cached entry.
         reference = get_current_ref(None)
         record: Any = reference() if reference is not None else None
         if record.__class__ is RecordEvent and key.__class__ is str:
             part: Any = self.parts.get(record.batch.number)
             cell = part.cells.get(key) if part.__class__ is TablePartition else None
-            if cell is not None and cell.fresh and cell.value is not ABSENT:
-                return cell.value
+            if cell is not None and cell.value is not ABSENT:
+                if cell.fresh:
+                    return cell.value
+                if cell.row is not None and get_ident() == self.gate.loop.thread_id:
+                    return part.decode_cell(cell)
         value = self.found(key)
         return self.__missing__(key) if value is ABSENT else value
 

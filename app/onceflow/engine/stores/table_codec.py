@@ -118,6 +118,10 @@ class UnwindowedTableCodec:
         """Return the changelog key, which is identical to the store key."""
         return store_key
 
+    def changelog_keys(self, store_keys: list[bytes]) -> list[bytes]:
+        """Return the changelog keys of a column of store keys, as a new list."""
+        return store_keys.copy()
+
     def key_type_hint(self, key: Any) -> bytes:
         """Return the type hint to store before the key's value; "" if the key's bytes suffice."""
         if not self.marks_keys:

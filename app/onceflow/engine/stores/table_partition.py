@@ -121,6 +121,10 @@ class TableCodec(Protocol):
         """Return Faust's changelog key of a store key."""
         ...
 
+    def changelog_keys(self, store_keys: list[bytes]) -> list[bytes]:
+        """Return the changelog keys of a column of store keys, as a new list."""
+        ...
+
     def decode_key(self, store_key: bytes, row: bytes = b"") -> Any:
         """Decode a store key. ``row`` may begin with the key's type hint."""
         ...
@@ -539,7 +543,7 @@ class TablePartition(ExpiringPartition):
         """Return the rows that the epoch wrote or deleted."""
         rows, dirty = PartitionRowChanges(), self.dirty
         rows.store_keys = [cell.store_key for cell in dirty]
-        rows.changelog_keys = [*map(self.codec.changelog_key, rows.store_keys)]
+        rows.changelog_keys = self.codec.changelog_keys(rows.store_keys)
         rows.values = [cell.row or self._encode_cache_entry(cell) for cell in dirty]
         self.row_bytes += sum(map(len, filter(None, rows.values)))
         return rows

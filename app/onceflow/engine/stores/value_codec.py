@@ -86,6 +86,8 @@ class ValueCodec:
         return b"null" if encoded is None else encoded, None
 
     def _decode_typed(self, row: bytes) -> Any:
+        if row[-1:] == b"}" and self._is_json_model and row.count(b'"__faust"') <= 1:
+            return self._decode(row)  # The usual model: no write time, hint or nested model.
         if row.endswith(WRITE_TIME_SUFFIX) and self._json_values:
             row = strip_write_time(row)
         if self._is_json_model and has_hints_or_nested_models(row):

@@ -117,6 +117,10 @@ class SetTableCodec:
         """Return Faust's changelog key for the operation that adds this member."""
         return self.encode_operation(ADD, store_key)[0]
 
+    def changelog_keys(self, store_keys: list[bytes]) -> list[bytes]:
+        """Return the changelog keys of a column of store keys."""
+        return [*map(self.changelog_key, store_keys)]
+
     def encode_operation(self, operation: int, store_key: bytes) -> tuple[bytes, bytes]:
         """Return Faust's changelog record of an operation on the member."""
         bounds, inner, member = split_member_key(store_key, windowed=self.is_windowed)

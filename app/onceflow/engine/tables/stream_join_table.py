@@ -9,8 +9,11 @@ An outer join must emit a record even if it has no match. Such a record also get
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
+from itertools import chain, repeat
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import orjson
@@ -55,6 +58,11 @@ _PAIRS_PER_STEP: Final = 1_024
 steps cost less per record.
 """
 
+_UNESCAPED_BYTES: Final = bytes(range(0x20, 0x7F)).translate(None, b'"\\')
+"""The ASCII characters that a JSON string contains unchanged."""
+
+_get_timer_name: Final = itemgetter(1)
+
 
 class StreamJoinResults:
     """The results of a join step as columns: matched pairs and unmatched records.
@@ -81,6 +89,19 @@ class StreamJoinResults:
         """Return two value columns: first for the given join side, then for the opposite side."""
         return (self.lefts, self.rights) if side is JoinSide.LEFT else (self.rights, self.lefts)
 
+    def add_pairs(
+        self, side: JoinSide, run: RecordRun, indexes: list[int], matches: list[BufferedRecord]
+    ) -> None:
+        """Pair the record at each index of a run with the corresponding buffered record."""
+        own, others = self.get_own_and_other_values(side)
+        for index, (match_ms, _, value) in zip(indexes, matches, strict=True):
+            at_ms = run.event_times[index]
+            own.append(run.values[index])
+            others.append(value)
+            self.keys.append(run.keys[index])
+            self.times_ms.append(at_ms if at_ms > match_ms else match_ms)  # noqa: FURB136 - `max` is slow
+            self.offsets.append(run.offsets[index])
+
 
 def encode_join_key(key: bytes) -> bytes:
     """Encode a key as JSON. Different bytes always give different JSON."""
@@ -90,6 +111,13 @@ def encode_join_key(key: bytes) -> bytes:
         return orjson.dumps(key.decode())
     except UnicodeDecodeError:
         return orjson.dumps({"hex": key.hex()})
+
+
+def encode_join_keys(keys: list[bytes]) -> list[bytes]:
+    """Encode a column of keys as `encode_join_key` does."""
+    if b"".join(keys).translate(None, _UNESCAPED_BYTES):
+        return [*map(encode_join_key, keys)]
+    return [*map(bytes.join, keys, repeat((b'"', b'"')))]  # Each key separates the two quotes.
 
 
 class StreamJoinBufferTable(Table):
@@ -205,7 +233,7 @@ class StreamJoinBufferTable(Table):
         keys = cast("list[bytes]", run.keys[start:stop])
         if run.topic in self._registry_keyed_topics:
             keys = [strip_schema_prefix(key) for key in keys]
-        texts = [encode_join_key(key) for key in keys]
+        texts = encode_join_keys(keys)
         plans = part.plan_lookups(roles, run.event_times[start:stop])
         part.prefetch_rows(plans, texts)
         for plan, count in plans:
@@ -250,7 +278,7 @@ class StreamJoinBufferTable(Table):
         self,
         search: JoinSideLookupPlan,
         run: RecordRun,
-        index: int,
+        start: int,
         texts: list[bytes],
         results: StreamJoinResults,
     ) -> list[str]:
@@ -262,51 +290,57 @@ class StreamJoinBufferTable(Table):
             One timer name per processed record. The timer will emit the record as unmatched. The
             name is "" if the record needs no timer.
         """
-        role, _, others = search
+        role, timers, times_ms = search.role, self.unmatched_timers, run.event_times
+        segments = [segment for segment in search.others if segment.rows]
+        room, stop = _PAIRS_PER_STEP - len(results.keys), start + len(texts)
+        indexes: list[int] = []
+        matches: list[BufferedRecord] = []
         names: list[str] = []
-        found = zip(*[map(segment.rows.get, texts) for segment in others], strict=True)
-        for blocks in found:
-            at, before = index + len(names), len(results.keys)
-            for segment, block in zip(others, blocks, strict=True):
-                if block is not None:
-                    rows = segment.get_rows(texts[len(names)]) if is_row_full(block) else (block,)
-                    self._add_matched_pairs(role, rows, run, at, results)
-            is_unmatched = role.emits_unmatched and len(results.keys) == before
-            names.append(self._set_unmatched_timer(role, run, at) if is_unmatched else "")
-            if len(results.keys) >= _PAIRS_PER_STEP:
+        for index, text in enumerate(texts, start):
+            for segment in segments:
+                block = segment.rows.get(text)
+                if block is None:
+                    continue
+                first_ms, last_ms = times_ms[index] + role.first_ms, times_ms[index] + role.last_ms
+                for record in chain(*segment.get_rows(text)) if is_row_full(block) else block:
+                    if first_ms <= record[0] <= last_ms:
+                        indexes.append(index)
+                        matches.append(record)
+            if timers is not None:
+                own_matches = matches[bisect_left(indexes, index) :]
+                names.append(self._update_unmatched_timers(search, run, index, text, own_matches))
+            if len(matches) >= room:
+                stop = index + 1
                 break
-        return names
+        if matches:
+            results.add_pairs(role.side, run, indexes, matches)
+            self._pair_count += len(matches)
+        return names or [""] * (stop - start)
 
-    def _add_matched_pairs(
+    def _update_unmatched_timers(
         self,
-        role: JoinSideSpec,
-        rows: Sequence[BufferedRecordBlock],
+        search: JoinSideLookupPlan,
         run: RecordRun,
         index: int,
-        results: StreamJoinResults,
-    ) -> None:
-        """Pair one record with each matching record in the given buffer rows."""
-        value, at_ms, key = run.values[index], run.event_times[index], run.keys[index]
-        first_ms, last_ms = at_ms + role.first_ms, at_ms + role.last_ms
-        (own, matches), keys, times_ms = (
-            results.get_own_and_other_values(role.side),
-            results.keys,
-            results.times_ms,
-        )
-        before = len(keys)
-        for block in rows:
-            waiting = False
-            for match_ms, name, match_value in block:
-                if first_ms <= match_ms <= last_ms:
-                    own.append(value)
-                    matches.append(match_value)
-                    keys.append(key)
-                    times_ms.append(max(at_ms, match_ms))
-                    waiting = waiting or bool(name)
-            if waiting and self.unmatched_timers is not None:
-                self._cancel_unmatched_timers(self.unmatched_timers, block, first_ms, last_ms)
-        results.offsets += [run.offsets[index]] * (len(keys) - before)
-        self._pair_count += len(keys) - before
+        text: bytes,
+        matches: list[BufferedRecord],
+    ) -> str:
+        """Cancel the timers of a record's matches, or set its own timer if it has no match.
+
+        Returns:
+            The name of the record's timer, or "" if it needs none.
+        """
+        role = search.role
+        if not matches:
+            return self._set_unmatched_timer(role, run, index) if role.emits_unmatched else ""
+        if any(map(_get_timer_name, matches)):
+            timers, at_ms = cast("Timers", self.unmatched_timers), run.event_times[index]
+            for segment in search.others:
+                for block in segment.get_rows(text):
+                    self._cancel_unmatched_timers(
+                        timers, block, at_ms + role.first_ms, at_ms + role.last_ms
+                    )
+        return ""
 
     def _cancel_unmatched_timers(
         self, timers: Timers, block: BufferedRecordBlock, first_ms: int, last_ms: int

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 import faust
 import orjson
 import pytest
@@ -116,8 +118,23 @@ def test_bulk_key_conversion_matches_single_conversion():
     assert to_changelog_keys(from_changelog_keys(keys)) == keys
 
 
+@pytest.mark.parametrize("seed", range(20))
+def test_a_column_of_store_keys_converts_like_each_key_alone(seed):
+    chance = random.Random(seed)
+    times = [0.0, 5e-324, 1e16, 1e300, *(chance.randrange(2 * 10**12) / 1000 for _ in range(20))]
+    if seed % 2:
+        times += [-each for each in times]
+    inners = [b'"k"', b'"],["', b"[[1],[2]]", b"7", b'\x00["k",[0,59.9]]']
+    store_keys = [
+        build_window_store_key(chance.choice(inners), chance.choice(times), chance.choice(times))
+        for _ in range(seed * 5)
+    ]
+    assert to_changelog_keys(store_keys) == [to_changelog_key(key) for key in store_keys]
+
+
 def test_more_windows_than_are_remembered_still_round_trip():
     keys = [b'["k",[%d.0,%d.9]]' % (n, n + 59) for n in range(WINDOW_CODES_MAX + 10)]
+    assert [*map(to_changelog_key, from_changelog_keys(keys))] == keys
     assert to_changelog_keys(from_changelog_keys(keys)) == keys
 
 

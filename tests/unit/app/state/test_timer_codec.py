@@ -36,6 +36,14 @@ def test_timer_rows_round_trip_after_any_metadata_prefix(alarm_ms, spans, pages,
     assert unpack_timer_or_session_row(note.encode() + pack_timer_or_session_row(timed)) == timed
 
 
+@given(TIMES, TIMES, TIMES, st.none() | st.binary(max_size=9))
+def test_a_row_with_one_span_has_the_general_format(alarm_ms, first_ms, last_ms, value):
+    spans = (TimerOrSession(first_ms, last_ms, value),)
+    paged = pack_timer_or_session_row(TimerOrSessionRow(alarm_ms, spans, (1,)))
+    expected = paged.replace(b',{"pages":[1]}', b"", 1)
+    assert pack_timer_or_session_row(TimerOrSessionRow(alarm_ms, spans)) == expected
+
+
 def test_rows_of_earlier_versions_are_read():
     """They had no pages, and their spans in the order of the first times."""
     spans = TimerOrSession(8, 10, b"2"), TimerOrSession(6, 15, b"13")

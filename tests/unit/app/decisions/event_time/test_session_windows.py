@@ -5,6 +5,7 @@ input.
 from __future__ import annotations
 
 import itertools
+import random
 
 import pytest
 from hypothesis import given
@@ -15,6 +16,7 @@ from onceflow.decisions.event_time.session_windows import (
     HEAD_PAGE,
     PagedSessionRows,
     SessionWindows,
+    replace_newest_sessions,
 )
 from onceflow.decisions.event_time.timer_index import TimerOrSession, TimerOrSessionRow
 from onceflow.errors import ConfigError
@@ -124,6 +126,29 @@ def test_each_record_is_in_one_session_or_late(gap, grace, steps):
         assert all(b[0] - a[1] > gap for a, b in itertools.pairwise(ends))
     key.advance(1000)
     assert key.late + sum(count for _, _, count in key.told) == len(steps)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_the_fast_paths_agree_with_the_paged_rows(seed):
+    """The sessions may overlap, as they do after the gap was changed."""
+    chance, taken = random.Random(seed), set()
+    for _ in range(1_000):
+        key = Key(chance.randrange(8), 0)
+        lasts = sorted(chance.choices(range(40), k=chance.randint(1, 3)))
+        spans = tuple(TimerOrSession(last - chance.randrange(9), last, b"1") for last in lasts)
+        key.rows[HEAD_PAGE] = TimerOrSessionRow(0, spans)
+        at, closed = chance.randrange(50), chance.randrange(-10, 30)
+        touched = key.pages().find_touched_sessions(at, closed)
+        if len(spans) == 1:
+            assert key.windows.is_touched(spans[0], at, closed) == bool(touched)
+        times = [at, *(time for _, span in touched for time in span[:2])]
+        added = TimerOrSession(min(times), max(times), b"2" * chance.choice([1, 1, 400_000]))
+        row = replace_newest_sessions(spans, touched, added)
+        taken.add(row and len(row))
+        if row is not None:
+            planned = key.pages().plan_session_replacement(touched, added, closed)
+            assert planned == ((), {HEAD_PAGE: list(row)})
+    assert taken == {None, 1, 2, 3}
 
 
 def test_negative_lengths_are_rejected():

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import random
 
 import faust
 import pytest
 from faust.exceptions import Skip
+from faust.models.fields import StringField
 
 import onceflow
+from onceflow.engine.adapter.repartition import build_key_function
 from onceflow.errors import ConfigError
 from onceflow.testing import TopologyDriver
 
@@ -153,3 +157,64 @@ async def test_two_modules_group_a_topic_by_one_name_and_each_gets_every_record_
             await driver.feed("sales", Sale(number=number, seller="ann"), key=f"n{number}")
         await driver.settle()
         assert [driver.table(total.name) for total in totals] == [{"ann": 45}] * 2
+
+
+class Visit(faust.Record, include_metadata=False):
+    page: str
+    number: int
+
+
+def draw_visit(chance, number):
+    """An encoded visit whose page has any JSON type, or a value that is not a visit."""
+    if chance.random() < 0.02:
+        return chance.choice([b"{", b"[]", b'{"number": 1}', b"null", None])
+    pages = [f"p{chance.randrange(50)}", "", 'ü"', None, 7, 1.5, True, ["a", 1]]
+    [page] = chance.choices(pages, [300, *[1] * 7])
+    return json.dumps({"page": page, "number": number}).encode()
+
+
+async def grouped_visits(key, key_type, seed, directory):
+    """The records of the repartition topic, and the keys of the dead letters."""
+    app = onceflow.App("regrouping", topic_partitions=1, on_error="dead_letter")
+    grouped = app.group_by(app.topic("in", key_type=key_type, value_type=Visit), key, name="page")
+    chance = random.Random(seed)
+    async with TopologyDriver(app, directory) as driver:
+        for number in range(600):
+            value = draw_visit(chance, number)
+            await driver.feed("in", value, key=b"%d" % number, timestamp=number + 1.0)
+        await driver.settle()
+        records = driver.outputs(str(grouped))
+        letters = [each.key for each in driver.outputs("regrouping-dead-letter")]
+    return [(each.key, each.value, each.timestamp, each.headers) for each in records], letters
+
+
+@pytest.mark.parametrize(("seed", "key_type"), [*enumerate([None, str, bytes, int])])
+async def test_a_field_gives_the_same_records_and_failures_as_a_function(seed, key_type, tmp_path):
+    """Only the function gets an event for each record."""
+    records, letters = await grouped_visits(Visit.page, key_type, seed, tmp_path / "field")
+    wanted = await grouped_visits(lambda visit: visit.page, key_type, seed, tmp_path / "function")
+    assert (records, letters) == wanted
+    assert letters
+    assert len(records) + len(letters) == 600
+
+
+class Seller(faust.Record):
+    town: str
+
+
+class Offer(faust.Record):
+    seller: Seller
+
+
+class ShoutedField(StringField):
+    def getattr(self, obj):
+        return super().getattr(obj).upper()
+
+
+class Shout(faust.Record):
+    text: str = ShoutedField()
+
+
+def test_nested_fields_and_fields_with_their_own_lookup_are_keys():
+    assert build_key_function(Offer.seller.town)(Offer(Seller("here"))) == "here"
+    assert build_key_function(Shout.text)(Shout("hey")) == "HEY"

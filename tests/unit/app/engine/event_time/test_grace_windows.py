@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import json
+import random
 from contextlib import nullcontext
 
 import faust
@@ -538,3 +539,50 @@ async def test_an_idle_app_commits_its_watermark_only_for_windows_that_it_can_re
         before = inbox.commits
         await driver.advance(3600)
         assert inbox.commits == before
+
+
+class Name(str):
+    """A key that is stored as a string is, but does not take the fast path of strings."""
+
+    __slots__ = ()
+
+
+async def write_at_random(key_class, seed, directory):
+    """Return the closed windows and late records of updates that arrive out of order."""
+    app = onceflow.App("shop", topic_partitions=1)
+    closed = []
+
+    def report(key, cents):
+        closed.append((str(key[0]), key[1], cents))
+
+    table = app.Table("minute", default=int, key_type=str, on_window_close=report, late="late")
+    minute = table.tumbling(60, grace=10)
+
+    @app.agent(app.topic("orders", key_type=str, value_serializer="json"))
+    async def count(stream):
+        async for shop, cents in stream.items():
+            key = key_class(shop)
+            if cents % 7:
+                minute[key] += cents
+            elif cents % 2 or key not in minute:
+                minute[key] = cents
+            else:
+                del minute[key]
+
+    chance = random.Random(seed)
+    async with TopologyDriver(app, directory) as driver:
+        for number in range(600):
+            at_s, shop = 1000.0 + number - chance.randrange(90), chance.choice("abcde")
+            await driver.feed("orders", chance.randrange(100), key=shop, timestamp=at_s)
+            if chance.random() < 0.03:
+                await driver.settle()
+        await driver.advance(200)
+        return closed, [(each.key, each.value, each.headers) for each in driver.outputs("late")]
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_string_keys_give_the_same_windows_and_late_records_as_other_keys(seed, tmp_path):
+    closed, late = await write_at_random(str, seed, tmp_path / "fast")
+    assert (closed, late) == await write_at_random(Name, seed, tmp_path / "general")
+    assert closed
+    assert late

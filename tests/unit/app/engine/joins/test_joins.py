@@ -14,6 +14,7 @@ import pytest
 
 import onceflow
 from onceflow.decisions.joins.stream_join import JoinKind
+from onceflow.engine.tables.stream_join_table import encode_join_key, encode_join_keys
 from onceflow.errors import ConfigError
 from onceflow.testing import TopologyDriver, WorkerFailed
 
@@ -486,3 +487,11 @@ async def test_a_record_emitted_as_unmatched_finds_no_match_after_a_restart(tmp_
         await again.settle()
         assert len(found(again)) == 1
         assert len(again.outputs("late")) == 1
+
+
+def test_a_column_of_keys_is_encoded_like_each_of_its_keys():
+    chance = random.Random(1)
+    for byte in range(256):
+        alphabet = b"ab-_ 1%c" % byte
+        keys = [bytes(chance.choices(alphabet, k=chance.randrange(6))) for _ in range(20)]
+        assert encode_join_keys(keys) == [encode_join_key(key) for key in keys]

@@ -1,0 +1,80 @@
+"""A fast JSON encoder for flat Faust records, whose fields hold only strings, numbers and None.
+
+JSON preserves such values, so the encoder needs no type hints and no conversions. It declines every
+other record, and the caller then uses the general encoder. Both write the same bytes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeAlias
+
+import orjson
+from faust.models import Record, fields
+
+from onceflow.columns.json_parsing import copy_bytes_to_free_spare_buffer, encode_simple_json
+from onceflow.engine.serde.json_codec import get_faust_model_options
+
+FlatRecordEncoder: TypeAlias = Callable[[Any], bytes | None]
+"""Returns the JSON of a flat record, or None if the record needs the general encoder."""
+
+_ENCODING_ATTRIBUTES = ("to_representation", "_prepare_dict", "_blessed_key", "__getattribute__")
+"""The attributes that a record class can override to change its JSON."""
+
+
+def build_flat_record_encoder(model: type[Any]) -> FlatRecordEncoder | None:
+    """Return the encoder for instances of exactly this class, or None if none of them is flat."""
+    if not _writes_fields_unchanged(model):
+        return None
+    options = get_faust_model_options(model)
+    names = tuple(options.descriptors)
+    # Faust reads null as the field's default, so JSON would not preserve None in other fields.
+    nullable = {name for name in names if options.defaults.get(name) is None}
+
+    def encode(record: Any) -> bytes | None:
+        attributes, write = record.__dict__, encode_simple_json
+        members: dict[str, Any] = {}
+        try:
+            for name in names:
+                value = members[name] = attributes[name]
+                cls = type(value)
+                if cls is str or cls is int or cls is bool:
+                    continue
+                if cls is float and value - value == 0.0:  # neither NaN nor infinite
+                    write = _write_with_floats
+                elif value is not None or name not in nullable:
+                    return None
+            if options.include_metadata:
+                members["__faust"] = {"ns": options.namespace}
+            return write(members)
+        except (KeyError, TypeError, ValueError):
+            return None  # A field is missing, or holds a lone surrogate or a huge integer.
+
+    return encode
+
+
+def _write_with_floats(members: dict[str, Any]) -> bytes:
+    """Encode with orjson, as Faust does. Other libraries may spell floats differently."""
+    return copy_bytes_to_free_spare_buffer(orjson.dumps(members))
+
+
+def _writes_fields_unchanged(model: type[Any]) -> bool:
+    """Return whether a class is a record whose JSON has each field as it is, under its own name."""
+    return (
+        issubclass(model, Record)
+        and not model.__is_abstract__
+        and all(getattr(model, name) is getattr(Record, name) for name in _ENCODING_ATTRIBUTES)
+        and all(
+            getattr(model, name) is field and _is_written_unchanged(field)
+            for name, field in get_faust_model_options(model).descriptors.items()
+        )
+    )
+
+
+def _is_written_unchanged(field: Any) -> bool:
+    is_converted_on_access = field.lazy_coercion and field._to_python is not None  # noqa: SLF001 - Faust has no public accessor
+    return (
+        type(field).__module__ == fields.__name__
+        and field.output_name == field.field
+        and not (field.exclude or is_converted_on_access)
+    )

@@ -1,0 +1,91 @@
+"""The orders application, written as ordinary agents. ``BENCH_STAGES`` selects its stages."""
+
+import operator
+import os
+
+import faust
+
+import onceflow
+
+INPUT, OUTPUT = os.environ["BENCH_IN"], os.environ["BENCH_OUT"]
+STAGES = os.environ["BENCH_STAGES"].split(",")
+
+
+class Order(faust.Record, include_metadata=False):
+    order: str
+    customer: str
+    product: str
+    cents: int
+
+
+class Payment(faust.Record, include_metadata=False):
+    order: str
+    cents: int
+
+
+class Total(faust.Record, include_metadata=False):
+    orders: int = 0
+    cents: int = 0
+
+
+app = onceflow.App(
+    os.environ["BENCH_GROUP"],
+    broker=os.environ["BENCH_BROKER"],
+    datadir=os.environ["BENCH_DATA"],
+    topic_partitions=int(os.environ["BENCH_PARTITIONS"]),
+    web_enabled=False,
+)
+orders = app.topic(f"{INPUT}-orders", key_type=str, value_type=Order)
+
+if "totals" in STAGES:
+    totals = app.Table("totals", default=Total, value_type=Total)
+    totals_out = app.topic(f"{OUTPUT}-totals", key_type=str, value_type=Total)
+
+    @app.agent(orders)
+    async def add_to_total(stream):
+        async for order in stream:
+            before = totals[order.customer]
+            total = totals[order.customer] = Total(before.orders + 1, before.cents + order.cents)
+            await totals_out.send(key=order.customer, value=total)
+
+
+if "sales" in STAGES:
+    sales_out = app.topic(f"{OUTPUT}-sales", key_type=str, value_type=int)
+
+    async def emit_sales(key, cents):
+        product, (start, _) = key
+        await sales_out.send(key=f"{product}@{round(start * 1000)}", value=cents)
+
+    sales = app.Table("sales", default=int, on_window_close=emit_sales).tumbling(60, grace=120)
+
+    @app.agent(orders)
+    async def add_to_sales(stream):
+        async for order in stream.group_by(Order.product):
+            sales[order.product] += order.cents
+
+
+if "visits" in STAGES:
+    visits_out = app.topic(f"{OUTPUT}-visits", key_type=str, value_type=int)
+
+    async def emit_visit(key, count):
+        customer, (start, _) = key
+        await visits_out.send(key=f"{customer}@{round(start * 1000)}", value=count)
+
+    visits = app.Table("visits", default=int, on_window_close=emit_visit)
+    visits = visits.session(gap=30, grace=5, merge=operator.add)
+
+    @app.agent(orders)
+    async def add_to_visit(stream):
+        async for order in stream:
+            visits[order.customer] += 1
+
+
+if "paid" in STAGES:
+    payments = app.topic(f"{INPUT}-payments", key_type=str, value_type=Payment)
+    paid_out = app.topic(f"{OUTPUT}-paid", key_type=str, value_type=int)
+
+    @app.agent(app.join(orders, payments, within=(0, 5), grace=120))
+    async def match(stream):
+        async for order, payment in stream:
+            if order.order == payment.order:
+                await paid_out.send(key=order.order, value=payment.cents)
