@@ -207,12 +207,15 @@ async def test_partitions_with_few_in_flight_records_are_read_while_others_are_p
         await fill(kafka.bootstrap, quick, 5_000, 1)
         await until(lambda: reader.thread.held_back == {first, second})
         assert reader.thread.flight.get_in_flight(second)[0] < 3_000 / 4 + 1_000
-        while reader.delivered < 45_300:
-            for partition in (first, second):
-                reader.thread.mark_finished(
-                    partition, *reader.thread.flight.get_in_flight(partition)
-                )
-            await asyncio.sleep(0.002)
+
+        def finish(partition):
+            reader.thread.mark_finished(partition, *reader.thread.flight.get_in_flight(partition))
+            return len(reader.records[partition])
+
+        # The records of the first may be waiting for the second, so that must resume on its own.
+        await until(lambda: finish(second) == 5_300)
+        assert first in reader.thread.held_back
+        await until(lambda: finish(first) == 40_000)
     for partition, count in {first: 40_000, second: 5_300}.items():
         assert [offset for offset, _ in reader.records[partition]] == list(range(count))
 

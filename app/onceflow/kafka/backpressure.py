@@ -8,6 +8,7 @@ thread's size limits and timeouts.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum
 
@@ -22,6 +23,9 @@ class BackpressureState(Enum):
     too long, it changes to PAUSED. In that state, the partitions with many records in flight are
     paused, and the other partitions are still read. The state returns to OPEN when the records in
     flight drop to half of the limit.
+
+    A paused partition also resumes as soon as none of its own records is in flight. The records of
+    the other partitions may be waiting for it, so the total might never drop.
     """
 
     OPEN = "open"
@@ -86,6 +90,10 @@ class InFlightRecordTracker:
         """
         records, size_bytes = self.get_in_flight(partition)
         return max(records / self._records_max, size_bytes / self._bytes_max) * partitions > 1 / 2
+
+    def find_drained_partitions(self, partitions: Iterable[Partition]) -> frozenset[Partition]:
+        """Return the given partitions that have no records in flight."""
+        return frozenset(each for each in partitions if not self.get_in_flight(each)[0])
 
     def is_full(self) -> bool:
         """Whether the records or bytes in flight have reached their limit."""

@@ -14,8 +14,8 @@ Theory of operation:
   recognises older runs that are still under way, and the engine drops them.
 - Backpressure counts the records and bytes handed over but not yet passed to ``mark_finished``.
   Above the high mark the thread first only waits (``BackpressureState.HELD``), because pausing
-  throws prefetched data away; if that lasts, it pauses all partitions and keeps polling
-  (``BackpressureState.PAUSED``), until half is done.
+  throws prefetched data away; if that lasts, it pauses the congested partitions and keeps polling
+  (``BackpressureState.PAUSED``). Each resumes when its own records are done, or half of all.
 - The position of a started partition is known here (last delivered offset + 1, or the offset where
   it was started). Every resume seeks to it, so that exactness does not depend on the positions that
   librdkafka remembers across pauses and rebalances.
@@ -506,7 +506,9 @@ class PollThread:
                 self._deliver_messages(consumer, self._consume_messages(consumer))
                 if self.flight.is_below_resume_threshold():
                     self.flow = BackpressureState.OPEN
-                    self._resume_congested_partitions(consumer)
+                    self._resume_congested_partitions(consumer, self.held_back)
+                elif drained := self.flight.find_drained_partitions(self.held_back):
+                    self._resume_congested_partitions(consumer, drained)
 
     def _wait_under_backpressure(self, consumer: Consumer) -> None:
         woken = self._commands.wake.wait(min(limits.HOLD_POLL_INTERVAL_S, self._limits.hold_s / 4))
@@ -674,10 +676,10 @@ class PollThread:
         idle = [p for p in again if p in self.held_back or p not in self._position]
         consumer.pause(to_topic_partitions(idle))
 
-    def _resume_congested_partitions(self, consumer: Consumer) -> None:
-        """Resume the paused partitions at their delivery positions, ignoring librdkafka's."""
-        resumed = self._position.keys() & self.held_back
-        self.held_back = frozenset()
+    def _resume_congested_partitions(self, consumer: Consumer, due: frozenset[Partition]) -> None:
+        """Resume paused partitions at their delivery positions, ignoring librdkafka's."""
+        resumed = self._position.keys() & due
+        self.held_back -= due
         seek_with_retry(consumer, {each: self._position[each][0] for each in resumed})
         resume_and_wake_fetcher(consumer, resumed)
 

@@ -8,9 +8,9 @@ here fails, is fenced, or comes late.
 Each client has only the methods that the engine calls on the real client. ``MemoryConsumer``, the
 consumer, keeps the guarantees that the engine relies on. An assigned partition delivers nothing
 until ``start_at`` is called. Each such call begins a new fetch generation, which makes records from
-earlier fetches stale. The records in flight never exceed the limits in the settings. One worker
-owns all partitions, so there is one assignment, or one more for each topic that is subscribed
-later.
+earlier fetches stale. At the in-flight limits, only partitions without records in flight are read.
+One worker owns all partitions, so there is one assignment, or one more for each topic that is
+subscribed later.
 
 Must not import confluent_kafka.
 """
@@ -613,7 +613,7 @@ class MemoryConsumer:
         owned: all partitions of the subscribed topics.
         heartbeat_age_s: always 0: there is no thread that could be stuck.
         flight: tracks the records that are delivered but not yet finished.
-        held_back: always empty, because backpressure pauses all partitions together.
+        held_back: always empty, because a partition without records in flight is always read.
     """
 
     heartbeat_age_s = 0.0
@@ -723,8 +723,8 @@ class MemoryConsumer:
         """
         self._is_due = False
         for partition in list(self._started):
-            if self.flight.is_full():
-                break
+            if self.flight.is_full() and not self.flight.find_drained_partitions([partition]):
+                continue
             if partition not in self._started:
                 continue  # an earlier run of this round paused it
             offset, generation = self._started[partition]

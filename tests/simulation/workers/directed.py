@@ -19,9 +19,9 @@ from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.engine.delivery.prepared_txn_resolution import resolve_orphaned_sink_txns
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.environment import env
-from onceflow.errors import ParticipantUnavailable
+from onceflow.errors import ParticipantUnavailable, Unreachable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
-from onceflow.limits import COMMIT_S_MAX, TOPICS_CHECK_INTERVAL_S
+from onceflow.limits import COMMIT_S_MAX, HOLD_S, TOPICS_CHECK_INTERVAL_S
 from onceflow.operate.agent_pause import PauseAction, pause_or_resume_agent
 from onceflow.simulation.kafka import Fate, Network
 from onceflow.simulation.simulation import Simulation
@@ -492,6 +492,42 @@ def new_topic_during_outage(simulation: Simulation) -> None:
         simulation.report_problem(*problem)
 
 
+def abort_under_backpressure(simulation: Simulation) -> None:
+    """After an abort, records that fill the in-flight limit wait for a table that was paused."""
+    kafka, limit, is_first = simulation.kafka, 20, [True]
+    earlier_ms = int(env.time() * 1000) - 60_000
+
+    def make_app() -> Any:
+        app = onceflow.App(APP_ID, topic_partitions=1, in_flight_records=limit, run_records=limit)
+        out = app.topic("out", value_serializer="json")
+        right = app.topic("right", key_type=str, value_serializer="json")
+        prices = app.Table("prices").follow(right)
+
+        @app.agent(app.topic("a", value_serializer="json"), after=[prices], wait=float("inf"))
+        async def copy(stream):
+            async for number in stream:
+                await out.send(value=number)
+                if is_first and is_first.pop():
+                    for _ in range(2 * limit):
+                        kafka.append("right", b'"key"', b"1", timestamp_ms=earlier_ms)
+                    await asyncio.sleep(HOLD_S + 1)
+                    # The partition is not paused as a suspect, so all its records are queued again.
+                    raise Unreachable("a service is down")
+
+        return app
+
+    for topic in ("a", "right", "out"):
+        kafka.create_topic(topic, 1)
+    for number in range(limit):
+        kafka.append("a", None, b"%d" % number)
+    simulation.add_worker(make_app).start()
+    if not simulation.wait_until(lambda: not kafka.lag(APP_ID, ["a", "right"]), PATIENCE_S):
+        simulation.report_problem("stalled", "the records still wait for the table")
+    sent = [json.loads(each.value) for each in kafka.records("out")]
+    for problem in compare("send", sent, [*range(limit)]):
+        simulation.report_problem(*problem)
+
+
 def _history_app(begin_s: int) -> Any:
     app = onceflow.App(APP_ID, topic_partitions=1, session_timeout_ms=SESSION_S * 1000)
     checked, out, results = (app.topic(name) for name in ("checked", "out", "results"))
@@ -554,6 +590,6 @@ SCENARIOS = {
         *(outage_at_each_step, stop_during_outage, new_topic_during_outage),
         *(rollback_after_tombstones_expired, worker_learns_of_cutover_late),
         *(cutover_while_copy_is_held_back, outer_join_renamed_and_rebuilt),
-        rebuild_past_a_failed_call,
+        *(rebuild_past_a_failed_call, abort_under_backpressure),
     )
 }

@@ -283,9 +283,12 @@ class RecordIntake(EpochListener):
             [*at.queue][:-1]
         )
         allowed = int(part / self._compute_queue_usage_of_records([last]) * len(last.run))
+        if allowed >= len(last.run):
+            return
         last.run, dropped = split_record_run(last.run, max(allowed, 1))
+        poll.pause([at.partition])
+        at.paused_at = Offset(last.run.offsets[-1] + 1)
         if dropped is not None:
-            poll.pause([at.partition])
             poll.mark_finished(at.partition, len(dropped), dropped.size_bytes)
             at.paused_at = Offset(dropped.offsets[0])
 

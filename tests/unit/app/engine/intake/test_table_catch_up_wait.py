@@ -11,12 +11,13 @@ import pyarrow as pa
 import pytest
 
 import onceflow
+from harness.awaiting import until
 from harness.driver.rebalancing import RebalanceDriver
 from onceflow.engine.intake.record_intake import DeliveryWaitReason
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver, WorkerFailed
 
-ORDERS = Partition("a-orders", 0)
+ORDERS, CHANGES = Partition("a-orders", 0), Partition("b-changes", 0)
 SQL = """
 select o.n, c.cents from o asof left join c on o.key = c.key and o.at >= c.at order by o.n
 """
@@ -75,6 +76,34 @@ async def test_a_replay_equals_sql_though_all_orders_come_first(tmp_path, partit
         await driver.settle()
         assert found(driver) == asof(orders, changes)
         assert bool(paused) == (in_flight == 400), "only what is in flight is bounded"
+
+
+async def test_waiting_records_that_arrive_one_by_one_use_only_their_share(tmp_path):
+    app = make_app(wait=float("inf"), in_flight_records=40, run_records=1)
+    intake = app.transport.runtime.intake
+    async with TopologyDriver(app, tmp_path) as driver:
+        intake.progress.has_ended_since = lambda *_: False
+        for number in range(10, 70):
+            await driver.feed("a-orders", number, key="a", timestamp=1000)
+        await until(lambda: intake.inputs[ORDERS].paused_at)
+        assert intake.inputs[ORDERS].queued_records < 20
+        intake.inputs[CHANGES].end_offset = 1
+        await driver.feed("b-changes", 5, key="a", timestamp=1000)
+        await driver.settle()
+        assert found(driver) == [[number, 5] for number in range(10, 70)]
+
+
+async def test_a_table_is_read_while_records_that_wait_for_it_fill_the_limit(tmp_path):
+    app = make_app(wait=float("inf"), in_flight_records=1, run_records=1)
+    intake = app.transport.runtime.intake
+    async with TopologyDriver(app, tmp_path) as driver:
+        intake.progress.has_ended_since = lambda *_: False
+        await driver.feed("a-orders", 0, key="a", timestamp=1000)
+        await until(intake.poll.flight.is_full)
+        intake.inputs[CHANGES].end_offset = 1
+        await driver.feed("b-changes", 5, key="a", timestamp=1000)
+        await driver.settle()
+        assert found(driver) == [[0, 5]]
 
 
 async def test_a_record_waits_until_the_table_reaches_its_time_or_the_wait_times_out(

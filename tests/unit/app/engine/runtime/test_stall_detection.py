@@ -364,7 +364,7 @@ class Busy(Watched):
         for _ in range(100):
             self.steps.release()
         await driver.settle()
-        assert self.done[-1] == "b"
+        assert self.done.count("b") == 1
 
 
 @pytest.mark.parametrize("in_flight", [1000, 2], ids=["in_line", "not_fetched"])
@@ -376,7 +376,8 @@ async def test_records_queued_for_a_slow_agent_are_not_stalled(tmp_path, in_flig
         for _ in range(many):
             await driver.feed("words", "a", partition=hot.number)
         await until(lambda: poll.flight.records >= min(in_flight, many))
-        await driver.feed("words", "b", partition=other.number)
+        if in_flight > many:  # Otherwise only the lag shows it, as when the poll thread waits.
+            await driver.feed("words", "b", partition=other.number)
         watched.runtime.intake.inputs[other].lag = 1, 0.0
         for _ in range(EXIT_FACTOR * 4):
             await watched.during(RED_S / 3)
@@ -385,4 +386,6 @@ async def test_records_queued_for_a_slow_agent_are_not_stalled(tmp_path, in_flig
         # The agent does not go on: what it reads stands, and what waits for it as well.
         await watched.during(RED_S * 2)
         assert "has unprocessed input" in watched.why()
+        if in_flight <= many:
+            await driver.feed("words", "b", partition=other.number)
         await watched.ends(driver)
