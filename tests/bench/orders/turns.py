@@ -21,6 +21,9 @@ from bench.watch import ProcessTree, Usage
 
 GROWTH = "orders-growth-"
 WORKLOADS = {stage: (stage,) for stage in STAGES} | {"whole": STAGES}
+FAST_WORKLOADS = ("totals", "sales")
+"""They are measured on twice as many portions, because one takes only about a second."""
+
 QUIX_DIVISOR = 10
 """Quix Streams gets portions of a tenth of the size."""
 
@@ -36,7 +39,7 @@ class Plan:
 
     portion_orders: int = MAX_PORTION_ORDERS
     warm_up: int = 2
-    measured: int = 2
+    measured: int = 1
 
 
 @dataclass(frozen=True)
@@ -92,10 +95,11 @@ def _refuse_sessions() -> None:
 def comparison(plan: Plan, baseline: Path | None) -> list[Entrant]:
     """Return all engines on all workloads. ``baseline`` is the Python of another onceflow."""
     entrants: list[Entrant] = []
-    quix_plan = replace(plan, portion_orders=plan.portion_orders // QUIX_DIVISOR)
     for workload, stages in WORKLOADS.items():
         name = f"orders-{workload}"
-        entrant = functools.partial(Entrant, plan=plan, stages=stages)
+        own_plan = replace(plan, measured=2 * plan.measured) if workload in FAST_WORKLOADS else plan
+        quix_plan = replace(own_plan, portion_orders=plan.portion_orders // QUIX_DIVISOR)
+        entrant = functools.partial(Entrant, plan=own_plan, stages=stages)
         entrants.append(entrant(f"{name}-onceflow", "ours, ordinary agents", onceflow_command()))
         if baseline is not None:
             command = onceflow_command(baseline)
@@ -116,14 +120,14 @@ def comparison(plan: Plan, baseline: Path | None) -> list[Entrant]:
 
 def growth(plan: Plan) -> list[Entrant]:
     """Return the whole application on a base input, and with one dimension enlarged."""
-    plan, shape = replace(plan, measured=1), Shape()
+    shape = Shape()
     base = Entrant(f"{GROWTH}base", "ours, the whole application", onceflow_command(), plan)
     more_keys = replace(shape, customers=10 * shape.customers, products=10 * shape.products)
     more_partitions = replace(shape, partitions=10 * shape.partitions)
     variants: dict[str, tuple[str, dict[str, Any]]] = {
         "keys": ("ten times the keys", {"shape": more_keys}),
         "partitions": ("ten times the partitions", {"shape": more_partitions}),
-        "orders": ("ten times the orders", {"plan": replace(plan, measured=10)}),
+        "orders": ("ten times the orders", {"plan": replace(plan, measured=10 * plan.measured)}),
         "workers": ("two worker processes", {"workers": 2}),
     }
     return [base] + [
