@@ -6,6 +6,7 @@ command runs under a guard process, so that it exits with the demo even if the d
 
 from __future__ import annotations
 
+import itertools
 import os
 import re
 import signal
@@ -13,11 +14,14 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import orjson
 
+from onceflow.demo.command_preloading import encode_start_request
 from onceflow.demo.fault_injection import FAULT_VARIABLE, InjectedFault
 from onceflow.demo.topic_and_table_names import FLIGHTS, VERSION_VARIABLE
 from onceflow.errors import OnceflowError
@@ -47,6 +51,13 @@ class DemoProcessExited(OnceflowError):  # noqa: N818 - as all of our errors
     """A process exited without being killed, so results are incomplete. See its log."""
 
 
+class _Launch(NamedTuple):
+    """One launch of a command: its guard process, and the file with the command's pid."""
+
+    guard: subprocess.Popen[bytes]
+    pid_file: Path
+
+
 class DemoProcess:
     """A process of the demo, which can be restarted."""
 
@@ -62,10 +73,20 @@ class DemoProcess:
         self.name = f"{name} {number}"
         self.number = number
         self.log_path = directory / f"{name}-{number}.log"
-        self._pid_file = directory / f"{name}-{number}.pid"
+        self._pid_files = (directory / f"{name}-{number}.{each}.pid" for each in itertools.count())
         self._environ = {**os.environ, **environ}
         self._command = command
-        self._guard: subprocess.Popen[bytes] | None = None
+        self._running: _Launch | None = None
+        self._preloaded: _Launch | None = None
+        self._log_start = 0
+        """The position in the log at which the output of the latest start begins."""
+
+    def preload(self) -> None:
+        """Launch the process for the next `start`, so that it imports its modules meanwhile.
+
+        The command must wait for its start request, see `command_preloading`.
+        """
+        self._preloaded = self._preloaded or self._launch()
 
     def start(self, **environ: str) -> None:
         """Start the process, and wait until it exists.
@@ -73,21 +94,28 @@ class DemoProcess:
         Raises:
             ProcessExited: the process could not be started.
         """
-        self._pid_file.unlink(missing_ok=True)
+        self._log_start = len(self.read_log())
+        guard, pid_file = self._running = self._preloaded or self._launch()
+        self._preloaded = None
+        _write_and_close_stdin(guard, encode_start_request(environ))
+        deadline = time.monotonic() + _START_S
+        while not pid_file.exists():
+            if guard.poll() is not None or time.monotonic() > deadline:
+                raise DemoProcessExited(f"{self.name} failed to start:\n{self.read_log_tail()}")
+            time.sleep(_POLL_INTERVAL_S)
+
+    def _launch(self) -> _Launch:
+        pid_file = next(self._pid_files)
         with self.log_path.open("ab") as log:
-            self._guard = subprocess.Popen(
-                build_guard_command(self._command, self._pid_file, ProcessLifetime.TIED),
-                env={**self._environ, **environ},
-                stdin=subprocess.DEVNULL,
+            guard = subprocess.Popen(
+                build_guard_command(self._command, pid_file, ProcessLifetime.TIED),
+                env=self._environ,
+                stdin=subprocess.PIPE,
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
             )
-        deadline = time.monotonic() + _START_S
-        while not self._pid_file.exists():
-            if self._guard.poll() is not None or time.monotonic() > deadline:
-                raise DemoProcessExited(f"{self.name} failed to start:\n{self.read_log_tail()}")
-            time.sleep(_POLL_INTERVAL_S)
+        return _Launch(guard, pid_file)
 
     def check_alive(self) -> None:
         """Check that the process is still running.
@@ -95,9 +123,9 @@ class DemoProcess:
         Raises:
             ProcessExited: the process has exited; the message includes the tail of its log.
         """
-        if self._guard is None:
+        if self._running is None:
             return
-        code = self._guard.poll()
+        code = self._running.guard.poll()
         if code is not None:
             raise DemoProcessExited(
                 f"{self.name} exited unexpectedly (exit code {code}). No data was lost, but the "
@@ -108,10 +136,14 @@ class DemoProcess:
         """Return the process's output, including that from before any restart."""
         return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
 
+    def read_latest_log(self) -> str:
+        """Return the process's output since its latest start."""
+        return self.read_log()[self._log_start :]
+
     def wait(self, timeout_s: float) -> int | None:
         """Wait for the process to exit; return its exit code, or None on timeout."""
         try:
-            return None if self._guard is None else self._guard.wait(timeout_s)
+            return None if self._running is None else self._running.guard.wait(timeout_s)
         except subprocess.TimeoutExpired:
             return None
 
@@ -124,36 +156,44 @@ class DemoProcess:
         if not self._signal_and_wait(signal.SIGTERM, STOP_S):
             self.kill()
 
+    def close(self) -> None:
+        """Kill the process, and end a preloaded process that was never started."""
+        self.kill()
+        if self._preloaded is not None:
+            _write_and_close_stdin(self._preloaded.guard, b"")
+            with suppress(subprocess.TimeoutExpired):  # The guard ends it when the demo exits.
+                self._preloaded.guard.wait(_KILL_S)
+            self._preloaded = None
+
     def read_log_tail(self) -> str:
         """Return the last lines of the process's output."""
         return "\n".join(self.read_log().splitlines()[-_TAIL_LINES:])
 
     def _signal_and_wait(self, number: signal.Signals, timeout_s: float) -> bool:
         """Send a signal; return whether the process ended in time."""
-        guard = self._guard
-        if guard is None:
+        if self._running is None:
             return True
+        guard, pid_file = self._running
         # While the guard is running, the pid is still the worker's: only the guard would reap it.
         if guard.poll() is None:
-            os.kill(int(self._pid_file.read_text()), number)
+            os.kill(int(pid_file.read_text()), number)
         try:
             guard.wait(timeout_s)
         except subprocess.TimeoutExpired:
             return False
-        self._guard = None
+        self._running = None
         return True
+
+
+def _write_and_close_stdin(guard: subprocess.Popen[bytes], line: bytes) -> None:
+    if guard.stdin is not None:
+        # A process that has already exited is reported by its exit code.
+        with suppress(BrokenPipeError), guard.stdin:
+            guard.stdin.write(line)
 
 
 class SupervisedWorkers(DemoProcess):
     """A supervisor process and the workers that it restarts."""
-
-    _log_start = 0
-    """The position in the log at which the current supervisor's output begins."""
-
-    def start(self, **environ: str) -> None:
-        """Start the supervisor process, and remember where its output begins in the log."""
-        self._log_start = len(self.read_log())
-        super().start(**environ)
 
     @property
     def numbers(self) -> set[int]:
@@ -166,7 +206,7 @@ class SupervisedWorkers(DemoProcess):
 
     def find_incarnation(self, number: int) -> str:
         """Return the instance id of a worker's latest start, or "" if it has none yet."""
-        lines = self.read_log()[self._log_start :].splitlines()
+        lines = self.read_latest_log().splitlines()
         found = ""
         for line in lines:
             is_start = '"worker_started"' in line and f"/worker-{number}/" in line
@@ -181,7 +221,23 @@ class SupervisedWorkers(DemoProcess):
 
 
 _APP = "onceflow.demo.app:app"
-_ONCEFLOW = [sys.executable, "-c", "from onceflow.cli import main; main()"]
+_MAIN = "from onceflow.cli import main; main()"
+_PRELOAD = "from onceflow.demo.command_preloading import preload_and_wait; preload_and_wait()"
+_MISPLACE = "from onceflow.demo.fault_injection import misplace; misplace()"
+_ONCEFLOW = [sys.executable, "-c", f"{_PRELOAD}; {_MAIN}"]
+_WORKER_SETTINGS = {
+    "ONCEFLOW_LOG_FORMAT": "json",
+    # The broker shares its cores with the workers, so they send it fewer requests. A commit still
+    # sends its records immediately, and a fetch still returns as soon as a record arrives.
+    "ONCEFLOW_KAFKA__LINGER_MS": "500",
+    "ONCEFLOW_KAFKA__FETCH_WAIT_MAX_MS": "100",
+}
+_ORDERED_WORKER_IDS = {"ONCEFLOW_WORKER_ID": WORKERS, "ONCEFLOW_ON_STOP": "leave"}
+"""Settings with which Kafka assigns the first partitions to worker 0, which has the crash point.
+
+Kafka orders the workers by their ids, which are random by default. During a rescale, only the first
+partitions are read.
+"""
 _UPGRADE_OPTIONS = {"status": "--output=json", "cutover": "--execute", "finish": "--execute"}
 
 
@@ -192,7 +248,7 @@ def create_worker_process(
 
     Its data directory is called ``name``.
     """
-    settings = {"APP_DATADIR": str(directory / name), "ONCEFLOW_LOG_FORMAT": "json"}
+    settings = {**_WORKER_SETTINGS, "APP_DATADIR": str(directory / name)}
     command = [*_ONCEFLOW, "worker", app_path, f"--processes={processes}"]
     return SupervisedWorkers(name, 1, command, directory, {**environ, **settings})
 
@@ -203,9 +259,7 @@ def _create_rescale_process(
     """Return the ``onceflow rescale`` command that increases the partitions to ``count``."""
     command = [*_ONCEFLOW]
     if fault is InjectedFault.MISPLACE:
-        command[-1] = (
-            f"from onceflow.demo.fault_injection import misplace; misplace(); {command[-1]}"
-        )
+        command[-1] = f"{_PRELOAD}; {_MISPLACE}; {_MAIN}"
     command += ["rescale", _APP, f"{FLIGHTS}={count}", "--settle=0", "--execute"]
     command += [f"--record-key=by-weather={_APP.partition(':')[0]}:route_of"]
     for table in ("never-departed", "hourly", "aircraft", "skies"):  # short runs have few rows
@@ -268,7 +322,9 @@ def create_demo_processes(
     return DemoProcesses(
         create_worker_process("former", app_path, directory, environ),
         create_worker_process("heir", app_path, directory, new),
-        create_worker_process(WORKERS, app_path, directory, new, options.workers),
+        create_worker_process(
+            WORKERS, app_path, directory, new | _ORDERED_WORKER_IDS, options.workers
+        ),
         members,
         {
             name: DemoProcess(name, 1, [*_ONCEFLOW, "upgrade", name, _APP, option], directory, new)
@@ -290,6 +346,6 @@ def create_coordinator_nodes(directory: Path) -> tuple[list[DemoProcess], str]:
     members: list[DemoProcess] = []
     for number in numbers:
         options = [f"--id={number}", f"--dir={directory / f'member-{number}'}", "--http=off"]
-        command = [*_ONCEFLOW, "meta", "serve", *options, *listed]
+        command = [sys.executable, "-c", _MAIN, "meta", "serve", *options, *listed]
         members.append(DemoProcess("member", number, command, directory, {}))
     return members, ",".join(f"127.0.0.1:{client}" for client in clients)

@@ -26,6 +26,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import islice
+from operator import itemgetter
 from pathlib import Path
 from typing import TextIO
 
@@ -57,6 +58,7 @@ DISORDER_S_MAX = 7_200.0
 
 _HOUR_S = 3_600
 _MISSING = "NA"
+_FLIGHT_COLUMNS = ("time_hour", "minute", "origin", "carrier", "distance", "tailnum", "dep_delay")
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,8 +134,10 @@ def read_flights(directory: Path, flights_max: int | None = None) -> list[Flight
         zipfile.ZipFile(directory / "flights.csv.zip") as archive,
         archive.open("flights.csv") as file,
     ):
-        rows = islice(csv.DictReader(io.TextIOWrapper(file, "utf-8")), flights_max)
-        return [_parse_flight(number, row) for number, row in enumerate(rows)]
+        rows = csv.reader(io.TextIOWrapper(file, "utf-8"))
+        select_columns = itemgetter(*map(next(rows).index, _FLIGHT_COLUMNS))
+        selected = map(select_columns, islice(rows, flights_max))
+        return [_parse_flight(number, row) for number, row in enumerate(selected)]
 
 
 def read_weather(directory: Path) -> list[WeatherRow]:
@@ -177,18 +181,18 @@ def sort_for_publishing(flights: Iterable[FlightRow], seed: int) -> list[FlightR
     return sorted(flights, key=simulated_publish_time_s)
 
 
-def _parse_flight(number: int, row: dict[str, str]) -> FlightRow:
+def _parse_flight(number: int, row: tuple[str, ...]) -> FlightRow:
+    time_hour, minute, origin, carrier, distance, tail, delay = row
     # time_hour is the hour of the scheduled departure in UTC; within it the minute is the local
     # one, because New York's offset is whole hours.
-    scheduled_s = _parse_utc_seconds(row["time_hour"]) + 60 * int(row["minute"])
     return FlightRow(
         id=number,
-        scheduled_s=scheduled_s,
-        origin=row["origin"],
-        carrier=row["carrier"],
-        distance=int(row["distance"]),
-        tail=None if row["tailnum"] == _MISSING else row["tailnum"],
-        delay=None if row["dep_delay"] == _MISSING else int(row["dep_delay"]),
+        scheduled_s=_parse_utc_seconds(time_hour) + 60 * int(minute),
+        origin=origin,
+        carrier=carrier,
+        distance=int(distance),
+        tail=None if tail == _MISSING else tail,
+        delay=None if delay == _MISSING else int(delay),
     )
 
 
@@ -347,14 +351,20 @@ async def _publish_records(
             )
             waiting.append(await _send_with_backpressure(producer, topic, record, partition))
             if len(waiting) >= batch_size:
-                await asyncio.gather(*waiting)
+                await _wait_for_deliveries(waiting)
                 waiting.clear()
                 if rate is not None:
                     await asyncio.sleep(max(0.0, began_s + number / rate - time.monotonic()))
         await producer.flush(_FLUSH_S)
-        await asyncio.gather(*waiting)
+        await _wait_for_deliveries(waiting)
     finally:
         await producer.stop()
+
+
+async def _wait_for_deliveries(deliveries: Iterable[asyncio.Future[DeliveryReport]]) -> None:
+    # asyncio.gather would schedule a callback for each record.
+    for delivery in deliveries:
+        await delivery
 
 
 async def _send_with_backpressure(

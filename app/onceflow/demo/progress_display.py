@@ -56,11 +56,15 @@ _LINES = 10
 
 
 class ProgressDisplay:
-    """Shows the steps of a run and the progress of its flights."""
+    """Shows the steps of a run and the progress of its flights.
 
-    def __init__(self, flights: int) -> None:
+    Attributes:
+        flights: the number of flights in the run. Set it before the first `update_progress`.
+    """
+
+    def __init__(self, flights: int = 0) -> None:
         self._console = Console(stderr=True, markup=False, emoji=False)
-        self._flights = flights
+        self.flights = flights
         self._progress = Progress(
             TextColumn("{task.description}", markup=False),
             BarColumn(),
@@ -87,16 +91,16 @@ class ProgressDisplay:
 
     def update_progress(self, done: int, status: str) -> None:
         """Show the number of committed flights, followed by a status text."""
-        done = min(done, self._flights)  # a forwarded record is in two partitions
+        done = min(done, self.flights)  # a forwarded record is in two partitions
         if self._console.is_terminal:
             if self._bar is None:
-                self._bar = self._progress.add_task("flights", total=self._flights, note="")
+                self._bar = self._progress.add_task("flights", total=self.flights, note="")
             self._progress.update(self._bar, completed=done, note=status)
             return
-        lines = _LINES * done // max(1, self._flights)
+        lines = _LINES * done // max(1, self.flights)
         if lines > self._lines:
             self._lines = lines
-            self.report(f"{done:,} of {self._flights:,} flights, {status}")
+            self.report(f"{done:,} of {self.flights:,} flights, {status}")
 
     def print_summary(self, figures: Mapping[str, str]) -> None:
         """Stop the progress bar, and print the run's figures as a table below it."""

@@ -33,7 +33,12 @@ from onceflow.demo.topic_and_table_names import (
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
 from onceflow.kafka.blocking_admin_requests import create_admin_client, describe_topics
-from onceflow.kafka.changelog_reader import LogReadStalled, read_to_end
+from onceflow.kafka.changelog_reader import (
+    LOG_START,
+    ChangelogReader,
+    LogReadStalled,
+    poll_until_end,
+)
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.errors import ConnectionMonitor
 from onceflow.kafka.records import RecordRun
@@ -50,7 +55,7 @@ WindowKey = tuple[str, int, int]
 
 
 def read_committed_record_batches(config: ClientConfig, topic: str) -> Iterator[RecordRun]:
-    """Yield all committed records of a topic, partition by partition. Blocks.
+    """Yield all committed records of a topic, in offset order within each partition. Blocks.
 
     Raises:
         DataAtRisk: a transaction stays open.
@@ -58,15 +63,16 @@ def read_committed_record_batches(config: ClientConfig, topic: str) -> Iterator[
     """
     with create_admin_client(config, ConnectionMonitor()) as client:
         count = describe_topics(client, [topic], ADMIN_S_MAX)[topic].partition_count
-    for partition in list_partitions(topic, count):
-        try:
-            for runs, _ in read_to_end(config, partition):
+    starts = dict.fromkeys(list_partitions(topic, count), LOG_START)
+    try:
+        with closing(ChangelogReader(config, starts)) as reader:
+            for runs in poll_until_end(reader):
                 yield from runs
-        except LogReadStalled as error:
-            raise DataAtRisk(
-                f"{topic} has offsets that a read_committed consumer cannot read: a transaction "
-                "is still open although all workers have exited. The results cannot be verified."
-            ) from error
+    except LogReadStalled as error:
+        raise DataAtRisk(
+            f"{topic} has offsets that a read_committed consumer cannot read: a transaction "
+            "is still open although all workers have exited. The results cannot be verified."
+        ) from error
 
 
 def read_sqlite_rows(sinks: Path) -> dict[tuple[str, int], Row]:

@@ -21,6 +21,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -71,7 +72,7 @@ from onceflow.settings import BROKER_VARIABLE
 QUICK_FLIGHTS = 27_004
 """The number of flights in a quick run: all flights of January."""
 
-_OLD_VERSION_DIVISOR = 16
+_OLD_VERSION_DIVISOR = 32
 """Sets the share of flights that is published by the end of the upgrade.
 
 The share is the total number of flights divided by this number.
@@ -160,11 +161,11 @@ def run_demo(plan: DemoRunOptions) -> DemoRunResult:
     """
     directory = find_data_directory()
     found = choose_statistics_database(os.environ.get(POSTGRES_VARIABLE))
-    flights = read_flights(directory, plan.flights)
-    with ProgressDisplay(len(flights)) as display, ExitStack() as cleanup:
+    with ProgressDisplay() as display, ExitStack() as cleanup:
         display.report(f"writing the hourly statistics to {found.why}")
-        display.report(f"computing the expected results for {len(flights):,} flights with DuckDB")
-        expected = compute_expected_results(directory, len(flights))
+        display.report("reading the flights, and computing the expected results with DuckDB")
+        background = cleanup.enter_context(ThreadPoolExecutor(1))  # while Kafka starts
+        data = background.submit(_read_input_and_expected_results, directory, plan)
         work = Path(tempfile.mkdtemp(prefix="onceflow-demo-"))
         keep_logs = cleanup.enter_context(ExitStack())
         keep_logs.callback(display.report, f"the workers' logs and state are kept in {work}")
@@ -186,14 +187,24 @@ def run_demo(plan: DemoRunOptions) -> DemoRunResult:
         options = DemoProcessOptions(plan.workers, plan.partitions, plan.breakage)
         processes = create_demo_processes(options, members, work, environ)
         for process in processes.all_processes:
-            cleanup.callback(process.kill)
+            cleanup.callback(process.close)
+        processes.former.preload()
+        flights, expected = data.result()
+        display.flights = len(flights)
         job = _DemoRun(plan, ClientConfig(kafka.bootstrap), display, processes, sinks)
-        ordered = sort_for_publishing(flights, plan.seed)
-        outcome = asyncio.run(job.run(directory, ordered, expected))
+        outcome = asyncio.run(job.run(directory, flights, expected))
         if outcome.verified:
             keep_logs.pop_all()
             cleanup.callback(shutil.rmtree, work, ignore_errors=True)
         return outcome
+
+
+def _read_input_and_expected_results(
+    directory: Path, plan: DemoRunOptions
+) -> tuple[list[FlightRow], ExpectedResults]:
+    """Return the flights in the order of publishing, and their correct results. Blocks."""
+    flights = sort_for_publishing(read_flights(directory, plan.flights), plan.seed)
+    return flights, compute_expected_results(directory, len(flights))
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,8 +259,8 @@ class _DemoRun:
             began_s = time.monotonic()
             tables = await self._process_flights(flights)
             seconds = time.monotonic() - began_s
-            for process in (self._processes.workers, *self._processes.members):
-                await run_in_thread(process.stop)
+            await run_in_thread(self._processes.workers.stop)
+            await asyncio.gather(*(run_in_thread(each.stop) for each in self._processes.members))
             if self._plan.breakage is InjectedFault.STALE:
                 await write_stale_rows(self._config)
             self._display.report(
@@ -298,6 +309,7 @@ class _DemoRun:
         )
         self._processes.former.start()
         await publish_weather(self._config, weather)
+        self._processes.heir.preload()
         await self._controller.wait_until(lambda: self._old_monitor.is_done(WEATHER))
         await self._admin.delete_records(
             await self._admin.fetch_end_offsets(list_partitions(WEATHER))
@@ -313,15 +325,18 @@ class _DemoRun:
             len(flights) // _OLD_VERSION_DIVISOR, min(len(flights) // 2, _OLD_VERSION_FLIGHTS_MIN)
         )
         tables = await changes.upgrade(flights[:upgrade_flights])
+        is_rescaled = plan.partitions > PARTITIONS
+        (self._processes.rescale if is_rescaled else self._processes.workers).preload()
+        await changes.finish_upgrade()
         self._display.report(f"running onceflow worker --processes {plan.workers}")
-        if plan.partitions > PARTITIONS:
+        if is_rescaled:
             await changes.rescale(flights[upgrade_flights:], plan.partitions)
         else:
             publishing = publish_flights(self._config, flights[upgrade_flights:])
             await asyncio.gather(publishing, controller.start_workers(plan.kills, len(flights)))
         while controller.kills < plan.kills:
             await controller.kill_worker(controller.kills % plan.workers)
-        await controller.wait_until_drained()
+        await controller.wait_until_drained(len(flights))
         return tables
 
     def _report_outcome(

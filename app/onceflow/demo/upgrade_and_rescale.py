@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Callable
 from functools import partial
 
 import orjson
@@ -31,6 +32,9 @@ _CUTOVER_CANCELLED = re.compile("is still active|is active again")
 ``onceflow upgrade cutover`` prints the message, and may then be run again.
 """
 
+_CHECKS_PER_POLL = 10
+"""How often per poll interval a log is checked for the moment of a kill."""
+
 _CUTOVER_LOAD_S = 6
 """The number of seconds for which flights are published during the cutover."""
 
@@ -53,8 +57,8 @@ The command needs workers for one of three reasons:
 - The coordinator missed the outcome of a sink transaction during a leader election.
 """
 
-_TENTHS = 1, 2, 9
-"""The boundaries between the four phases of the rescale, in tenths of the flights.
+_PHASE_BOUNDARIES_PERCENT = 4, 6, 98
+"""The boundaries between the four phases of the rescale, in percent of the flights.
 
 1. Flights are published with the old partition count.
 2. Flights are published with the new count, but the state has not moved yet.
@@ -62,7 +66,7 @@ _TENTHS = 1, 2, 9
 4. The remaining flights come from a producer that still uses the old count.
 
 The first two phases are short. Until the state moves, Kafka assigns all old partitions to the first
-workers.
+workers. The last phase is short too, because the workers forward its records one by one.
 """
 
 _EXIT_NOT_READY = 4
@@ -110,16 +114,29 @@ class UpgradeAndRescaleDriver:
             f"blue/green upgrade to {APP_ID}, which has different windows and a new aircraft key"
         )
         processes.heir.start()
+        processes.upgrade["status"].preload()
         await controller.wait_until(lambda: bool(controller.monitor.owners))
+        processes.upgrade["cutover"].preload()
         tables = await self._read_table_plan()
         for treatment, names in tables.items():
             report(f"{treatment} tables: {', '.join(names)}")
         rate = 1 + half // _CUTOVER_LOAD_S
         await asyncio.gather(publish_flights(self._config, flights[half:], rate), self._cut_over())
-        await controller.stop_old_version()
-        await self._finish_upgrade()
-        await run_in_thread(processes.heir.stop)
         return tables
+
+    async def finish_upgrade(self) -> None:
+        """Stop and delete the old version, and stop the new version's only worker.
+
+        Raises:
+            ProcessExited: the command failed.
+        """
+        controller = self._controller
+        await controller.stop_old_version()
+        command = controller.processes.upgrade["finish"]
+        controller.display.report(f"running onceflow upgrade finish, which deletes {OLD_APP_ID}")
+        if code := await self._run_command(command):
+            raise _command_failed_error(command, code)
+        await run_in_thread(controller.processes.heir.stop)
 
     async def _read_table_plan(self) -> dict[str, list[str]]:
         """Return which tables the new version carries over, and which it rebuilds.
@@ -129,10 +146,9 @@ class UpgradeAndRescaleDriver:
         command = self._controller.processes.upgrade["status"]
         tables: dict[str, list[str]] = {}
         while not tables:
-            command.log_path.unlink(missing_ok=True)
             if code := await self._run_command(command):
                 raise _command_failed_error(command, code)
-            printed = command.read_log()  # Messages may precede the document.
+            printed = command.read_latest_log()  # Messages may precede the document.
             for table in orjson.loads(printed[printed.index("{") :])["tables"]:
                 tables.setdefault(table["treatment"], []).append(table["name"])
         return {treatment: sorted(tables[treatment]) for treatment in sorted(tables)}
@@ -142,12 +158,17 @@ class UpgradeAndRescaleDriver:
         command = processes.upgrade["cutover"]
         controller.display.report("running onceflow upgrade cutover --execute")
         command.start()
+        processes.upgrade["finish"].preload()
         attempts = 1
-        while (code := await run_in_thread(lambda: command.wait(POLL_INTERVAL_S / 10))) != 0:
-            if (
+
+        def is_kill_due() -> bool:
+            return (
                 self._kills > 1 > controller.kills
                 and _DRAINING_LOG_TEXT in processes.former.read_log()
-            ):
+            )
+
+        while (code := await run_in_thread(lambda: _wait_for_exit(command, is_kill_due))) != 0:
+            if is_kill_due():
                 await controller.kill_new_version_worker()
             await controller.poll_progress()
             if (
@@ -160,14 +181,6 @@ class UpgradeAndRescaleDriver:
             elif code:
                 raise _command_failed_error(command, code)
         controller.display.report(re.findall(f"{APP_ID} is now active.*", command.read_log())[-1])
-
-    async def _finish_upgrade(self) -> None:
-        command = self._controller.processes.upgrade["finish"]
-        self._controller.display.report(
-            f"running onceflow upgrade finish, which deletes {OLD_APP_ID}"
-        )
-        if code := await self._run_command(command):
-            raise _command_failed_error(command, code)
 
     async def _run_command(self, command: DemoProcess) -> int:
         """Run a command while watching the workers; return its exit code."""
@@ -183,7 +196,7 @@ class UpgradeAndRescaleDriver:
         have moved.
         """
         controller, config = self._controller, self._config
-        early, moving, late = (len(flights) * tenths // 10 for tenths in _TENTHS)
+        early, moving, late = (len(flights) * each // 100 for each in _PHASE_BOUNDARIES_PERCENT)
         workers, monitor, report = (
             controller.processes.workers,
             controller.monitor,
@@ -192,7 +205,9 @@ class UpgradeAndRescaleDriver:
         report(
             f"rescaling from {PARTITIONS} to {count} partitions while flights are being published"
         )
+        workers.preload()
         await self._run_rescale_command(kills=0)
+        controller.processes.rescale.preload()
 
         async def publish_flights_before_move() -> None:
             await publish_flights(config, flights[:early], stale_partition_count=PARTITIONS)
@@ -220,6 +235,7 @@ class UpgradeAndRescaleDriver:
         for _ in range(_ATTEMPTS_MAX):
             await controller.wait_until(partial(monitor.has_read_old_partitions, stopped))
             await run_in_thread(workers.stop)
+            workers.preload()
             if await self._run_rescale_command(kills=min(self._kills, _COMMAND_KILLS)):
                 return
             controller.display.report("onceflow rescale requires the workers to run again")
@@ -238,12 +254,14 @@ class UpgradeAndRescaleDriver:
         while True:
             moved = command.read_log().count(_MOVING)
             command.start()
+            if kill <= kills:
+                command.preload()
             code = None
             # Kill it later each time, so that different steps are interrupted.
             while code is None and (
                 kill > kills or command.read_log().count(_MOVING) < moved + kill
             ):
-                code = await run_in_thread(lambda: command.wait(POLL_INTERVAL_S / 10))
+                code = await run_in_thread(lambda: command.wait(POLL_INTERVAL_S / _CHECKS_PER_POLL))
             if code is None:
                 command.kill()
                 self._controller.display.report(
@@ -261,6 +279,18 @@ class UpgradeAndRescaleDriver:
                     return False
                 else:
                     raise _command_failed_error(command, code)
+
+
+def _wait_for_exit(command: DemoProcess, is_interrupted: Callable[[], bool]) -> int | None:
+    """Wait up to one poll interval for a command's exit code. Blocks.
+
+    Return None if the command is still running, or as soon as ``is_interrupted`` returns True.
+    """
+    for _ in range(_CHECKS_PER_POLL):
+        code = command.wait(POLL_INTERVAL_S / _CHECKS_PER_POLL)
+        if code is not None or is_interrupted():
+            return code
+    return None
 
 
 def _command_failed_error(command: DemoProcess, code: int) -> DemoProcessExited:

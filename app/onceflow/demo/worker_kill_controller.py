@@ -22,10 +22,10 @@ POLL_INTERVAL_S = 0.25
 _STALL_TIMEOUT_S = 120.0
 """Seconds without any commit after which a run is aborted: ten session timeouts."""
 
-_CRASH_AT_PREPARE = 5
+_CRASH_AT_PREPARE = 3
 """The number of prepared sink transactions after which the first worker crashes.
 
-By then, both workers are processing records.
+The earlier ones are committed, so that the sink has both outcomes to tell apart.
 """
 
 
@@ -78,12 +78,13 @@ class WorkerKillController:
             await asyncio.sleep(POLL_INTERVAL_S)
             await self.poll_progress()
 
-    async def wait_until_drained(self) -> None:
-        """Wait until all flights and repartitioned records have been processed.
+    async def wait_until_drained(self, flights: int) -> None:
+        """Wait until all ``flights`` and the repartitioned records have been processed.
 
-        This raises the same errors as ``wait``.
+        This raises the same errors as `wait_until`.
         """
-        await self.poll_progress()
+        # The exact check fetches the backlog, so it starts when little of the backlog is left.
+        await self.wait_until(lambda: self.monitor.flights_done >= flights)
         while await run_in_thread(self.monitor.has_unprocessed_records):
             await asyncio.sleep(POLL_INTERVAL_S)
             await self.poll_progress()
@@ -130,8 +131,10 @@ class WorkerKillController:
     async def kill_new_version_worker(self) -> None:
         """Kill the new version's worker during the cutover, restart it, and wait for progress."""
         [incarnation] = self.monitor.owners
-        self.monitor.record_kill(time.monotonic(), incarnation)
+        at_s = time.monotonic()
         await run_in_thread(self.processes.heir.kill)
+        await self.poll_progress()  # Recovery is measured from the killed worker's last offsets.
+        self.monitor.record_kill(at_s, incarnation)
         self.processes.heir.start()
         await self._wait_for_recovery(
             "killed the new version's worker with SIGKILL during the cutover"

@@ -21,7 +21,7 @@ from onceflow.decisions.upgrade.cutover import WindowClosingProgress, Windows
 from onceflow.demo import fault_injection, input_producer
 from onceflow.demo import progress_display as demo_watch
 from onceflow.demo import runner as demo_run
-from onceflow.demo.child_processes import DemoProcessExited, create_worker_process
+from onceflow.demo.child_processes import DemoProcess, DemoProcessExited, create_worker_process
 from onceflow.demo.expected_results import ExpectedResults
 from onceflow.demo.fault_injection import InjectedFault, inject_record_fault_into_agent
 from onceflow.demo.input_producer import FlightRow, PublishOptions
@@ -225,7 +225,7 @@ def test_records_deleted_during_a_check_cause_another_check(monkeypatch):
 def test_a_worker_that_exits_by_itself_is_reported_with_its_last_output(tmp_path):
     worker = create_worker_process("alone", "no_such_module_here:app", tmp_path, {})
     worker.start()
-    worker._guard.wait()
+    assert worker.wait(60)
     with pytest.raises(DemoProcessExited, match="no_such_module_here"):
         worker.check_alive()
     worker.stop()
@@ -241,6 +241,25 @@ def test_a_worker_is_killed_and_started_again(tmp_path):
     worker.check_alive()
     worker.stop()
     worker.check_alive()
+
+
+def test_a_preloaded_command_runs_only_when_it_is_started(tmp_path):
+    program = (
+        "import os; from onceflow.demo.command_preloading import preload_and_wait;"
+        "preload_and_wait(); print(os.environ.get('START', 'never started'))"
+    )
+    command = DemoProcess("command", 1, [sys.executable, "-c", program], tmp_path, {})
+    command.preload()
+    command.start(START="first")
+    assert command.wait(60) == 0
+    command.start(START="second")
+    command.preload()
+    spare = command._preloaded.guard
+    assert command.wait(60) == 0
+    command.close()
+    assert spare.wait(60) == 0
+    assert command.read_log() == "first\nsecond\n"
+    assert command.read_latest_log() == "second\n"
 
 
 def test_highlights_come_from_the_results():

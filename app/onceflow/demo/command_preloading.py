@@ -1,0 +1,40 @@
+"""Lets a command import the engine before the demo needs the command.
+
+Imports take longer than most of the demo's commands run. The demo therefore launches a command
+while the previous step is still in progress. The command imports the engine and waits for one line
+on standard input. Until then it has not imported the application or connected to anything.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import sys
+from collections.abc import Mapping
+from importlib import import_module
+
+import orjson
+
+from onceflow.limits import STARTING_OBJECTS_MAX
+
+_PRELOADED_MODULES = ("onceflow.engine.adapter.app", "onceflow.engine.adapter.worker")
+
+
+def encode_start_request(environ: Mapping[str, str]) -> bytes:
+    """Return the line that starts a waiting command, with additional environment variables."""
+    return orjson.dumps(dict(environ)) + b"\n"
+
+
+def preload_and_wait() -> None:
+    """Import the engine, and return when the start request arrives.
+
+    Raises:
+        SystemExit: standard input was closed without a request, so the command must not run.
+    """
+    gc.set_threshold(STARTING_OBJECTS_MAX)
+    for name in _PRELOADED_MODULES:
+        import_module(name)
+    request = sys.stdin.buffer.readline()
+    if not request:
+        raise SystemExit(0)
+    os.environ.update(orjson.loads(request))
