@@ -1,13 +1,15 @@
-"""The environment: everything outside of the engine that can differ between two runs.
+"""Access to clocks, threads and other system resources, replaceable for simulation.
 
-Clocks, randomness, threads, Kafka clients, file locks and process exit are reached through `env`
-and in no other way, which the linter enforces (``banned-api`` in ``pyproject.toml``). The
-deterministic simulation installs its own implementation, so the same code runs in production and
-in virtual time. Coroutines use asyncio as usual, because the simulation supplies the event loop.
+The engine reaches clocks, randomness, threads, Kafka clients, file locks and process exit only
+through the `env` object. The linter enforces this (``banned-api`` in ``pyproject.toml``). The
+deterministic simulation installs its own implementation, so the same code runs in production and in
+virtual time. Coroutines use asyncio as usual, because the simulation supplies the event loop.
 
-There is one environment per process, as there is one `time` module. Its clocks are the C functions
-themselves, so ``env.monotonic()`` costs the same as ``time.monotonic()``. Look an operation up when
-you call it: a reference that is taken at import time stays bound to the real environment.
+Each process has one `env`. Its clock attributes are the standard library's functions, so
+``env.monotonic()`` costs the same as ``time.monotonic()``.
+
+Do not store an operation at import time, as in ``now = env.monotonic``. Such a reference would keep
+using the real clock during a simulation.
 """
 
 from __future__ import annotations
@@ -59,7 +61,9 @@ class LocalDatabase(Protocol):
 
 
 class Environment:
-    """The real operating system and the real Kafka client library.
+    """Provides clocks, threads, randomness, file locks and Kafka clients to the engine.
+
+    This class uses the real operating system. The deterministic simulation replaces it.
 
     Attributes:
         monotonic: Returns the time of a monotonic clock, in seconds.
@@ -67,8 +71,8 @@ class Environment:
         sleep: Blocks the calling thread for a number of seconds.
         modified_at: Returns the Unix time at which a file was last modified.
         hostname: Returns the name of this machine.
-        was_restarted: Whether a supervisor started this process in place of a worker that had not
-            failed because of its configuration.
+        was_restarted: Whether a supervisor started this process to replace an earlier worker. It is
+            False if that worker failed with a configuration error.
     """
 
     def __init__(self) -> None:
@@ -137,10 +141,10 @@ class Environment:
         """
 
     def limit(self, name: str, default: int) -> int:
-        """Return the value of a named limit or interval. In production it is `default`.
+        """Return ``default``, unless a simulation test overrides the limit called ``name``.
 
-        The simulation may return a lower value, for example for the work of one epoch. Small inputs
-        then reach the code that carries work over to the next epoch.
+        For example, the simulation may lower the amount of work per transaction. Small test inputs
+        then exercise the code that spreads work over several transactions.
         """
         del name
         return default
@@ -155,15 +159,17 @@ class Environment:
 
 
 def _create_oauth_client(kind: Any, settings: dict[str, Any]) -> Any:
-    """Create a Kafka client with a token callback, without the sleep in its constructor.
+    """Create a Kafka client that uses OAuth, avoiding a one-second startup delay.
 
-    The last step of confluent-kafka's constructors, ``wait_for_oauth_token_set``, sleeps in steps
-    of a second until the callback has returned a token. The callback needs the GIL, so it cannot
-    run before the first sleep, and the client is complete by then. The constructor therefore runs
-    on another thread, and the client is returned as soon as it has requested its token.
+    confluent-kafka's constructors end with ``wait_for_oauth_token_set``, which checks for a token
+    once a second. The first check always fails, because the token callback needs the GIL and cannot
+    run before the first sleep. The client is already usable during that sleep. This function
+    therefore runs the constructor on another thread, and returns as soon as the client has
+    requested its token.
 
-    The callback must return a valid token, or the constructor destroys the client ten seconds
-    later. The thread is not a daemon, so that the client is released before Python shuts down.
+    The callback must return a valid token. Otherwise the constructor destroys the client ten
+    seconds later. The thread is not a daemon, so that the client is released before Python shuts
+    down.
     """
     client, callback = kind.__new__(kind), settings["oauth_cb"]
     has_token: Future[None] = Future()
@@ -184,7 +190,7 @@ def _create_oauth_client(kind: Any, settings: dict[str, Any]) -> Any:
 
 
 env: Final = Environment()
-"""The environment of this process."""
+"""The object through which this process accesses clocks, threads and Kafka clients."""
 
 
 def token_hex(count: int) -> str:

@@ -1,7 +1,9 @@
-"""The exceptions of onceflow. The class of an error determines the reaction and the exit code.
+"""The exceptions of onceflow.
 
-The manual's reference, with the class hierarchy, is generated from the docstrings below (``make
-reference``). A message says what happened, what it means for the data, and what to do.
+An exception's class determines how the worker reacts, and with which code it exits. Each error
+message says what happened, what it means for the data, and what to do.
+
+``make reference`` generates the manual's error reference from the docstrings in this module.
 """
 
 from __future__ import annotations
@@ -25,8 +27,9 @@ class ConfigError(OnceflowError):
     Correct it as the message says. A restart with the same configuration fails again.
 
     Attributes:
-        is_lasting: whether a retry is certain to fail as well. Kafka may report a missing ACL or
-            topic for a short time, so a running worker retries those errors before it exits.
+        is_lasting: Whether a retry is certain to fail. It is False for errors that Kafka may report
+            only briefly, such as a missing ACL or topic. A running worker retries those errors
+            before it exits.
     """
 
     exit_code = 2
@@ -60,9 +63,9 @@ class Unreachable(OnceflowError):
 class ParticipantUnavailable(Unreachable):
     """A sink did not respond, or the result of a request to it is unknown.
 
-    A custom sink raises this error to have the worker retry with backoff. If a two-phase-commit
-    sink was preparing a transaction, that transaction may exist; the next attempt looks for it
-    first and rolls it back.
+    A custom sink raises this error to have the worker retry with backoff. If the error interrupts
+    the prepare step of a two-phase commit, a prepared transaction may remain in the sink. The next
+    attempt first looks for that transaction and rolls it back.
     """
 
 
@@ -99,23 +102,24 @@ class ColumnDecodeError(DeserializationError):
 
 
 class HistoryGone(RecordError):
-    """A lookup in a versioned table asked for a time before the start of its ``history``."""
+    """A lookup asked a versioned table for a value older than its ``history`` retention."""
 
 
 class ProcessingError(RecordError):
-    """An agent or a callback raised, or exceeded the processing timeout ``record_timeout_s``."""
+    """An agent or a callback raised an exception, or ran longer than ``record_timeout_s``."""
 
 
 class RowsRefused(RecordError):
     """A sink rejected rows because of their data, such as a constraint violation or a wrong type.
 
-    A two-phase-commit sink that raises this error has prepared nothing of the epoch.
+    If a two-phase-commit sink raises this error, it has prepared no rows of the current
+    transaction.
 
     Attributes:
-        culprit: the index of the rejected rows among those passed to ``prepare``, from 0, or None
-            if the database did not report it.
-        is_lasting: whether the rows would be rejected regardless of the other data in the sink.
-        further: errors for other rejected rows, each with its own ``culprit``.
+        culprit: The zero-based index of the rejected item in the input of ``prepare``. It is None
+            if the database did not identify the item.
+        is_lasting: Whether the rows would be rejected regardless of the other data in the sink.
+        further: The errors for any other rejected rows. Each error has its own ``culprit``.
     """
 
     def __init__(
@@ -158,19 +162,23 @@ class Unanswered(OnceflowError):
 class ApplicationEnded(OnceflowError):
     """An application that is embedded in another process, such as a web server, is not running.
 
-    After a fatal error the process keeps running, but the application no longer sends, processes or
-    answers queries; fix the cause and restart the process. ``send()`` also raises this error while
-    the application is not the active version of a blue/green upgrade.
+    After a fatal error, the host process keeps running, but the application no longer sends
+    records, processes records or answers queries. Fix the cause and restart the process.
+
+    During a blue/green upgrade, ``send()`` also raises this error in the version that is not
+    active.
     """
 
 
 class OutsideRecord(OnceflowError):
-    """An operation was called in a context in which it cannot be part of a transaction.
+    """An operation was called where it cannot be part of a Kafka transaction.
 
-    Some operations need a current input record: a table cannot be written from a web view or a
-    periodic task, or after its record is finished. Others cannot run while a record is processed:
-    ``ask()`` inside an agent would wait for its own transaction. The error is also raised when too
-    many sends from outside agents are waiting for a commit. The operation has no effect.
+    The operation has no effect. This error has three causes:
+
+    - A table is written while no input record is being processed. Examples are writes from a web
+      view or a periodic task, and writes after the record is finished.
+    - An operation would wait for its own transaction to commit, such as ``ask()`` inside an agent.
+    - Too many records that were sent from outside agents are waiting for a commit.
     """
 
 
@@ -191,25 +199,25 @@ class TransactionAborted(OnceflowError):
 class OutcomeUnknown(OnceflowError):
     """It is unknown whether a commit or an abort of a Kafka transaction succeeded.
 
-    The worker fences its producer and reads the commit marker to find out. If it has lost its
-    partitions by then, their next owner finds out.
+    To find out, the worker fences its producer and reads the metadata of the committed offsets (the
+    commit marker). If the worker has lost its partitions by then, their next owner does this.
     """
 
     exit_code = 3
 
 
 class Superseded(OnceflowError):
-    """A two-phase-commit sink rejects this worker instance because another one has taken over.
+    """A two-phase-commit sink rejected this worker, because another instance has taken over.
 
-    The worker continues as a new instance.
+    The worker keeps running under a new instance id.
     """
 
 
 class Fenced(OnceflowError):
-    """Another worker instance owns the partitions that this worker was writing for.
+    """This worker may no longer commit, because another instance has taken over its partitions.
 
-    A worker exits with this error only if another process has its ``worker_id``. Do not restart it
-    automatically.
+    A worker exits with this error only if another process uses the same ``worker_id``. In that
+    case, do not restart the worker automatically.
     """
 
     exit_code = 4
@@ -267,16 +275,16 @@ class InvariantViolation(Exception):
 
 
 def invariant(condition: object, message: str, **numbers: object) -> None:
-    """Stop the worker unless ``condition`` holds.
+    """Raise `InvariantViolation` if ``condition`` is false, which stops the worker.
 
     Args:
-        condition: the condition that must be true.
-        message: the error message. It begins with the invariant's id, such as ``INV-EPOCH-2: ...``.
-        numbers: the values involved, which are appended to the message.
+        condition: The condition that must be true.
+        message: The error message. It begins with the invariant's id, such as ``INV-EPOCH-2: ...``.
+        numbers: The values involved, which are appended to the message.
 
     Raises:
-        InvariantViolation: a bug of onceflow; the worker must stop, because output that breaks an
-            invariant is worse than none.
+        InvariantViolation: The condition is false, which is a bug in onceflow. The worker must
+            stop, because wrong output is worse than no output.
     """
     if not condition:
         details = ", ".join(f"{name}={value!r}" for name, value in numbers.items())

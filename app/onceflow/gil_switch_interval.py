@@ -1,8 +1,8 @@
 """Shortens the GIL switch interval while latency-sensitive threads are working.
 
-By default a CPU-bound thread holds the GIL for 5 ms before another thread may run. Next to a busy
-agent, a thread that reads from Kafka waits that long after each of its steps, and so does the event
-loop after each response that it sends.
+By default, a CPU-bound thread holds the GIL for 5 ms before another thread may run. While an agent
+is busy, a thread that reads from Kafka therefore waits 5 ms each time it needs the GIL. The event
+loop can wait just as long for the GIL after each HTTP response that it sends.
 """
 
 from __future__ import annotations
@@ -42,4 +42,7 @@ class ShortGilSwitchInterval:
 
 
 short_switch_interval = ShortGilSwitchInterval()
-"""The shared instance, because the switch interval applies to the whole process."""
+"""The context manager that temporarily shortens the GIL switch interval.
+
+All code shares this instance, because the interval applies to the whole process.
+"""

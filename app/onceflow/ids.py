@@ -1,7 +1,7 @@
-"""Value types that all packages share.
+"""Identifiers and other small value types that all packages share.
 
-They are plain tuples or strings at run time, so that a hot loop pays nothing for them; the
-type checker keeps them apart.
+They are plain tuples or strings at run time, so they add no overhead in hot loops. The type checker
+still treats them as distinct types.
 """
 
 from __future__ import annotations
@@ -27,25 +27,28 @@ def new_worker_instance_id(
 
 
 CommitEpoch = NewType("CommitEpoch", int)
-"""The sequence number of a commit attempt within one worker instance.
+"""The sequence number of a transaction within one worker instance.
 
-The number increases by one for each attempt, and is never reused.
+The number increases by one for each commit attempt, and is never reused.
 """
 
 Offset = NewType("Offset", int)
 """A Kafka offset: always the *next* record to read, as in a committed offset."""
 
 SCHEME = "onceflow"
-"""The scheme of a broker's URL that enables the engine: ``onceflow://host:port``."""
+"""The broker URL scheme that selects onceflow's engine, as in ``onceflow://host:port``."""
 
 LEADER_SUFFIX = "-__assignor-__leader"
-"""The name suffix of the empty topic that elects the leader among the workers.
+"""The name suffix of the empty topic that is used to elect a leader among the workers.
 
-The worker that is assigned the topic's only partition is the leader.
+The topic has one partition. The worker to which Kafka assigns that partition is the leader.
 """
 
 POSITIONS_SUFFIX = "-onceflow-positions"
-"""Suffix of the topic in which an application backs up its offsets. It is never an input."""
+"""The name suffix of the topic in which an application backs up its committed offsets.
+
+Agents never consume this topic as input.
+"""
 
 NO_TOPIC_ID = "AAAAAAAAAAAAAAAAAAAAAA"
 """The placeholder id that the client returns if the brokers do not report topic ids."""
@@ -60,7 +63,7 @@ def is_same_topic(topic_id: str, other_id: str) -> bool:
 
 
 class GroupProtocol(StrEnum):
-    """Kafka's group protocol: the classic one, or that of KIP-848."""
+    """Kafka's consumer group protocols: ``classic``, and ``consumer`` from KIP-848."""
 
     CLASSIC = "classic"
     CONSUMER = "consumer"
@@ -90,11 +93,12 @@ class ListenerAddress(NamedTuple):
 
 
 class BranchId(NamedTuple):
-    """Identifies a prepared transaction in a two-phase sink.
+    """Identifies a transaction that was prepared in a two-phase-commit sink.
 
     Args:
-        incarnation: The id of the worker instance (one start of a worker process), a string.
-        commit_epoch: The number of that instance's commit attempt, an increasing integer.
+        incarnation: The id of the worker instance that prepared the transaction. A worker gets a
+            new id each time it starts.
+        commit_epoch: The sequence number of the transaction within that worker instance.
     """
 
     incarnation: Incarnation
@@ -102,7 +106,10 @@ class BranchId(NamedTuple):
 
 
 class Partition(NamedTuple):
-    """A topic partition, equal and ordered by (topic, number)."""
+    """A Kafka topic partition: a topic name and a partition number.
+
+    Partitions compare and sort like ``(topic, number)`` tuples.
+    """
 
     topic: str
     number: int
@@ -111,9 +118,9 @@ class Partition(NamedTuple):
 class TaskId(NamedTuple):
     """Identifies a task: one partition number across all co-partitioned topics and tables.
 
-    All source topics with ``partition_count`` partitions form one co-partitioned set. Only topics
-    with equal partition counts can be assigned together. The tables of these topics have the same
-    partition count.
+    For example, ``TaskId(8, 3)`` covers partition 3 of every input topic and table that has 8
+    partitions. The count is part of the id because only topics with equal partition counts can be
+    assigned together.
     """
 
     partition_count: int

@@ -1,59 +1,83 @@
-"""Limits, timeouts and intervals that are shared or determine resource use, each with its reason.
+"""Constants for limits, timeouts and intervals, each with the reason for its value.
 
-Other constants are defined in the module that uses them. Limits that users may change are settings.
+A constant belongs here if several modules share it or if it determines resource use. Other
+constants are defined in the module that uses them. Limits that users may change are settings.
 """
 
 from __future__ import annotations
 
 MARKER_BYTES_MAX = 256
-"""Maximum size of a commit marker, which is stored as offset metadata. Kafka allows 4,096 bytes;
-256 keeps commits small.
+"""Maximum size of the commit marker, the metadata that onceflow commits with an offset.
+
+Kafka allows 4,096 bytes; 256 keeps commits small.
 """
 
 METRIC_SERIES_MAX = 5_000
-"""Maximum number of series per metric: enough for five topics of 1,000 partitions, while a scrape
-stays under a second.
+"""Maximum number of time series (label combinations) per Prometheus metric.
 
-Further measurements are counted, and go into one series with the label value ``other``.
+This is enough for five topics of 1,000 partitions, and keeps a scrape under a second. Measurements
+for further label combinations are counted, and share one series labelled ``other``.
 """
 
 GATE_WINDOW_S = 10.0
-"""Period over which the pauses for commits are measured: 100 default commit intervals."""
+"""Time window for measuring the share of time that processing is paused for commits.
+
+It spans 100 default commit intervals.
+"""
 
 HTTP_CONNECTIONS_MAX = 32
-"""Open connections of the status server. At the limit, the oldest is closed for a new one."""
+"""Maximum open connections of the status HTTP server.
+
+At the limit, a new connection causes the oldest connection to be closed.
+"""
 
 HTTP_STATE_CONNECTIONS_MAX = 512
-"""Connection limit if interactive queries are enabled: each client keeps a connection open."""
+"""Maximum open connections of the status server when interactive queries are enabled.
+
+The limit is high because each query client keeps a connection open.
+"""
 
 STATE_ROWS_MAX = 1_000
-"""Entries per query response: about 100 KB, which the event loop encodes in a millisecond."""
+"""Maximum table entries in one response to an interactive query.
+
+Such a response has about 100 KB, which the event loop encodes in a millisecond.
+"""
 
 STATE_ROWS_SCANNED_MAX = 20_000
-"""Entries scanned for one page (about 50 ms). The response says where to continue."""
+"""Maximum table entries that an interactive query scans for one page of results.
+
+The scan takes about 50 ms. The response tells the client where to continue.
+"""
 
 STATE_TIME_SLICE_S = 0.001
 """How long an interactive query reads entries before it yields to the event loop."""
 
 STATE_WAIT_S_MAX = 30.0
-"""Maximum ``wait=`` of a query. Proxies time out at about this point."""
+"""Maximum value of an interactive query's ``wait=`` parameter.
+
+HTTP proxies time out after about this long.
+"""
 
 STATE_RESPONSE_MARGIN_S = 5.0
 """The timeout of an interactive query is its ``wait=`` plus this margin."""
 
 STATE_BATCH_LINGER_S = 0.005
-"""How long queries of several clients are collected, to be served as one batch."""
+"""How long a worker collects interactive queries before it serves them as one batch."""
 
 GIL_SWITCH_INTERVAL_S = 0.0005
-"""The shortened GIL switch interval that applies while a client waits for a response."""
+"""The shorter GIL switch interval that is used while a query client awaits a response."""
 
 STATE_MARKERS_EVERY_S = 0.01
-"""Interval between the reads of committed offsets that strongly consistent queries need. One such
-read costs as much as several queries.
+"""Interval between reads of the committed offsets for strongly consistent queries.
+
+Each read costs as much as several queries.
 """
 
 STATE_OWNER_CHECK_S = 0.05
-"""How often a waiting query rechecks its partition's owner. A commit wakes it immediately."""
+"""How often a waiting interactive query rechecks which worker owns its partition.
+
+A commit wakes the query immediately.
+"""
 
 HTTP_REQUEST_S_MAX = 30.0
 """Timeout for receiving a complete HTTP request. It is long enough for a scraper with an interval
@@ -61,15 +85,19 @@ of 15 s to keep its connection.
 """
 
 HTTP_LINE_BYTES_MAX = 4_096
-"""Maximum length of the HTTP request line and of each header. The paths are short, and probes send
-no long cookies.
+"""Maximum length of the HTTP request line and of each header line.
+
+The status server's paths are short, and health probes send no long cookies.
 """
 
 HTTP_BODY_BYTES_MAX = 16_384
 """Maximum size of a request body. It is small because the status server only serves reads."""
 
 HTTP_PORTS_TRIED_MAX = 64
-"""Consecutive ports to try from the default. Further workers on a host need explicit ports."""
+"""How many consecutive ports the status server tries, starting at its default port.
+
+If a host runs more workers than this, the additional workers need explicit ports.
+"""
 
 HTTP_START_S_MAX = 10.0
 """Timeout for starting and stopping the status server; both take milliseconds."""
@@ -91,21 +119,28 @@ nothing, because they recover their logs at the next start.
 """
 
 WINDOW_CODES_MAX = 65_536
-"""Window ranges whose encoded and decoded forms are cached, about 200 bytes each. Far fewer windows
-are usually open; a cache miss only costs 1 us of encoding.
+"""Maximum number of time windows whose byte encoding and decoded form are cached.
+
+Each window takes about 200 bytes. Far fewer windows are usually open, and a cache miss costs only 1
+us.
 """
 
 STORE_FLUSH_MS = 20_000
-"""How long a store's changes may stay in memory before they are flushed to disk. This limits how
-much a killed worker must restore. The memtable size also limits that, to a second's work. Flushing
-more often creates small files that must be merged with large files. At 5 s, a change costs 9 us of
-CPU time instead of 6 (10 million entries, 8,000 changes a second).
+"""How long a state store's changes may stay in memory before they are flushed to disk.
+
+This limits how much a killed worker must restore. The memtable size also limits the restore, to
+about a second of work.
+
+More frequent flushes create small files that RocksDB must merge with large files. With an interval
+of 5 s, a change costs 9 us of CPU time instead of 6 us (10 million entries, 8,000 changes a
+second).
 """
 
 STORE_CLOSE_S_MAX = 5.0
-"""Timeout of a store's final flush, which writes about 10 MB in a second on a slow disk. After the
-timeout, rocksdict flushes the tables one by one, which matters only if the process is killed in
-between.
+"""Timeout for flushing a state store to disk when the store is closed.
+
+The flush writes about 10 MB, which takes a second on a slow disk. After the timeout, rocksdict
+flushes the tables one by one. That matters only if the process is killed between two tables.
 """
 
 STORE_CLOCK_SKEW_MS = 300_000
@@ -114,13 +149,17 @@ was wrong. The store's age is then unknown, so the store is rebuilt.
 """
 
 STORE_STALL_S_MAX = 1.0
-"""How long a write waits for the memtables to shrink below their share of the memory budget. With a
-slower disk, memory grows by one epoch's changes per second, which an operator can see.
+"""Maximum time that a state store write waits for RocksDB to free memtable memory.
+
+A write waits while the memtables exceed their share of the memory budget. If the disk is too slow
+for this timeout, memory use grows visibly: each second, by the changes of one transaction.
 """
 
 STORE_OPEN_FILES_MIN = 64
-"""Minimum number of open SST files per store, regardless of the process limit. A store of 0.9 GB
-had 84 files. A store that exceeds its allowance opens a file on nearly every lookup.
+"""The lowest limit on open SST files that a RocksDB state store is given.
+
+It applies regardless of the process's file descriptor limit. A store with more files than its limit
+opens a file on nearly every lookup. For comparison, a store of 0.9 GB had 84 files.
 """
 
 STORE_OPEN_FILES_MAX = 4_096
@@ -130,7 +169,10 @@ OTHER_FILES = 256
 """File descriptors reserved for connections, log files and libraries rather than stores."""
 
 STORE_MEMORY_BYTES_MIN = 16 * 1024 * 1024
-"""Minimum memory budget of all stores. Below it every write flushes and every read misses."""
+"""Minimum memory budget of all state stores together.
+
+With less memory, every write causes a flush and every read misses the cache.
+"""
 
 RESTORE_CHUNK_BYTES = 1_000_000
 """Maximum bytes per write while restoring a store. RocksDB's write holds the GIL, so this limits
@@ -141,7 +183,10 @@ RESTORE_CHUNK_RECORDS = 10_000
 """Maximum records per write while restoring a store; see RESTORE_CHUNK_BYTES."""
 
 PENDING_RETRY_S = 2.0
-"""Delay before a new owner rereads committed offsets that an open transaction blocks."""
+"""Delay before retrying a read of committed offsets that an open transaction blocked.
+
+A worker makes this read when it takes over a partition.
+"""
 
 HANGING_TXN_CHECK_S = 5.0
 """The worker looks for a hanging transaction after a read was blocked this long."""
@@ -150,26 +195,36 @@ HANGING_TXN_RECHECK_S = 30.0
 """Interval between further checks for hanging transactions."""
 
 CUTOVER_S_MAX = 30.0
-"""How long neither version may be active during a cutover. After that, the old version resumes."""
+"""Timeout for the cutover of a blue/green upgrade, during which no version is active.
+
+After the timeout, the old application version resumes.
+"""
 
 FAILED_READS_MAX = 120
-"""Consecutive reads that may fail with an unspecific broker error (about a minute). Then the worker
-stops, so that operators notice.
+"""Maximum consecutive Kafka reads that may fail with an unspecific broker error.
+
+That many failures take about a minute. The worker then stops, so that operators notice.
 """
 
 REFUSED_BACKOFF_S = 1.0
-"""Backoff after the broker rejected offsets. The group membership is stale and is only updated by a
-heartbeat, so work that starts earlier would be aborted again.
+"""How long a worker waits after the broker has rejected its offset commit.
+
+The rejection means that the worker's group membership is out of date. Only the next heartbeat
+updates the membership, so a transaction that starts earlier would also be aborted.
 """
 
 RUN_RECORDS_MAX = 2_000
-"""Maximum records per run (consecutive records of one partition). A run shares the cost of one
-Faust message. Longer runs are no faster, and a commit must wait for the end of a run.
+"""Maximum records in a `RecordRun`, a batch of consecutive records of one partition.
+
+One Faust message object serves the whole batch. Larger batches are no faster, and a commit must
+wait for the end of the current batch.
 """
 
 POLL_RECORDS_MAX = 4_000
-"""Records requested from librdkafka per poll: two full runs. Building their columns holds the GIL
-for about 2 ms. The cost per record is the same from 2,000 to 16,000.
+"""Maximum records requested from librdkafka per poll: twice ``RUN_RECORDS_MAX``.
+
+Converting them to columns holds the GIL for about 2 ms. The cost per record is constant for polls
+of 2,000 to 16,000 records.
 """
 
 POLL_LINGER_S = 0.002
@@ -178,7 +233,10 @@ wake-ups of the event loop at moderate rates. A full poll returns immediately.
 """
 
 POLL_IDLE_S = 0.05
-"""Poll timeout, and so the longest that a command to the poll thread may be delayed."""
+"""The consumer's poll timeout when no records arrive.
+
+A command sent to the poll thread may be delayed by up to this long.
+"""
 
 FLIGHT_RECORDS_MAX = 100_000
 """Maximum records in flight (passed to the event loop but not yet processed): a quarter of a second
@@ -189,37 +247,49 @@ FLIGHT_BYTES_MAX = 64 * 1024 * 1024
 """Maximum bytes of keys and values in flight. It limits memory if records are large."""
 
 HOLD_S = 5.0
-"""How long the poll thread waits under backpressure before it pauses the partitions. Pausing
-discards librdkafka's prefetched records (up to the in-flight limit), which must be fetched again.
-In this time an agent at 40,000 records a second processes half of the in-flight records.
+"""How long the poll thread waits under backpressure before it pauses the partitions.
+
+Pausing is expensive: librdkafka discards its prefetched records (up to the in-flight limit) and
+must fetch them again. The wait is long enough for an agent at 40,000 records a second to process
+half of the in-flight records.
 """
 
 HOLD_OTHERS_S = 0.5
-"""How long the poll thread waits under backpressure if some partitions starve the others. This
-replaces ``HOLD_S``. The starved partitions are then polled up to 50 % above the in-flight limit.
-With this value, an agent at 200,000 records a second loses no throughput.
+"""How long backpressure may block polling when busy partitions starve other partitions.
+
+In that case, this value replaces ``HOLD_S``. After the wait, the starved partitions are polled
+until the in-flight limit is exceeded by 50 %. With this value, an agent at 200,000 records a second
+loses no throughput.
 """
 
 HOLD_POLL_INTERVAL_S = 0.1
-"""How often the poll thread polls one record under backpressure, to serve rebalances. A revocation
-waits this long. During ``HOLD_S`` this adds fifty records above the limit.
+"""Interval between polls under backpressure, which keep rebalance callbacks running.
+
+A revocation is delayed by up to this long. Each poll fetches one record, so the in-flight limit is
+exceeded by fifty records during ``HOLD_S``.
 """
 
 REVOKE_S_MAX = 10.0
-"""Hard timeout for handling a revocation; the engine's own timeout is 5 s. After it, the partitions
-are dropped without a release, and the broker rejects any later commit.
+"""Hard timeout for handling a partition revocation during a rebalance.
+
+The engine normally stops earlier, after its timeout of 5 s. After the hard timeout, the partitions
+are dropped without a clean handover, and the broker rejects any later commit.
 """
 
 LOST_S_MAX = 1.0
 """Timeout for handling lost partitions. It is short because nothing can be committed anymore."""
 
 FETCH_WAKE_S = 0.5
-"""Timeout for waking librdkafka's fetcher threads after a resume, which takes a millisecond.
-Otherwise they wake up on their own after a second.
+"""Timeout for waking librdkafka's fetcher threads after partitions are resumed.
+
+Waking them takes a millisecond. Threads that are not woken continue by themselves after a second.
 """
 
 SEEK_S_MAX = 10.0
-"""Timeout for a seek: a partition assigned a moment ago cannot be seeked until its fetcher runs."""
+"""Timeout for a consumer seek.
+
+A seek on a newly assigned partition must wait until librdkafka starts fetching the partition.
+"""
 
 SEEK_RETRIES_MAX = 3
 """Maximum retries when a partition cannot be read from the expected offset."""
@@ -228,25 +298,34 @@ CLOSE_S_MAX = 30.0
 """Timeout for leaving the consumer group, including the revocation."""
 
 SLOW_END_TXN_S = 1.0
-"""Duration after which a commit or abort makes its producer unusable. librdkafka may have sent
-EndTxn twice. A late duplicate would end the next transaction halfway (librdkafka #5423).
+"""A producer is not reused if its commit or abort took longer than this.
+
+During a slow call, librdkafka may have sent the EndTxn request twice. The duplicate could arrive
+late and end the producer's next transaction halfway (librdkafka #5423).
 """
 
 ABORT_FLUSH_S = 2.0
-"""How long an abort keeps sending queued records. This normally takes milliseconds; with a slower
-broker it is better to wait in the abort call itself.
+"""Timeout for flushing the producer's queued records before a transaction is aborted.
+
+The flush normally takes milliseconds. If the broker is slower, it is better to wait in the abort
+call itself.
 """
 
 BATCH_BYTES = 1_000_000
-"""Maximum producer batch size, if the topics allow it: slightly below their default limit."""
+"""Maximum size of a producer batch, unless a topic has a lower size limit.
+
+It is slightly below Kafka's default limit for topics.
+"""
 
 WATCHED_EPOCHS = 16
-"""For how many commits the worker tracks each send's delivery after a broker rejected a record.
-Tracking identifies that record, which is sent again within the first few of these commits.
+"""Number of commits for which deliveries are tracked after a broker rejects a record.
+
+Tracking each send reveals which record was rejected. Reprocessing sends that record again within
+the first few of these commits.
 """
 
 ABORT_STEP_S = 1.0
-"""An abort stops sending queued records if none is delivered within this time."""
+"""The flush before a transaction abort ends early if it delivers nothing for this long."""
 
 FLUSH_STEP_S = 0.2
 """How often a flush checks whether the transaction has failed. After an error the producer stops
@@ -254,7 +333,7 @@ sending, so the flush would never finish.
 """
 
 JOIN_CHECK_AFTER_S = 5.0
-"""Time without partitions after which the worker checks that the consumer can reach a broker."""
+"""A worker that has had no partitions for this long checks that a broker is reachable."""
 
 JOIN_CHECK_TIMEOUT_S = 2.0
 """Timeout for checking that a broker is reachable. That normally takes milliseconds."""
@@ -272,8 +351,10 @@ with new clients until its own timeout.
 """
 
 ADMIN_LATE_S = 1.0
-"""Extra time to wait after an admin request's timeout, so that librdkafka can report the timeout
-first. No client is then replaced while it has a request in flight.
+"""Extra time to wait for an admin request after its timeout has expired.
+
+This lets librdkafka report the timeout itself. So an admin client is not replaced while it still
+has a request in flight.
 """
 
 ADMIN_RETRY_S = 0.1
@@ -283,13 +364,16 @@ ADMIN_THREADS = 16
 """Number of threads for blocking admin calls. They mostly wait and use little CPU."""
 
 PENDING_SENDS_MAX = 100_000
-"""Sends from outside agents that may wait for a commit: 100 MB at about 1 kB each. More means that
-commits are stalled.
+"""Maximum number of records sent from outside agents that may be waiting for a commit.
+
+At about 1 kB each, they take 100 MB. A larger backlog means that commits are stalled.
 """
 
 WATCHED_KEYS_MAX = 10_000
-"""Number of keys per table for which a worker remembers the writing partition (about 1 MB), to
-detect keys that several partitions write. Frequently written keys are soon tracked again.
+"""Maximum keys per table that are tracked to detect writes from several partitions.
+
+For each key, the worker remembers which partition wrote it. This takes about 1 MB per table. A
+frequently written key that was forgotten is soon tracked again.
 """
 
 TIMESTAMP_AHEAD_MAX_MS = 59 * 60 * 1000
@@ -298,19 +382,23 @@ TIMESTAMP_AHEAD_MAX_MS = 59 * 60 * 1000
 """
 
 RESTART_BACKOFF_S = 0.5
-"""Initial delay before restarting a worker that exited soon after its previous restart. It doubles
-with each restart in the window, including the first.
+"""Initial delay before the supervisor restarts a worker that keeps exiting.
+
+The delay doubles for every restart of that worker within ``RESTART_WINDOW_S``, including the first
+restart.
 """
 
 RESTART_STEADY_S = 10.0
-"""If a worker's previous exit was at least this long ago, it is restarted without a delay."""
+"""A worker is restarted without delay if its last two exits are at least this far apart."""
 
 RESTART_BACKOFF_S_MAX = 16.0
 """Maximum restart delay, so that a worker returns soon after the cause is fixed."""
 
 RESTARTS_MAX = 6
-"""Restarts of one worker within the window before the supervisor stops retrying. With the delays
-above, a crash loop reaches this limit in half a minute, and occasional kills never do.
+"""Maximum restarts of one worker within ``RESTART_WINDOW_S``.
+
+At the limit, the supervisor stops restarting the worker. A crash loop reaches the limit in half a
+minute. Occasional kills never reach it.
 """
 
 RESTART_WINDOW_S = 60.0
@@ -325,33 +413,44 @@ window size cannot overflow 64 bits.
 """
 
 UNFOLDED_RECORDS_MAX = 65_536
-"""Maximum records per partition that a columnar aggregate buffers before it folds them. Folding
-costs 0.4 ms per call, so fewer calls are cheaper, but each buffered record takes about 32 bytes
-plus its key (150 bytes in small batches).
+"""Maximum records per partition that a columnar aggregation buffers before aggregating.
+
+Each aggregation call costs 0.4 ms, so a large buffer saves time. But each buffered record takes
+about 32 bytes plus its key, or 150 bytes in small batches.
 """
 
 FEW_RECORDS_MAX = 400
-"""Maximum records per partition and epoch that a columnar aggregate folds in plain Python instead
-of Arrow. The limit is divided by the number of windows per record. Arrow costs 0.4 ms per fold and
-little per record. Python takes a fifth of that for 50 records, and the same for 400 records with
-distinct keys.
+"""Up to this many records, a columnar aggregation uses plain Python instead of Arrow.
+
+Records are counted per partition and transaction. If each record falls into several windows, the
+limit is divided by that number of windows.
+
+Arrow costs 0.4 ms per call and little per record. Python takes about 0.08 ms for 50 records, and
+0.4 ms for 400 records with distinct keys.
 """
 
 CACHED_WINDOW_ROWS_MAX = 250_000
 """Maximum committed windows that a columnar aggregate caches: 50 MB at 200 bytes each."""
 
 FLUSH_S_MAX = 20.0
-"""Timeout for flushing an epoch's records. It is below the transaction timeout of 30 s."""
+"""Timeout for flushing a transaction's records to Kafka.
+
+It is below the transaction timeout of 30 s.
+"""
 
 SEND_OFFSETS_S_MAX = 15.0
-"""Timeout for sending offsets to a transaction. When the group coordinator dies, librdkafka finds
-the next one after 5 to 6 s, or never (#5456: it waits for a broker event without a timeout). After
-this timeout the call and its producer are abandoned, and the epoch is reprocessed.
+"""Timeout for ``send_offsets_to_transaction``.
+
+After the timeout, the call and its producer are abandoned, and the transaction's input is
+reprocessed. When the group coordinator dies, librdkafka usually finds the new coordinator in 5 to 6
+s. But it can also wait forever for a broker event (librdkafka #5456).
 """
 
 COMMIT_S_MAX = 10.0
-"""Timeout of a commit or abort. After a second the producer is unusable anyway; after this timeout
-the outcome must be read from the commit marker.
+"""Timeout for committing or aborting a Kafka transaction.
+
+After the timeout, the outcome must be read from the metadata of the committed offsets (the commit
+marker). A producer is discarded anyway if the call takes more than a second.
 """
 
 FENCE_S_MAX = 15.0
@@ -370,24 +469,30 @@ DEAD_LETTER_HEADER_BYTES_MAX = 8_000
 """Maximum size of the traceback in a dead letter's header. The end, with the error, is kept."""
 
 CLOSING_S_MAX = 0.25
-"""Time per epoch for ``on_window_close`` calls, during which no record is processed. Later epochs
-close the remaining windows.
+"""Time budget per transaction for ``on_window_close`` callbacks.
+
+No record is processed during these callbacks. Later transactions close the remaining windows.
 """
 
 CLOSING_SHARE = 0.2
-"""Fraction of ``CLOSING_S_MAX`` after which an epoch may stop closing windows early. The epoch
-stops only if input records are waiting. It must also have closed as many windows as it changed, so
-that an agent cannot open windows faster than they are closed.
+"""Fraction of ``CLOSING_S_MAX`` after which closing windows may yield to waiting input.
+
+A transaction stops closing windows early only if input records are waiting. It must also have
+closed as many windows as it changed. So an agent cannot open windows faster than they are closed.
 """
 
 CLOSING_TIMES_BOUNDED = 16
-"""Factor applied to ``CLOSING_S_MAX`` in a bounded run. On a busy machine each epoch costs seconds,
-and no new records are waiting.
+"""Multiplies the time budget for closing windows (``CLOSING_S_MAX``) in a bounded run.
+
+In a bounded run (``--until-end``), no new records are waiting. Fewer transactions also save time,
+because each can take seconds on a busy machine.
 """
 
 EXPIRED_ROWS_PER_EPOCH = 2_000
-"""Maximum expired windows to delete per partition and epoch: about 4 ms of work. By default that is
-20,000 a second, which is faster than windows can be created for long.
+"""Maximum expired windows that one transaction deletes per partition.
+
+Deleting them takes about 4 ms. At the default commit interval, this allows 20,000 deletions a
+second. Windows cannot be created that fast for long.
 """
 
 POLL_ALIVE_S = 5.0
@@ -399,74 +504,102 @@ OFFSETS_S_MAX = 5.0
 """Timeout for reading committed offsets. A slower read is blocked by an open transaction."""
 
 OFFSETS_ATTEMPT_S = 0.2
-"""Timeout of the first attempt to read committed offsets; it doubles with each retry. librdkafka
-may wait for a broker event that never comes although it has found the coordinator (as in its issue
-5456).
+"""Timeout of the first attempt to read committed offsets. It doubles with each retry.
+
+The timeout is short because an attempt can hang: librdkafka may wait forever for a broker event,
+even after it has found the group coordinator (as in librdkafka #5456).
 """
 
 OFFSETS_RETRY_S = 0.02
 """Delay between attempts to read committed offsets."""
 
 READ_PROOF_POLL_S = 0.001
-"""How often an offset read checks whether its test commit has arrived. The test commit shows that
-the group coordinator is not stale, and also takes about a millisecond.
+"""How often a read of committed offsets checks whether its test commit has completed.
+
+The reader commits a test offset to prove that the group coordinator is not stale. That commit takes
+about a millisecond.
 """
 
 READ_PROOF_RETRY_S = 0.5
-"""Time after which an offset read retries with a new client and a new test commit."""
+"""Time after which a read of committed offsets is retried with a new client.
+
+The retry also commits a new test offset, to prove that the group coordinator is not stale.
+"""
 
 READ_PROOF_EXPECTED_S = 1.0
-"""How long the consumer uses short polls after a test commit for a strongly consistent query.
-Queries come in series, so further test commits are likely.
+"""How long the consumer keeps its poll timeout short after a strongly consistent query.
+
+Such a query needs the consumer to commit a test offset. Queries come in series, so further test
+commits are likely.
 """
 
 READ_PROOF_IDLE_POLL_S = 0.002
-"""Short poll timeout, used while further test commits for consistent queries are likely."""
+"""The consumer's short poll timeout while strongly consistent queries are expected.
+
+Such a query needs the consumer to commit a test offset, which a long poll would delay.
+"""
 
 PENDING_DIAGNOSIS_S = 2.0
-"""Time reserved at the end of an offset read to find out why the read is blocked. The cause is an
-open transaction or a missing coordinator. The new client for this check needs a few tenths of a
-second to find the coordinator.
+"""Part of an offset read's timeout that is reserved for diagnosing a blocked read.
+
+The cause is an open transaction or an unavailable group coordinator. The diagnosis uses a new
+client, which needs a few tenths of a second to find the coordinator.
 """
 
 REPLICA_POLL_RECORDS = 10_000
 """Records that the GlobalTable reader fetches per poll. They are written in smaller chunks."""
 
 REPLICA_POLL_S = 0.2
-"""Poll timeout of the GlobalTable reader, and so the longest that stopping it takes."""
+"""Poll timeout of the GlobalTable reader. Stopping the reader takes up to this long."""
 
 REPLICA_ROWS_CACHED_MAX = 50_000
-"""Entries of a GlobalTable replica that are cached until it changes: about 10 MB."""
+"""Maximum entries of a GlobalTable that a worker caches in memory: about 10 MB.
+
+The entries stay cached until the worker's copy of the table changes.
+"""
 
 STORE_HEARTBEAT_S = 3_600.0
-"""How often an unchanged store records that it is up to date. A store is trusted for half of
-``delete.retention.ms`` (12 hours by default), so without this an idle store would be rebuilt.
+"""How often an idle state store records that it is still up to date.
+
+A store is rebuilt if its last write is older than half of ``delete.retention.ms`` (12 hours by
+default). This heartbeat prevents that rebuild for idle stores.
 """
 
 CAREFUL_RECORDS_MAX = 1_024
-"""Maximum records per transaction while a worker searches for a poison pill. After repeated
-crashes, transactions start small and grow to this size. Later transactions are unlimited (about
-10,000 records). This finds a poison pill in about 20 crashes.
+"""Maximum records per transaction while a worker searches for a poison pill.
+
+After repeated crashes, the worker starts with small transactions and grows them up to this size. It
+then lifts the limit, and transactions have about 10,000 records again. The search finds a poison
+pill in about 20 crashes.
 """
 
 CAREFUL_GROWTH = 4
-"""Factor by which transactions grow after repeated crashes: six steps from 1 to 1,024 records. A
-larger factor would need more restarts to isolate a poison pill. A smaller factor would delay the
-return to full speed.
+"""Growth factor of the transaction size while a worker searches for a poison pill.
+
+The size grows from 1 to 1,024 records (1, 4, 16, ...). A larger factor would need more restarts to
+isolate the poison pill. A smaller factor would delay the return to full speed.
 """
 
 REPLY_TOPICS_KEPT = 1_000
-"""Reply topics that a worker caches. Each process that calls ``ask()`` has its own."""
+"""Maximum reply topics that a worker caches.
+
+Each process that calls Faust's ``ask()`` has a separate reply topic.
+"""
 
 TOPICS_CHECK_INTERVAL_S = 10.0
-"""How often a worker checks that its topics have not changed since it started: two requests."""
+"""How often a worker checks that its topics have not changed since it started.
+
+Each check costs two Kafka requests.
+"""
 
 TOPICS_FINAL_CHECK_S = 5.0
 """Timeout of the final topic check at shutdown. If it expires, the worker stops normally."""
 
 OUTAGE_AT_STOP_S = 4.0
-"""If Kafka has not responded for this long, a stopping worker does not wait to commit, release its
-partitions or leave the group. The next owner then fences it, as after a crash.
+"""A stopping worker skips its clean shutdown if Kafka has not responded for this long.
+
+The worker does not wait to commit, to release its partitions or to leave the consumer group. The
+partitions' next owner then fences the worker, as after a crash.
 """
 
 STOP_IN_OUTAGE_S = 1.0
@@ -487,33 +620,49 @@ RESTORE_POLL_RECORDS = 10_000
 """Records fetched per poll while restoring. It equals RESTORE_CHUNK_RECORDS."""
 
 RESTORE_POLL_S = 0.1
-"""Poll timeout while restoring a store, and so the longest that cancelling takes."""
+"""Poll timeout while restoring a state store. Cancelling a restore takes up to this long."""
 
 RESTORE_PROGRESS_S = 1.0
 """How often the progress of a restore is reported."""
 
 WATCH_S = 2.0
-"""Decides whether a record is blamed when processing does not finish in time for a commit. The
-record is blamed only if it began at most this long after input was paused for the commit.
+"""Time window for blaming a record when processing does not finish in time for a commit.
+
+Before a commit, the worker pauses its input and waits for the agents to finish. If that wait times
+out, the current record may be the cause. The record is blamed only if its processing began at most
+this long after the pause.
 """
 
 PIECE_RECORDS_FIRST = 128
-"""Records in the first chunk, when several agents read one partition chunk by chunk."""
+"""Initial chunk size in records, for a partition that several agents read.
+
+The agents get the records in chunks, so that they stay in step.
+"""
 
 PIECE_RECORDS_MAX = 2_048
-"""Maximum records per chunk, when several agents read one partition chunk by chunk. This size does
-not slow fast agents, and still synchronizes the agents often enough.
+"""Maximum chunk size in records, for a partition that several agents read.
+
+The agents get the records in chunks, so that they stay in step. This size does not slow fast
+agents, and still synchronizes the agents often enough.
 """
 
 PIECE_S_LONG = 1.0
-"""A chunk of records that took longer than this is too large, as it delays commits."""
+"""A chunk of records is too large if the agents take longer than this to process it.
+
+Agents that share a partition get its records in chunks. A slow chunk delays commits.
+"""
 
 PIECE_S_SHORT = 0.1
-"""If a chunk of records was processed faster than this, the next may be larger."""
+"""The chunk size may grow if the agents process a chunk of records faster than this.
+
+Agents that share a partition get its records in chunks.
+"""
 
 GID_BYTES_MAX = 63
-"""Maximum length of a prepared transaction's id. MySQL allows 64 bytes, and PostgreSQL 63 for a
-session name. Sources: https://dev.mysql.com/doc/refman/8.4/en/xa-statements.html,
+"""Maximum length of the id of a prepared (two-phase) database transaction.
+
+MySQL allows 64 bytes for the id. PostgreSQL allows 63 bytes for a session name. Sources:
+https://dev.mysql.com/doc/refman/8.4/en/xa-statements.html,
 https://www.postgresql.org/docs/current/runtime-config-logging.html#GUC-APPLICATION-NAME
 """
 
@@ -542,32 +691,43 @@ PARTICIPANT_STOP_S = 5.0
 """Timeout for closing a two-phase sink at exit. Prepared transactions are not lost."""
 
 PARTICIPANT_ROWS_BYTES_MAX = 256 * 1024 * 1024
-"""Maximum size of the encoded rows per epoch and sink: four times the default ``commit_bytes``. The
-rows stay in memory until the epoch is prepared, and a server needs a few seconds to write them.
+"""Maximum size of the encoded rows that one transaction may write to one sink.
+
+This is four times the default ``commit_bytes``. The rows stay in memory until the transaction is
+prepared, and a database needs a few seconds to write them.
 """
 
 FILES_MOVES_MAX = 100
-"""Maximum retries of a files sink when a prepared transaction's files were moved meanwhile. The
-sink moves them only twice, so more retries mean that another program interferes.
+"""How often a files sink retries when a transaction's files are moved concurrently.
+
+The sink itself moves the files of a prepared transaction only twice. More retries mean that another
+program is interfering.
 """
 
 FILES_DIRECTORY_BYTES_MAX = 200
 """Maximum bytes of a directory name derived from a column value. File systems allow 255."""
 
 FILES_ROLL_CHECK_S = 1.0
-"""How often a files sink checks whether a file is due to be rolled, and so the maximum delay of a
-file. Each check lists one directory.
+"""How often a files sink checks whether an output file is due to be rolled.
+
+A file is therefore rolled at most this late. Each check lists one directory.
 """
 
 FILES_ADOPT_S = 10.0
-"""How long a files sink waits before it finishes another worker's overdue, unchanged output. Taking
-over from a running worker is safe, and only wastes that worker's effort on the file.
+"""How long a files sink waits before it takes over another worker's unfinished output.
+
+The output must be overdue and must not change during this time. Taking over from a running worker
+is safe; it only wastes that worker's effort on the file.
 """
 
 RELEASE_S_MAX = 2.5
-"""Extra time to abort the transaction and release the partitions after a revoke or stop has timed
-out. That takes milliseconds, or a second with a new coordinator. Without a release, the next owner
-must fence this worker, and a worker with two-phase sinks needs a new incarnation.
+"""Extra time for a clean handover of partitions after a revocation or stop has timed out.
+
+In this time, the worker aborts its transaction and releases the partitions. That takes
+milliseconds, or a second if the coordinator has changed.
+
+If the release fails, the next owner must fence this worker. A worker with two-phase sinks then also
+needs a new instance id (incarnation).
 """
 
 SCAN_INTERVAL_S = 60.0
@@ -576,17 +736,24 @@ transactions hold locks in the sink, but do not block the stream.
 """
 
 AWAIT_BRANCHES_S_MAX = 5.0
-"""How long a commit waits for an earlier prepared sink transaction to finish. After that, the input
-is reprocessed, because the open Kafka transaction must end within 30 s.
+"""How long a commit waits for an earlier prepared sink transaction to finish.
+
+After the timeout, the current transaction's input is reprocessed. A longer wait is not possible,
+because the open Kafka transaction must end within 30 s.
 """
 
 PARTICIPANT_LOCK_S_MAX = 3.0
-"""Lock timeout in a two-phase sink. Another worker's epoch finishes much sooner, and a stuck lock
-must not use up the prepare timeout.
+"""How long a two-phase sink waits for a database lock.
+
+Another worker's transaction normally releases its locks much sooner. A stuck lock must not use up
+the whole prepare timeout.
 """
 
 FENCE_ROW_LOCK_S = 0.25
-"""How long fencing waits for a row lock in a sink before it terminates the holder's session."""
+"""How long a worker waits for a database row lock when it fences a previous sink writer.
+
+After that, the worker terminates the database session that holds the lock.
+"""
 
 PARTICIPANT_CALL_RETRY_S = 0.02
 """Initial delay between attempts within one call to a two-phase sink. It doubles with each attempt
@@ -605,18 +772,23 @@ SINK_OPEN_S_MAX = 20.0
 """Timeout for checking a two-phase sink at startup: a few queries, and creating tables."""
 
 COLUMNAR_ROWS_MIN = 64
-"""Minimum rows in one yield for converting them to columns before writing. The conversion costs 0.1
-ms and saves 3 us per row.
+"""A sink converts a yielded batch of rows to columns if it has at least this many rows.
+
+The conversion costs 0.1 ms and saves 3 us per written row.
 """
 
 ROW_SHAPES_MAX = 4_096
-"""Combinations of column names and value types that a sink caches, about 1 kB each. A stream has a
-handful; beyond the limit they are recomputed.
+"""Maximum number of row shapes (column names and value types) that a sink caches.
+
+Each shape takes about 1 kB, and a typical stream has only a few. Shapes beyond the limit are
+recomputed.
 """
 
 COORDINATOR_BACKLOG_MAX = 10_000
-"""Changes that wait to be reported to the coordinator: a quarter of an hour of two-phase epochs,
-some 5 MB. Beyond that the least important ones are dropped.
+"""Maximum status changes that a worker queues for reporting to the coordinator cluster.
+
+The queue then holds about 15 minutes of two-phase commits, in about 5 MB. Beyond the limit, the
+least important changes are dropped.
 """
 
 COORDINATOR_REPORT_CHANGES_MAX = 64
@@ -664,17 +836,26 @@ yield is split into several messages, which also limits the size of a polled bat
 """
 
 OUTBOX_POLL_RECORDS = 2_000
-"""Messages that an applier fetches per poll, and applies in one local transaction: some 20 ms of
-work for SQLite, so that other writers of the file are not held up for long."""
+"""Maximum messages per poll when an outbox topic is applied to a database.
+
+The messages of one poll are written in one database transaction. That takes SQLite about 20 ms, so
+other writers of the file are not blocked for long.
+"""
 
 OUTBOX_POLL_S = 0.2
-"""Poll timeout of an outbox applier, and so its delay in noticing new partitions."""
+"""Poll timeout of the consumer that applies an outbox topic to a database.
+
+The consumer notices new partitions up to this late.
+"""
 
 OUTBOX_MEASURE_S = 5.0
-"""How often an outbox applier checks its topic and deletes the applied messages."""
+"""How often an outbox topic is checked and its already applied messages are deleted."""
 
 OUTBOX_STOP_S = 3.0
-"""How long a stopping worker applies its committed messages. The next owner applies the rest."""
+"""How long a stopping worker keeps applying committed outbox messages to the database.
+
+The partition's next owner applies the remaining messages.
+"""
 
 OUTBOX_UNTOLD_MAX = 100
 """Maximum rejected outbox messages, of up to 256 KiB each, to dead-letter in one batch."""
@@ -688,7 +869,10 @@ PAGE_ROWS_MAX = 20
 """Maximum rows per list on the status page, except for the list of partitions."""
 
 PAGE_EPOCHS_KEPT = 20
-"""Number of recent epochs on the status page: two seconds at the default interval."""
+"""Number of recent transactions (epochs) that the status page shows.
+
+They cover two seconds at the default commit interval.
+"""
 
 PAGE_NODES_MAX = 60
 """Maximum nodes in the topology diagram. A larger diagram would be unreadable."""
@@ -697,7 +881,10 @@ PAGE_TEXT_CHARS_MAX = 300
 """Maximum length of a text on the status page, such as an error: about three lines."""
 
 PAGE_STALE_S = 5.0
-"""Age at which the status page's data counts as stale. It is collected on request."""
+"""Age at which the status page's data counts as stale.
+
+The data is collected only when the page is requested.
+"""
 
 PAGE_IN_DOUBT_S = 5.0
 """Age at which the status page highlights an in-doubt transaction. Most take milliseconds."""
@@ -712,8 +899,10 @@ HTTP_TOKEN_CHARS_MIN = 16
 """Minimum length of a status server token. 16 random hexadecimal digits are 64 bits."""
 
 LOG_IDLE_TIMEOUT_S = 90.0
-"""How long a command that reads a log to its end waits for the next record. A killed command's
-transaction blocks read_committed consumers for 60 s, plus 10 s until the broker checks it.
+"""How long a CLI command waits for the next record when it reads a topic to its end.
+
+The wait must outlast the open transaction of a killed command. That transaction blocks
+read_committed consumers for its timeout of 60 s, plus up to 10 s until the broker aborts it.
 """
 
 STATE_ROWS_HELD_MAX = 2_000_000
@@ -727,10 +916,13 @@ tracebacks they are about 50 MB, which take a second to read.
 """
 
 REPLAY_DEAD_LETTERS_MAX = 500
-"""Dead letters that are replayed per transaction: milliseconds of work, and cheap to retry."""
+"""Maximum dead-letter records that ``onceflow dlq replay`` sends per transaction.
+
+Such a transaction takes milliseconds and is cheap to retry.
+"""
 
 REPLAY_BYTES_MAX = 8_000_000
-"""Size at which a transaction that replays dead letters takes no further records."""
+"""``onceflow dlq replay`` adds no more records to a transaction of this many bytes."""
 
 TOMBSTONES_MAX = 100_000
 """Maximum entries that a reset deletes per transaction, which takes under a second."""
@@ -744,31 +936,40 @@ RESCALE_PIECE_RECORDS = 200_000
 """Maximum changelog records that a rescale moves per transaction: about a second of work."""
 
 RESCALE_PIECE_BYTES = 50_000_000
-"""Size at which a rescale transaction takes no further records. They occupy about three times as
-much memory in Python.
+"""A rescale adds no more changelog records to a transaction of this many bytes.
+
+The records take about three times as much memory in Python.
 """
 
 RESCALE_MEMORY_BYTES = 200_000_000
-"""Memory for the keys of moved entries that must be deleted from their old partition: about three
-million keys. Beyond it, the keys are read again.
+"""Memory budget of a rescale for remembering the keys that it has moved.
+
+These keys must later be deleted from their old partition. The budget holds about three million
+keys. If it is exceeded, the keys are read from Kafka again.
 """
 
 LEFT_TASKS_S = 1.0
-"""How long an application's leftover asyncio tasks may run at shutdown, and how long they may take
-to end after cancellation. Faust uses the same value.
+"""How long shutdown waits for the application's remaining asyncio tasks.
+
+Shutdown waits this long before it cancels the tasks, and this long again afterwards. Faust uses the
+same value.
 """
 
 YOUNG_OBJECTS_MAX = 100_000
 """Allocations that trigger a young-generation garbage collection: a few milliseconds of work."""
 
 STARTING_OBJECTS_MAX = 250_000
-"""Replaces YOUNG_OBJECTS_MAX during startup, which creates 150,000 objects and hardly any garbage.
-With Python's default of 700, a tenth of the startup time goes into garbage collection.
+"""Number of allocations that trigger a garbage collection during startup.
+
+It replaces ``YOUNG_OBJECTS_MAX``, because startup creates 150,000 objects and hardly any garbage.
+With Python's default of 700, garbage collection takes a tenth of the startup time.
 """
 
 AVRO_EMPTY_VALUES_MAX = 10_000
-"""Number of nulls and empty records allowed in one Avro value, beyond `VALUES_PER_BYTE_MAX`. A few
-bytes can declare billions of them, and decoding takes a millisecond per thousand.
+"""Fixed allowance of zero-byte items (nulls and empty records) in one Avro value.
+
+A value may contain this many such items, plus `VALUES_PER_BYTE_MAX` per encoded byte. Without a
+limit, a few bytes could declare billions of items. Decoding takes a millisecond per thousand items.
 """
 
 AVRO_DEFAULTS_MAX = 10_000
@@ -780,8 +981,10 @@ AVRO_DECIMAL_BYTES_MAX = 4_096
 """Maximum size of an Avro decimal: 9,800 digits, which take 5 ms. The cost is quadratic."""
 
 JSON_SCHEMA_STEPS_PER_BYTE_MAX = 100
-"""Maximum JSON Schema references to follow per byte of a value, at about 10 us each. A field of ten
-bytes needs a handful, or a thousand if it may be one of hundreds of types.
+"""Maximum ``$ref`` references that JSON Schema validation follows per byte of input.
+
+Each reference costs about 10 us. A field of ten bytes normally needs a few references. It can need
+a thousand if the schema allows hundreds of types for the field.
 """
 
 JSON_SCHEMA_PATTERNS_S_MAX = 0.5
@@ -790,7 +993,8 @@ take a microsecond per string, but some take exponential time.
 """
 
 VALUES_PER_BYTE_MAX = 8
-"""Maximum Protobuf fields or Avro nulls per byte of an encoded value. Absent fields and nulls take
-no bytes when encoded, but 50 bytes of memory each. A message with a tenth of its 200 fields set has
-about two fields per byte.
+"""Maximum Protobuf fields or Avro nulls that decoding may create per byte of input.
+
+Absent fields and nulls take no bytes when encoded, but 50 bytes of memory each when decoded. For
+comparison, a message that sets 20 of its 200 fields decodes to about two fields per byte.
 """

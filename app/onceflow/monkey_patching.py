@@ -39,9 +39,10 @@ class _PatchingLoader(SourceFileLoader):
 
 
 class _PatchedAttribute(NamedTuple):
-    """Records an attribute that was replaced, so that it can be restored.
+    """Records a monkey-patched attribute of a module or class, so that it can be restored.
 
-    ``original`` is None if the owner inherited the attribute instead of defining it.
+    ``owner`` is the module or class. ``original`` is None if the class only inherited the
+    attribute.
     """
 
     owner: object
@@ -51,9 +52,10 @@ class _PatchedAttribute(NamedTuple):
 
 
 class FunctionPatcher:
-    """Decorates functions and methods of other modules, until `remove` is called.
+    """Monkey-patches functions and methods of other modules by applying decorators.
 
-    It imports nothing, and skips a function that the installed release of its library lacks.
+    The patches last from `install` until `remove`. The patcher never imports a target module
+    itself. It skips targets that do not exist in the installed library version.
 
     Args:
         decorators: the decorator for each target. A target is written as ``module:function`` or

@@ -12,10 +12,13 @@ import os
 from typing import Final
 
 SUFFIX_VARIABLE: Final = "ONCEFLOW_INTO"
-"""Environment variable that holds the suffix."""
+"""The environment variable with the suffix that ``--into`` appends to output names."""
 
 INPUT_TOPICS_VARIABLE: Final = "ONCEFLOW_INTO_INPUTS"
-"""Environment variable that lists the topics that get no suffix, separated by commas."""
+"""The environment variable that lists the application's input topics, comma-separated.
+
+These topics keep their names when ``--into`` appends a suffix to the output topics.
+"""
 
 
 def has_name_suffix() -> bool:
@@ -24,16 +27,20 @@ def has_name_suffix() -> bool:
 
 
 def add_name_suffix(name: str) -> str:
-    """Append the suffix, if any, to the name of an application, table or directory."""
+    """Append the ``--into`` suffix, if set, to an application, table or directory name."""
     return name + os.environ.get(SUFFIX_VARIABLE, "")
 
 
 def get_original_app_id(app_id: str) -> str:
-    """Return the application id without the suffix, or "" if no suffix is set."""
+    """Return the application id without the ``--into`` suffix, or "" if no suffix is set."""
     return app_id.removesuffix(os.environ[SUFFIX_VARIABLE]) if has_name_suffix() else ""
 
 
 def add_topic_suffix(name: str, app_id: str) -> str:
-    """Append the suffix to a topic name, unless it is an input topic or starts with the app id."""
+    """Append the ``--into`` suffix to the name of an output topic.
+
+    Input topics keep their names. A name that starts with the application id also stays unchanged,
+    because that id already has the suffix.
+    """
     is_input = name in os.environ.get(INPUT_TOPICS_VARIABLE, "").split(",")
     return name if is_input or name.startswith(f"{app_id}-") else add_name_suffix(name)

@@ -1,12 +1,13 @@
-r"""Makes untrusted text safe to store and display: errors, names, headers, parts of records.
+r"""Makes untrusted text, such as error messages and headers, safe to store and display.
 
-Such text may have any length and contain characters that UTF-8 cannot encode, and an error's own
-methods may raise. A record with such a text must not stop the worker, so these functions never
+Such text may have any length, and may contain characters that UTF-8 cannot encode. Even
+``str(error)`` may raise. A bad text must not stop the worker, so the sanitizing functions never
 raise.
 
-Logs, tables and pages show such texts, and terminals execute some control characters. These are
-written as in JSON: ``\u001b`` for the escape character. The escaped text is therefore also valid
-inside JSON.
+Terminals execute some control characters. These characters are escaped as in JSON, such as
+``\u001b`` for the escape character. The escaped text is therefore also valid inside JSON.
+
+The module also formats and parses timestamps and durations.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ import orjson
 REASON_BYTES_MAX: Final = 1_000
 """The maximum size of an error message in logs and dead-letter records.
 
-The size allows several lines, because some libraries put remarks before the actual cause.
+The limit leaves room for several lines, because the actual cause is not always in the first line.
 """
 
 _FRAMES_MAX: Final = 20
@@ -43,7 +44,10 @@ _UNSAFE_CHARACTERS: Final = re.compile(
     "\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069"  # line separators, bidi controls
     "\ud800-\udfff]"  # surrogates, which UTF-8 cannot encode
 )
-"""Matches characters that terminals interpret instead of displaying, or cannot encode."""
+"""Matches the characters that must be escaped before a text is displayed.
+
+These are control characters, which terminals interpret, and surrogates, which UTF-8 cannot encode.
+"""
 
 _SURROGATES: Final = re.compile("[\ud800-\udfff]")
 
@@ -158,12 +162,14 @@ def _format_json_fallback(value: object) -> str:
 
 
 class ErrorText(NamedTuple):
-    """The reason and traceback of an error. Both can be encoded as UTF-8.
+    """An error formatted as text: its message and its traceback.
+
+    Both strings can be encoded as UTF-8.
 
     Fields:
-        reason: the class and message, then the error's notes and the errors of an exception group,
-            truncated to `REASON_BYTES_MAX`. The first line has the class and the start of the
-            message.
+        reason: the error's class and message, followed by its notes and by the members of an
+            exception group. The text is truncated to `REASON_BYTES_MAX`. The first line has the
+            class and the start of the message.
         stack: the Python traceback. The middle frames of a long traceback are omitted.
     """
 

@@ -59,7 +59,7 @@ class ProposalDropped(ConsensusError):  # noqa: N818 - see above
 
 
 class ReadDropped(ConsensusError):  # noqa: N818 - see above
-    """The read index request was dropped. Reaction: back off, then retry."""
+    """The engine did not accept a linearizable read. Back off, then retry."""
 
     def __init__(self, reason: RequestDropReason) -> None:
         super().__init__(f"read dropped: {reason.value}; nothing was read, so retry it")
@@ -94,11 +94,10 @@ class ConfChangeRefusalReason(Enum):
 
 
 class ConfChangeRefused(ConsensusError):  # noqa: N818 - see above
-    """A membership change is invalid. Reaction: propose a valid change.
+    """A membership change is invalid for the current configuration. Propose a valid change.
 
-    This error can also be raised for an entry that is already committed. That happens only if the
-    proposer has disabled validation. No replica can apply such a change, so the application must
-    skip the entry on every replica.
+    If validation of proposals is disabled, an invalid change can be committed. This error is then
+    raised when the entry is applied, and the application must skip the entry on every replica.
     """
 
     def __init__(self, refusal: ConfChangeRefusalReason) -> None:
@@ -154,7 +153,7 @@ class GroupUnreachable(ConsensusError):  # noqa: N818 - see above
 
 
 class StorageError(ConsensusError):
-    """Base class of the errors of the replica's own disk. It is never raised itself."""
+    """Base class of the errors from a replica's local disk. Only subclasses are raised."""
 
 
 class StorageLocked(StorageError):  # noqa: N818 - see above
@@ -166,22 +165,27 @@ class StorageUnknown(StorageError):  # noqa: N818 - see above
 
 
 class StorageCorrupt(StorageError):  # noqa: N818 - see above
-    """Acknowledged data is damaged or missing. Reaction: do not start from these files.
+    """Data that the replica has acknowledged is damaged or missing on disk.
 
-    Truncating the damage would retract an acknowledgement, and could lose committed entries. The
-    replica must rejoin with an empty directory, as a learner that receives a snapshot.
+    Do not start from these files. Cutting off the damaged part could lose committed entries. The
+    replica must rejoin with an empty directory, as a learner (non-voting member) that receives a
+    snapshot.
     """
 
 
 class StorageFailed(StorageError):  # noqa: N818 - see above
-    """A write or a sync failed. Reaction: stop the replica; check the disk; start it again.
+    """A disk write or sync failed. Stop the replica, check the disk, and restart.
 
-    Never retried: after a failed sync the kernel may report success for pages it has dropped.
+    The operation is never retried. After a failed sync, the kernel may drop the data and still
+    report success for the next sync.
     """
 
 
 class InvariantViolation(Exception):  # noqa: N818 - see above
-    """An invariant does not hold. Reaction: stop this replica; the others continue."""
+    """An internal consistency check failed, because of a bug or lost log data.
+
+    This replica must stop. The other replicas continue.
+    """
 
 
 def invariant(condition: object, message: str, **numbers: object) -> None:

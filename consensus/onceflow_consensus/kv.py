@@ -1,12 +1,12 @@
-"""A small key-value store: the state machine for administration and for correctness tests.
+"""A small replicated key-value store, used for administration and correctness tests.
 
-Keys and values are bytes. Each write gives its key a *version*, the total number of writes so far.
-A version is therefore never reused, not even for a key that was deleted and written again.
+Keys and values are bytes. Each write gives its key a *version*: the store's total number of writes
+so far. A version is therefore never reused, even if a key is deleted and written again.
 
-Entries are sharded into many small dicts by the key's checksum. A snapshot shares these dicts, and
-a shard is copied on its next write. Taking a snapshot thus costs the same for any number of keys,
-and the copies are small and spread over time. Scans use a separate sorted index of the keys, which
-changes only when a key is added or removed.
+The entries are sharded into many small dicts by the key's checksum. Snapshots are copy-on-write: a
+shard is copied when it is first written after a snapshot. Taking a snapshot thus costs the same for
+any number of keys. Scans use a separate sorted index of the keys, which changes only when a key is
+added or removed.
 """
 
 from __future__ import annotations
@@ -284,7 +284,7 @@ class KeyValueMachine:
         return ScanPageResponse(rows, more=False)
 
     def take_snapshot(self) -> Iterator[bytes]:
-        """Return the present state in chunks; see ``StateMachine``."""
+        """Return a snapshot of the store as chunks of bytes; see ``StateMachine``."""
         header = _KvSnapshotHeader(_MACHINE, _STATE_VERSION, self._writes, self.key_count)
         self._frozen = bytearray(b"\1") * _SHARDS
         return _encode_snapshot_chunks(header, list(self._shards))
@@ -376,7 +376,7 @@ class _SortedKeys:
             del self._lists[at], self._lasts[at]
 
     def iter_keys_after(self, prefix: bytes, after: bytes) -> Iterator[bytes]:
-        """Yield keys in order, skipping those below ``prefix`` and those up to ``after``."""
+        """Yield the keys that are ``>= prefix`` and ``> after``, in sorted order."""
         first = max(prefix, after)
         at = bisect_left(self._lasts, first)
         if at == len(self._lists):

@@ -1,19 +1,19 @@
-"""Keeps the module paths and top-level names of earlier releases importable.
+"""Keeps imports from earlier releases working after modules and names were renamed.
 
-Each package that calls `install` has a generated table, ``legacy_names.txt``. It has a section for
-every released module that no longer exists or has lost a name::
+Each package that calls `install` has a generated file, ``legacy_names.txt``. The file has a section
+for every released module that was removed or has lost a name::
 
     [onceflow.cli.dlq_shown]
     onceflow.cli.record_formatting: print_rows print_letters=print_dead_letters
     removed: document_of_list
 
-A line lists the names that are now in one module, as ``old=new`` if they were renamed. Only listed
-names resolve, so an old name never leads to an unrelated object of the same name.
+Each line gives a current module and the names that moved there. A renamed object is written as
+``old=new``. Only listed names resolve, so an old name never leads to an unrelated object.
 
-A listed module that still exists gets a module ``__getattr__``, which Python calls only for missing
-names. It also keeps CPython from caching ``module.name`` lookups, so other modules get none.
+If a listed module still exists, it gets a module ``__getattr__`` for its missing names. Other
+modules get no ``__getattr__``, because it keeps CPython from caching ``module.name`` lookups.
 
-Both packages use this module. It is here because ``onceflow_consensus`` must not import
+``onceflow`` uses this module too. The module is here because ``onceflow_consensus`` must not import
 ``onceflow``.
 """
 
@@ -112,7 +112,7 @@ _LOADERS: dict[type, type[_LegacyNamesSourceLoader | _LegacyNamesBytecodeLoader]
 
 
 class _RemovedModuleLoader(_LegacyNamesSourceLoader):
-    """Loads a module that no longer has a file."""
+    """Creates a stand-in for a removed module, so that its old names can be imported."""
 
     def exec_module(self, module: ModuleType) -> None:
         names = legacy_names(self.name) or {}

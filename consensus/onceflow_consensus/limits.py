@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 MAX_MESSAGE_BYTES = 1024 * 1024
-"""The maximum bytes of log entries in one append message.
+"""The maximum bytes of log entries that a leader sends to a follower in one message.
 
-The limit is large enough that a message is worth its round trip. It is small enough that a lost
-message costs little, and that a receiver can limit its frame size.
+Much smaller messages would waste round trips. Much larger messages would be expensive to resend,
+and would need a larger frame limit at the receiver.
 """
 
 MAX_INFLIGHT_MESSAGES = 256
@@ -29,14 +29,12 @@ log of a leader without a quorum cannot grow indefinitely.
 """
 
 MAX_APPLYING_BYTES = 4 * 1024 * 1024
-"""The maximum bytes of committed entries that the state machine may be applying.
-
-An entry counts until the state machine reports it as applied.
-"""
+"""The maximum bytes of log entries that are handed to the state machine but not yet applied."""
 
 MAX_PENDING_READS = 16 * 1024
-"""Maximum reads that wait for a heartbeat round. Further reads are dropped, because a leader
-without a quorum cannot serve them anyway.
+"""The maximum number of reads that wait for a quorum to confirm the leader.
+
+Further reads are dropped, because a leader without a quorum cannot serve them anyway.
 """
 
 HEARTBEAT_TICKS = 1
@@ -55,15 +53,16 @@ would delay freeing disk space, because compaction deletes only whole segments.
 """
 
 MAX_RECORD_BYTES = 32 * 1024 * 1024
-"""The maximum length of a log record.
+"""The maximum size of a record in the log on disk.
 
-A record that claims to be longer is corrupt, because no message can carry such an entry.
+A record with a larger length field is treated as corrupt, because no message can carry an entry of
+that size.
 """
 
 MAX_BATCH_BYTES = 8 * 1024 * 1024
-"""The maximum bytes that are written with one sync.
+"""The maximum bytes of log writes that are batched into one disk sync.
 
-Without the limit, the first write of a batch would wait for any number of later writes.
+The limit bounds how long the first write of a batch waits for the later writes.
 """
 
 SNAPSHOT_CHUNK_BYTES = 1024 * 1024
@@ -78,9 +77,9 @@ Besides the newest snapshot, an older snapshot is kept because a peer may still 
 MAX_SESSIONS = 16 * 1024
 """The maximum number of open client sessions. Further registrations are rejected.
 
-A session takes half a kilobyte. All replicas must use the same limit, because it affects the
-replicated state. Changing it, or any other limit on sessions and keys, is therefore a format
-change.
+A session takes half a kilobyte. All replicas must use the same limit, or their states would
+diverge. Changing this limit therefore counts as a format change. The same is true for every other
+limit on sessions and keys.
 """
 
 MIN_SESSION_TIMEOUT_MS = 1_000
@@ -99,9 +98,10 @@ It is measured with the timestamps of log entries, not with a node's clock.
 """
 
 MAX_UNANSWERED_COMMANDS = 4 * 1024
-"""Maximum number of command outcomes that the cluster retains per session.
+"""The maximum number of command results that the cluster stores per client session.
 
-A client cannot have more commands than this in flight.
+The results are stored in case the client retries. A client cannot have more commands than this in
+flight.
 """
 
 MAX_KEPT_OUTCOMES = 256 * 1024
@@ -150,8 +150,8 @@ so a larger entry would only delay the entries after it.
 MAX_PIPELINED_ENTRIES = 4
 """The maximum number of log entries that are proposed but not yet applied.
 
-At the limit, new commands accumulate for the next entry. Entries therefore get larger as the load
-grows.
+At the limit, new commands wait and are batched into the next entry. Batches therefore grow with the
+load.
 """
 
 MAX_CLIENTS = 1024
@@ -174,7 +174,10 @@ Further commands and queries are rejected.
 """
 
 MAX_WAITING_BYTES = 32 * 1024 * 1024
-"""Bytes of commands that wait at one node to be proposed. Further commands are rejected."""
+"""The maximum bytes of client commands that a node queues before it proposes them.
+
+Further commands are rejected.
+"""
 
 MAX_PEER_QUEUE_BYTES = 48 * 1024 * 1024
 """The maximum bytes that are queued for one peer.
@@ -194,15 +197,16 @@ is fast enough for clients, but longer than the pauses of a busy machine.
 """
 
 ELECTION_SPREAD_MAX = 8
-"""Maximum range of the randomized election timeout, as a multiple of the base timeout. The range
-grows with each election that produces no leader.
+"""The cap on the random range of the election timeout, as a multiple of the base timeout.
+
+The range widens after each election that produces no leader, so that candidates collide less often.
 """
 
 DISK_STALL_MS = 3_000
-"""A node stops sending messages if a disk write takes longer than this.
+"""The duration of a disk write after which a node stops sending messages.
 
-The value is longer than two consecutive syncs on a disk under heavy writeback. Waiting for such
-syncs costs less than a leader change.
+A leader with a stalled disk is then replaced. The value is longer than two consecutive syncs on a
+very busy disk, because waiting for such syncs costs less than a leader change.
 """
 
 STATE_SYNC_BYTES = 4 * 1024 * 1024
@@ -212,10 +216,10 @@ A single large sync at the end would delay the log's syncs on the same disk.
 """
 
 QUICK_WRITE_BYTES = 8 * 1024
-"""The maximum size of log entries that are written directly on the event loop.
+"""The maximum size of a log write that runs on the event loop, not on the writer thread.
 
-This applies only if no other write is in flight. Syncing such small entries takes about as long as
-passing them to the writer thread and back.
+Syncing such a small write takes about as long as a round trip to the thread. The event loop is used
+only if no other write is in flight.
 """
 
 SLOW_WRITE_MS = 4.0
@@ -226,10 +230,10 @@ sync would also block this node's reads.
 """
 
 SLOW_DISK_BACKOFF_MS = 150
-"""How long all log writes use the writer thread after the disk was found slow.
+"""How long log writes stay off the event loop after a slow disk sync.
 
-The period is short because a busy machine occasionally takes tens of milliseconds for a sync. Such
-outliers must not keep the writes on the thread. If the disk stays slow, that is detected again
+During this period, all writes use the writer thread. The period is short, because a busy machine
+has an occasional slow sync even with a fast disk. If the disk stays slow, that is detected again
 within one or two writes.
 """
 

@@ -1,9 +1,9 @@
-"""The interface that both engines share, and the factory that selects an engine.
+"""The common interface of the Raft and Paxos engines, and a factory for them.
 
-Drivers (the server and the simulator) use only this interface: ticks and messages in, work out; see
-``raft/node.py``. Log entries, hard state, snapshots and configurations have the same types in every
-engine, so storage and state machines work with all of them. Messages are specific to each engine;
-``PeerMessage`` describes the fields that a transport relies on.
+The server and the simulator use only this interface. They pass in ticks and messages, and get back
+the work to do; see ``raft/node.py``. Log entries, hard state, snapshots and configurations have the
+same types in both engines, so storage and state machines work with either engine. Only the messages
+differ. ``PeerMessage`` lists the message fields that a transport may rely on.
 """
 
 from __future__ import annotations
@@ -21,16 +21,21 @@ from onceflow_consensus.raft.options import RaftOptions
 from onceflow_consensus.raft.ready import ConsensusEngine, Ready
 
 PeerMessage = Message | PaxosMessage
-"""A message of either engine.
+"""A Raft or Paxos message.
 
-A driver may rely on the common fields ``to``, ``sender``, ``kind`` and ``term``, and in messages to
-the local threads also on ``entries``, ``vote``, ``commit_index``, ``raft_snapshot`` and
-``responses``. It must report the result of sending any message that carries ``raft_snapshot``; see
+Code that supports both engines may rely on the fields ``to``, ``sender``, ``kind`` and ``term``. In
+storage requests, it may also rely on ``entries``, ``vote``, ``commit_index``, ``raft_snapshot`` and
+``responses``.
+
+After sending a message with a ``raft_snapshot``, report the result to the engine; see
 ``PeerSendResult``.
 """
 
 ReplicaReady = Ready[Message] | Ready[PaxosMessage]
-"""The work that a replica hands to its driver; see ``Ready`` in ``raft/ready.py``."""
+"""A batch of work from a Raft or Paxos engine: what to write, send and apply.
+
+See ``Ready`` in ``raft/ready.py``.
+"""
 
 
 Replica = ConsensusEngine[Any, Any]

@@ -1,26 +1,28 @@
-"""Client sessions: a retried command takes effect once (thesis, section 6.3).
+"""Client sessions, which make a retried command take effect only once.
 
-``StateMachineWithSessions`` sits between the log and the state machine. It is itself replicated:
-only log entries change it, identically on every replica, and it is part of the snapshot.
+See the Raft thesis, section 6.3. ``StateMachineWithSessions`` sits between the log and the state
+machine. The sessions are replicated: only log entries change them, and they are part of each
+snapshot.
 
 A client registers and gets a session id. It numbers its commands 1, 2, 3, ... and resends a command
-with the same number until it gets a response. A session handles a sequence number as follows:
+with the same number until it gets a response. The session checks each number:
 
-- the next number: the command is applied and its outcome is stored;
-- an earlier number: the stored outcome is returned and nothing is applied;
-- a later number: rejected because of the gap. The client resends from the missing command.
+- The next number: the command is applied, and its result is stored.
+- An earlier number: the stored result is returned, and nothing is applied.
+- A later number: the command is rejected. The client resends from the missing command.
 
-A session's commands thus take effect in the order in which they were sent. Each command carries the
-client's first number without a response, and the outcomes below it are dropped.
+A session's commands thus take effect in order. Each command also carries the lowest number for
+which the client has no response. The stored results below that number are dropped.
 
-A session ends when it is closed, or when it has been inactive for its timeout in *log time*. Each
-batch carries its leader's clock, and the log time is the highest value so far. A new leader
-continues from the current log time using its monotonic clock. Log time therefore never jumps, and
-no session expires while there is no leader (as in LogCabin). A client whose session ended does not
-know the outcome of its pending commands.
+A session ends when it is closed, or when it has been inactive for its timeout. The client then does
+not know the outcome of its pending commands.
 
-Only ``apply`` and ``restore`` change the state. The limits used here are part of the replicated
-behaviour: replicas that disagree on one diverge.
+Timeouts use *log time*: the highest timestamp that a leader has put into a log entry. A new leader
+continues from the current log time, using its monotonic clock. Log time therefore never jumps, and
+no session expires while there is no leader (as in LogCabin).
+
+Only ``apply`` and ``restore`` change the state. All replicas must use the same session limits, or
+their states diverge.
 """
 
 from __future__ import annotations
@@ -71,9 +73,10 @@ class CommandStatus(IntEnum):
     The client should ignore this status.
     """
     TOO_MANY_UNANSWERED = 5
-    """The command was not applied, because the cluster stores too many results.
+    """The command was not applied, because too many earlier results are unacknowledged.
 
-    Wait for the responses to earlier commands, and then retry.
+    The cluster stores each result until the client acknowledges it. Wait for the responses to
+    earlier commands, and then retry.
     """
     TOO_MANY_SESSIONS = 6
     """The session was not registered, because too many sessions are open.
@@ -168,11 +171,11 @@ _HEADER_DECODER = msgspec.msgpack.Decoder(_SessionTableSnapshot)
 
 
 class StateMachineWithSessions:
-    """The client sessions and the state machine of one replica.
+    """Wraps a state machine with client sessions, so that retried commands apply only once.
 
     Attributes:
         applied_index: the index of the last applied entry.
-        log_time_ms: the highest log time so far.
+        log_time_ms: the highest timestamp of any applied entry. Sessions expire by this time.
     """
 
     def __init__(self, machine: StateMachine) -> None:
@@ -198,10 +201,12 @@ class StateMachineWithSessions:
         return self._machine.query(question)
 
     def apply(self, index: int, data: bytes) -> list[bytes]:
-        """Apply a log entry that is not a membership change.
+        """Apply the batch of client commands in a log entry.
+
+        The entry must not be a membership change.
 
         Returns:
-            An outcome for each command of the batch: a ``CommandStatus`` byte, then the response.
+            One result per command: a ``CommandStatus`` byte, followed by the response.
         """
         invariant(
             index > self.applied_index,
@@ -376,10 +381,9 @@ class StateMachineWithSessions:
             self._end_session(session_id)
 
     def take_snapshot(self) -> Iterator[bytes]:
-        """Return the present state as a stream of bytes, in pieces.
+        """Return a snapshot of the sessions and the state machine, as chunks of bytes.
 
-        The stream reflects the state at the time of the call, and may be consumed on another
-        thread.
+        The chunks reflect the state at the time of the call, and may be consumed on another thread.
         """
         header = _SessionTableSnapshot(
             _STATE_VERSION,
@@ -476,7 +480,10 @@ def _read_snapshot_blocks(pieces: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def _find_block_end(held: bytearray, start: int) -> int | None:
-    """Return the end offset of the block at ``start``, or None if it is incomplete."""
+    """Return the offset at which the length-prefixed block at ``start`` ends.
+
+    Return None if the buffer ``held`` does not yet contain the whole block.
+    """
     content = start + _BLOCK.size
     if len(held) < content:
         return None

@@ -1,13 +1,13 @@
-"""The state machine protocol, and the batches of commands that the log stores.
+"""The interface for replicated state machines, and the format of commands in the log.
 
-The application supplies the *state machine*; ``kv.py`` is an example. It sees only bytes. Every
-replica applies the same commands in log order, so the result must depend only on the state and the
-command, and never on a clock, randomness, set order or the environment. Time comes with the log
-(``sessions.StateMachineWithSessions``).
+The application supplies the state machine; ``kv.py`` is an example. Commands and responses are
+bytes. Every replica applies the same commands in log order, so the result must depend only on the
+state and the command. It must not depend on a clock, randomness, set order or the environment. For
+the time, use the timestamp of the log entry; see ``sessions.StateMachineWithSessions``.
 
-A log entry holds a *batch*: the commands of many clients that a leader proposed together. One
-entry, one checksum, one append message and one sync serve all of them, and a batch is decoded by
-one call. An entry without data is the empty one that a new leader begins its term with.
+A log entry holds a *batch*: the commands of many clients, which the leader proposed together. They
+share one checksum, one message, one sync and one decoding call. A new leader begins its term with
+an entry that has no data.
 """
 
 from __future__ import annotations
@@ -86,11 +86,11 @@ class CommandKind(IntEnum):
 
 
 SessionCommand = tuple[int, int, int, int, bytes]
-"""One command in a batch, as a tuple.
+"""One client command in a log entry, with the fields that deduplicate retries.
 
-The items are the kind, the session id, the sequence number, the lowest sequence number without a
-response, and the payload. A plain tuple is used for speed: one call decodes a thousand commands,
-and they are discarded with their batch.
+The tuple is ``(kind, session_id, sequence, first_unanswered, payload)``. ``first_unanswered`` is
+the lowest sequence number for which the client has no response. A plain tuple is used for speed,
+because a batch can have a thousand short-lived commands.
 """
 
 

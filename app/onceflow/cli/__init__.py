@@ -100,14 +100,17 @@ COMMANDS: dict[str, _CommandModuleAndHelp] = {
         "onceflow.cli.config", "Show the effective settings and their sources."
     ),
 }
-"""All commands, in ``--help`` order. Each module has a ``typer.Typer`` named ``app``."""
+"""Maps each command's name to its module and its one-line summary.
+
+``--help`` lists the commands in this order. Each module has a ``typer.Typer`` named ``app``.
+"""
 
 
 class _LazyCommandGroup(TyperGroup):
-    """A Typer command group that imports a command's module only when it is used.
+    """A Typer command group that imports a command's module only when the command is used.
 
-    Listing the commands imports nothing. The method and parameter names are fixed by Typer, which
-    calls these methods.
+    Listing the commands imports nothing. Typer calls the methods of this class, so their names and
+    parameter names cannot change.
     """
 
     def __init__(self, **options: Any) -> None:

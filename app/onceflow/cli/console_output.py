@@ -1,7 +1,7 @@
-"""Command output: results go to standard output, and messages to standard error.
+"""Prints command output: results to standard output, and messages to standard error.
 
-All output passes through this module, so that untrusted text cannot control the terminal.
-Rich is imported inside functions, so that ``--help`` is fast.
+All output passes through this module. It escapes control characters, so that untrusted text cannot
+control the terminal. The Rich library is imported inside functions, so that ``--help`` is fast.
 """
 
 from __future__ import annotations
@@ -23,9 +23,10 @@ if TYPE_CHECKING:
 def print_result(
     document: Any, output: OutputOption, render: str | Callable[[Any], object]
 ) -> None:
-    """Print a command's result as JSON or in human-readable form.
+    """Print a command's result, ``document``, as JSON or in human-readable form.
 
-    ``render`` is either the human-readable text, or a function that prints the document.
+    ``output`` selects the form. For the human-readable form, ``render`` is either the text to
+    print, or a function that prints ``document``.
     """
     if output == "json":
         print_json(document)
@@ -40,9 +41,9 @@ def print_json(document: object) -> None:
 
 
 def print_lossless_json(document: object) -> None:
-    """Print a JSON document that contains the keys or values of records.
+    """Print a document as JSON, leaving very large integers and deep nesting intact.
 
-    Very large integers and deeply nested values are printed unchanged.
+    Use this function for output that contains the keys or values of Kafka records.
     """
     print_text(encode_plain_json(document).decode())
 
@@ -58,10 +59,13 @@ def print_message(text: str) -> None:
 
 
 def print_table(rows: Iterable[Mapping[str, object]], *, title: str | None = None) -> None:
-    """Print rows as a table whose columns are the keys of the first row.
+    """Print rows as a table. The keys of the first row are the column names.
 
-    Without rows, print "none", or nothing if the table has a title. Empty columns are omitted. If
-    the terminal is too narrow, each row wraps over several lines, and no text is truncated.
+    Empty columns are omitted. If the terminal is too narrow, each row wraps over several lines. No
+    text is truncated.
+
+    If there are no rows, a table without a title prints "none", and a table with a title prints
+    nothing.
     """
     from rich.cells import cell_len
     from rich.table import Table
@@ -98,11 +102,18 @@ def print_table(rows: Iterable[Mapping[str, object]], *, title: str | None = Non
 
 
 _WIDTH_WITHOUT_TERMINAL = 10_000
-"""Output width for a pipe or file: wide enough to keep each row on one line for grep."""
+"""The line width, in characters, when output goes to a pipe or a file.
+
+The width is so large that table rows do not wrap, which keeps them searchable with grep.
+"""
 
 
 def create_console() -> Console:
-    """Return a Rich console for results. It is very wide for pipes and files, to avoid wrapping."""
+    """Return a Rich console that prints to standard output.
+
+    If the output goes to a pipe or a file, the console is made very wide, so that lines do not
+    wrap.
+    """
     from rich.console import Console
 
     console = Console()
@@ -110,9 +121,10 @@ def create_console() -> Console:
 
 
 def format_utc_time(unix_ms: int) -> str:
-    """Format a timestamp as ISO 8601 in UTC, omitting zero milliseconds.
+    """Format a Unix time in milliseconds as an ISO 8601 string in UTC.
 
-    A record's timestamp can be any number. One that is outside the range of dates is shown in ms.
+    Milliseconds are omitted if they are zero. A Kafka record's timestamp can be any number. If the
+    number is too large or too small for a date, the result is the number followed by "ms".
     """
     try:
         utc_time = datetime.fromtimestamp(unix_ms // 1000, UTC)

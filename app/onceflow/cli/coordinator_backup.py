@@ -1,7 +1,8 @@
 """Backs up a running coordinator cluster, and restores a backup into a new cluster.
 
-A backup is a state file of the server: frames with checksums, and an end mark that shows whether
-the file is complete. A restore discards the client sessions in the backup.
+A backup has the same format as a node's state file. The file consists of checksummed frames,
+followed by an end mark that shows that the file is complete. A restore discards the client sessions
+that the backup contains.
 """
 
 from __future__ import annotations
@@ -33,22 +34,28 @@ from onceflow_consensus.storage import DurableLog, OsDisk
 from onceflow_consensus.transport.codec import AdminResponse, BackupRequest, NodeResponse
 
 _RETRY_DELAY_S = 0.05
-"""Delay before the next node is tried, if a node is lagging or unreachable."""
+"""The seconds to wait before asking the next coordinator node for a backup.
+
+The next node is asked if the previous node was lagging or unreachable.
+"""
 
 _PROBE_QUERY = encode_query(Get(b"?"))
-"""A query that is sent only to learn the cluster's current log index.
+"""A dummy query that is sent only to learn the coordinator cluster's current log index.
 
-The read is linearizable, and its result is ignored.
+The read is linearizable, so the index is up to date. A backup must have reached that index. The
+value that the query returns is ignored.
 """
 
 
 def back_up_coordinator_state(
     connection: CoordinatorConnectionOptions, file: Path, *, is_stale_enough: bool
 ) -> dict[str, object]:
-    """Write the cluster's state to ``file``, and return the command's JSON result.
+    """Back up the coordinator cluster's state to ``file``, which must not exist yet.
 
-    The file must not exist, and appears only when it is complete and on disk. With
-    ``is_stale_enough``, any node's state is accepted without checking that it is up to date.
+    The file appears only when it is complete and on disk. If ``is_stale_enough`` is True, the state
+    of any node is accepted, even if that state is out of date.
+
+    Return a dict with the file's name, its size in bytes, and the log index of the state.
     """
     if file.exists():
         raise ConfigError(

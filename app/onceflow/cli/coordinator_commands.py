@@ -1,4 +1,4 @@
-"""``onceflow meta``: runs coordinator nodes, shows their status, and changes the membership.
+"""``onceflow meta``: runs coordinator nodes, shows their status, and adds or removes nodes.
 
 The consensus modules are imported only when a command runs, so that ``--help`` is fast.
 """

@@ -1,6 +1,7 @@
-"""``onceflow meta kv``: the coordinator's small key-value store, for administration and tests.
+"""``onceflow meta kv``: reads and writes the coordinator's small key-value store.
 
-Keys and values are UTF-8 text here. Bytes that are not UTF-8 are shown as backslash escapes.
+The store is meant for administration and tests. These commands treat keys and values as UTF-8 text.
+Bytes that are not valid UTF-8 are shown as backslash escapes.
 """
 
 from __future__ import annotations
@@ -227,9 +228,10 @@ def _run_kv_query(
     min_index: int = 0,
     max_age_ms: int = 0,
 ) -> tuple[int, Answer]:
-    """Query the key-value store, and return the log index and the response.
+    """Send a query to the coordinator's key-value store, and return (log index, response).
 
-    The response must be of type ``response_type``.
+    The log index tells how recent the response is. If the response is not a ``response_type``,
+    raise ``typer.BadParameter``.
     """
     from onceflow.cli.coordinator_requests import run_with_coordinator_client
     from onceflow_consensus.kv import decode_response, encode_query

@@ -1,4 +1,4 @@
-"""Options of ``onceflow meta``, for coordinator nodes and for their clients.
+"""Defines the options of ``onceflow meta`` for running a coordinator node or connecting to it.
 
 The consensus modules are imported inside functions, so that ``--help`` is fast.
 """

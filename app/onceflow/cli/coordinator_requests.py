@@ -1,4 +1,7 @@
-"""Sends CLI requests to the coordinator cluster, through its client or directly to one node."""
+"""Sends the requests of CLI commands to the coordinator cluster.
+
+A request goes either through the cluster client, or directly to one specific node.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,10 @@ from onceflow_consensus.transport.peers import open_framed_connection
 Result = TypeVar("Result")
 
 _RESPONSE_TIMEOUT_S = 3.0
-"""Timeout for the next response from one node. It is longer than an election takes."""
+"""The seconds to wait for each response from a coordinator node.
+
+The timeout is longer than a leader election takes.
+"""
 
 _ADVICE = {
     codec.RefusalReason.NOT_AUTHENTICATED.name: "Pass the cluster's token with --token-file.",

@@ -1,7 +1,7 @@
-"""Runs one coordinator node in this process, until it is stopped or fails.
+"""Runs one coordinator node in this process, until the node is stopped or fails.
 
-The status page, metrics and health checks are served over HTTP; the node's event loop supplies
-the data.
+The node also serves its status page, metrics and health checks over HTTP. The node's event loop
+supplies the data for these pages.
 """
 
 from __future__ import annotations
@@ -54,9 +54,10 @@ from onceflow_consensus.server.cluster_node import ClusterNode
 PublishStatus = Callable[[ClusterNode], None]
 
 NODE_GC_THRESHOLD = 700
-"""The garbage collection threshold of a coordinator node, which is Python's default.
+"""The value that a coordinator node passes to ``gc.set_threshold``: Python's default.
 
-With a higher threshold, each collection takes longer and delays responses to other nodes.
+With a higher threshold, each garbage collection would take longer and delay responses to other
+nodes.
 """
 
 _PUBLISH_INTERVAL_S = 0.2
@@ -66,13 +67,18 @@ _PUBLISH_INTERVAL_S = 0.2
 def run_node(
     options: ServerOptions, http: str | None, security: HttpSecurity, trace: Path | None
 ) -> None:
-    """Run a coordinator node until SIGTERM or Ctrl-C, or until it fails.
+    """Run a coordinator node until SIGTERM or Ctrl-C, or until the node fails.
 
-    ``http`` is an address, ``HTTP_OFF``, or None for the first free port. ``trace`` gets a line for
-    every state transition and message; see ``tracing``.
+    Args:
+        options: the node's configuration.
+        http: the address of the status page. None picks the first free port, and ``HTTP_OFF``
+            disables the page.
+        security: the TLS and token settings of the status page.
+        trace: an optional file in which every state transition and message is logged. See
+            ``onceflow_consensus.tracing``.
 
     Raises:
-        StorageFailed: a disk write failed. This node has stopped; the others continue.
+        StorageFailed: a disk write failed. This node has stopped, and the other nodes keep running.
     """
     gc.set_threshold(NODE_GC_THRESHOLD)
     machine = ClusterStateMachine()
@@ -166,7 +172,11 @@ def serve_http(
     machine: ClusterStateMachine,
     options: ServerOptions,
 ) -> Generator[Callable[[ClusterNode], None]]:
-    """Serve HTTP on a separate thread, and yield a function that publishes the node's status."""
+    """Serve a coordinator node's status page, metrics and health checks on a separate thread.
+
+    This context manager yields a function. Call that function with the node to refresh the data
+    that is served.
+    """
     identity = NodeIdentity(
         options.cluster_id, str(options.peer_id), options.engine.value, version("onceflow")
     )
@@ -241,7 +251,11 @@ def _build_status_page_data(
 
 
 def _get_node_role(member: dict[str, Any], own_id: int, own_role: str) -> str:
-    """Return the role of ``member``, as far as the local node knows it."""
+    """Return the role to show for the node ``member`` on the coordinator's status page.
+
+    A non-voting node is shown as a learner. Otherwise, the local node (``own_id``) is shown with
+    ``own_role``, and any other node as "leader" or "voter".
+    """
     if member["role"] == LEARNER:
         return LEARNER
     if member["id"] == own_id:

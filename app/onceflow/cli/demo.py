@@ -22,7 +22,7 @@ Seed = Annotated[
 
 
 Break = Literal["drop", "double", "stale", "misplace", "early", "twice", "miscopy"]
-"""The faults that ``--break`` can inject."""
+"""The names of the faults that ``onceflow demo --break`` can inject."""
 
 
 @app.callback(invoke_without_command=True)

@@ -1,6 +1,6 @@
-"""``onceflow dlq``: lists, shows and replays dead letters.
+"""``onceflow dlq``: lists, shows and replays the records in the dead-letter queue.
 
-The logic is in ``operate.dlq``, and the output formatting in ``record_output``.
+``operate.dlq`` contains the logic, and ``cli.record_formatting`` formats the output.
 """
 
 from __future__ import annotations
@@ -34,15 +34,17 @@ if TYPE_CHECKING:
     from onceflow.operate.dlq.redrive import PlannedRedrive
 
 _UNIX_SECONDS_RANGE = range(10**9, 10**10)
-"""The numbers that look like a Unix timestamp in seconds.
+"""The numbers that look like a Unix timestamp in seconds rather than in milliseconds.
 
-If such a number were read as milliseconds, it would be a time in 1970.
+``dlq replay --time`` expects milliseconds and rejects these numbers. As milliseconds, they would be
+times in 1970.
 """
 
 _FUTURE_MS_MAX = 366 * 86_400_000
-"""The limit on how far in the future ``--time`` may be.
+"""How far in the future the value of ``dlq replay --time`` may be, in milliseconds.
 
-A later time is probably in the wrong unit, or is a date written as digits.
+A later value is probably a mistake: a timestamp in the wrong unit, or a date written as plain
+digits.
 """
 
 app = typer.Typer(
@@ -57,10 +59,13 @@ app = typer.Typer(
 
 @dataclass(frozen=True, slots=True)
 class DeadLetterFilter:
-    """Options that select dead letters. A record must match every filter that is set.
+    """Command-line options that filter the records of the dead-letter queue.
+
+    A record must match every filter that is set.
 
     Attributes:
-        since_ms, until_ms: the range of dead-lettering times; ``until_ms`` is exclusive.
+        since_ms: selects the records that were dead-lettered at or after this time.
+        until_ms: selects the records that were dead-lettered before this time.
     """
 
     since_ms: Annotated[
@@ -105,10 +110,10 @@ class DeadLetterFilter:
 
 @dataclass(frozen=True, slots=True)
 class RedriveOptions(DeadLetterFilter):
-    """Options of ``dlq replay``: the dead letters to replay, and the operator's name.
+    """The options of ``dlq replay``: which dead-letter records to replay, and who replays them.
 
     Attributes:
-        time_ms: the new event time of the records; None keeps their original time.
+        time_ms: the new event time of the replayed records. None keeps their original time.
     """
 
     everything: Annotated[
@@ -299,9 +304,10 @@ def replay(
 
 
 def _check_replay_time_plausible(time_ms: int | None) -> None:
-    """Reject a ``--time`` that looks like Unix seconds, or like a date in digits.
+    """Raise `ConfigError` if the ``--time`` of ``dlq replay`` is probably not in milliseconds.
 
-    A dead letter can be replayed only once, so a wrong time could not be corrected.
+    Typical mistakes are a Unix time in seconds, and a date written as plain digits. A dead-letter
+    record can be replayed only once, so a wrong time could not be corrected later.
     """
     if time_ms is not None and (
         time_ms in _UNIX_SECONDS_RANGE or time_ms > now_ms() + _FUTURE_MS_MAX
@@ -315,7 +321,10 @@ def _check_replay_time_plausible(time_ms: int | None) -> None:
 def _check_dead_letter_selection(
     filters: RedriveOptions, selected_ids: Collection[DeadLetterId]
 ) -> None:
-    """Check that records are selected either by ``--all`` or by ids and filters."""
+    """Raise `ConfigError` unless the user selected dead-letter records in exactly one way.
+
+    The first way is ``--all``. The second way is to give ids, filters, or ids and filters.
+    """
     is_selected = bool(selected_ids) or not filters.is_empty
     if is_selected and filters.everything:
         raise ConfigError("--all cannot be combined with ids or filters. Nothing was sent.")
@@ -333,10 +342,12 @@ def _plan_redrive(
     selected_ids: Collection[DeadLetterId],
     limit: int,
 ) -> tuple[list[PlannedRedrive], bool]:
-    """Return the replay plan, and whether more dead letters match than the limit allows.
+    """Select the dead-letter records to replay, and check whether each can be replayed.
 
-    ``selected_ids`` restricts the plan to these ids. If it is empty, the filters alone select
-    records.
+    A record must match ``filters``. If ``selected_ids`` is not empty, the record must also have one
+    of these ids.
+
+    Return the plan for at most ``limit`` records, and a flag that is True if more records match.
     """
     from onceflow.engine.runtime.runtime import get_runtime
     from onceflow.engine.runtime.topology_description import find_orphaned_topics
@@ -378,9 +389,9 @@ def _plan_redrive(
 def _report_unreplayed_dead_letters(
     document: dict[str, Any], selected_ids: Collection[DeadLetterId]
 ) -> None:
-    """Print which dead letters were not replayed, and what the user should do next.
+    """Tell the user why ``dlq replay`` left records unreplayed, and what to do next.
 
-    Exit with code 1 if a selected dead letter does not exist or cannot be replayed.
+    Exit with code 1 if a selected dead-letter record does not exist or cannot be replayed.
     """
     from onceflow.operate.progress_reporting import pluralize
 

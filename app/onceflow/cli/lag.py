@@ -80,13 +80,20 @@ def lag(
 
 
 _WATERMARK_SKEW_MS = 60_000
-"""How far apart the partitions' watermarks must be before the slowest is reported."""
+"""How far a partition's watermark must lag before ``onceflow lag`` points it out.
+
+The lag is measured in milliseconds, from the lowest to the highest watermark of all partitions.
+"""
 
 _LAG_SUFFIXES = {"out_of_log": " (out of log)", "not_ours": " (not ours)", "unknown": " (at most)"}
 
 
 def print_lag_report(report: LagReport, *, is_each: bool = False) -> None:
-    """Print the total lag, the consumer group's state, and a table of details."""
+    """Print the total consumer lag, the consumer group's state, and a table of the lag.
+
+    The table has one row per partition if there are few partitions or ``is_each`` is True.
+    Otherwise it has one row per topic.
+    """
     visible = [each for each in report.partitions if not each.topic.endswith(LEADER_SUFFIX)]
     is_each = is_each or len(visible) <= LISTED_PARTITIONS_MAX
     age = (
@@ -105,7 +112,11 @@ def print_lag_report(report: LagReport, *, is_each: bool = False) -> None:
 
 
 def _build_topic_rows(partitions: Sequence[PartitionLag]) -> list[dict[str, object]]:
-    """Return one row per topic: total lag, greatest age and lowest watermark."""
+    """Summarize the partitions' consumer lag in one table row per topic.
+
+    A row shows the total lag, the longest time that a partition's next record has been waiting, and
+    the lowest watermark.
+    """
     topics: dict[str, list[PartitionLag]] = {}
     for row in partitions:
         topics.setdefault(row.topic, []).append(row)
@@ -165,12 +176,19 @@ def _describe_slowest_partition(report: LagReport) -> str:
 
 
 def _format_watermark(last: LastCommitInfo | None) -> str:
-    """Format the watermark of the last commit, or return "" if it is unknown."""
+    """Format the watermark that a partition's last commit recorded, as a UTC time.
+
+    Return an empty string if the watermark is unknown.
+    """
     return "" if last is None or last.clock_ms is None else format_timestamp(last.clock_ms / 1000)
 
 
 def _format_owner(row: PartitionLag) -> str:
-    """Format the worker that owns a partition, or the last owner if it is unassigned."""
+    """Return text that names the worker to which a partition is assigned.
+
+    If the partition is unassigned, the text is "none", followed by the previous owner if that is
+    known.
+    """
     last = row.last_commit
     if row.owner is not None:
         # Workers without a worker id share a client id, so show the incarnation, as the logs do.

@@ -36,7 +36,10 @@ _ROLE_DESCRIPTIONS = {
     "ready": "about to become active",
     "rests": "inactive",
 }
-"""The manual's term for each role that a version can have in an upgrade."""
+"""Maps each role name in a blue/green upgrade to the term that the manual uses.
+
+For example, a version with the role ``speaks`` is described as "active".
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +122,10 @@ async def _run_succession(runtime: EngineRuntime, flags: SuccessionFlags) -> dic
 
 
 def build_succession_document(progress: Progress, gap_s: float | None) -> dict[str, Any]:
-    """Return the JSON document of ``succession``. Its fields are a public interface."""
+    """Return the JSON output of ``onceflow succession``: the status of a blue/green upgrade.
+
+    The field names are a public interface.
+    """
     return {
         "versions": [
             {
@@ -151,7 +157,11 @@ def build_succession_document(progress: Progress, gap_s: float | None) -> dict[s
 
 
 def print_upgrade_progress(document: dict[str, Any]) -> None:
-    """Print the roles of both versions, and how far the standby lags behind the active one."""
+    """Print the progress of a blue/green upgrade.
+
+    The output shows the role of each application version, and how far the standby version lags
+    behind the active version.
+    """
     print_table(
         {"version": each["app"], "role": each["role"], "meaning": _ROLE_DESCRIPTIONS[each["role"]]}
         for each in document["versions"]

@@ -24,7 +24,10 @@ Other commands use this code when a server is unreachable.
 """
 
 _CHECK_INTERVAL_S = 0.5
-"""Interval at which ``start --foreground`` checks its brokers and its parent process."""
+"""The seconds between two liveness checks of ``onceflow kafka start --foreground``.
+
+The command checks that its brokers and its parent process are still running.
+"""
 
 app = typer.Typer(
     help="Manage a local Apache Kafka cluster for development and tests.",

@@ -1,4 +1,4 @@
-"""``onceflow check``: checks everything that a worker depends on."""
+"""``onceflow check``: checks that Kafka and this machine are ready for a worker to start."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 app = typer.Typer()
 
 _STYLES = {"ok": "green", "skipped": "dim", "warning": "yellow", "failure": "bold red"}
-"""The Rich style for each severity level."""
+"""Maps the severity of a check result to the color or style in which Rich prints it."""
 
 _INDENT = 9
 
@@ -78,7 +78,7 @@ def check(
 
 
 def print_check_report(report: CheckReport) -> None:
-    """Print one line per finding, followed by the suggested fix."""
+    """Print the results of ``onceflow check``, one per line, with any suggested fixes."""
     from rich.padding import Padding
     from rich.text import Text
 

@@ -1,7 +1,10 @@
-"""Formats table entries, dead letters and records for ``state``, ``dlq``, ``topic`` and ``try``.
+"""Formats table entries, dead-letter records and topic records for CLI output.
 
-The bytes of dead letters are output as ``text``, or as ``base64`` if they are not UTF-8. Each
-form has its own JSON field, so that a program need not guess.
+The commands ``state``, ``dlq``, ``topic`` and ``try`` use this module.
+
+In JSON output, the bytes of a dead-letter record appear in a field named ``text`` if they are valid
+UTF-8. Otherwise they appear in a field named ``base64``. A program therefore never has to guess the
+encoding.
 """
 
 from __future__ import annotations
@@ -47,10 +50,10 @@ from onceflow.text_sanitizing import format_one_line
 
 
 def build_state_document(result: StateQueryResult) -> dict[str, Any]:
-    """Return the JSON document for the result of a state query.
+    """Return the JSON output of ``onceflow state get`` and ``state scan``.
 
-    The fields are a public interface. The field ``as_of`` lists how far each changelog partition
-    was read.
+    The field names are a public interface. The field ``as_of`` lists the offset up to which each
+    changelog partition was read.
     """
     return {
         "table": result.source.table,
@@ -81,7 +84,10 @@ def print_state_entries(result: StateQueryResult) -> None:
 
 
 def format_json_value(value: object) -> str:
-    """Format a value as one line: strings as they are, everything else as JSON."""
+    """Format a value as one line of text.
+
+    A string is shown without quotes. Any other value is shown as JSON.
+    """
     if isinstance(value, str):
         return format_one_line(value)
     return encode_plain_json(value).decode()
@@ -90,7 +96,10 @@ def format_json_value(value: object) -> str:
 def summarize_dead_letter(
     dead_letter: DeadLetter, receipt: RedriveReceipt | None
 ) -> dict[str, Any]:
-    """Return the JSON summary of a dead letter, as used in lists."""
+    """Return the JSON summary of a dead-letter record, without its key, value and headers.
+
+    ``receipt`` tells when and by whom the record was replayed, if it was.
+    """
     return {
         "id": str(dead_letter.place),
         "partition": dead_letter.place.number,
@@ -109,7 +118,7 @@ def summarize_dead_letter(
 def describe_dead_letter(
     dead_letter: DeadLetter, receipt: RedriveReceipt | None, topic: str
 ) -> dict[str, Any]:
-    """Return the JSON document of ``dlq show``, with the full contents of the dead letter."""
+    """Return the JSON output of ``dlq show``: the full contents of one dead-letter record."""
     return {
         "topic": topic,
         **summarize_dead_letter(dead_letter, receipt),
@@ -131,7 +140,7 @@ def build_redrive_document(
     sent: int,
     is_truncated: object,
 ) -> dict[str, Any]:
-    """Return the JSON document of ``dlq replay``, for a dry run or a real one."""
+    """Return the JSON output of ``onceflow dlq replay``, with or without ``--execute``."""
     counts = Counter(each.standing for each in plan)
     ready, replayed = counts[RedriveStatus.READY], counts[RedriveStatus.REPLAYED]
     return {
@@ -155,7 +164,11 @@ def build_redrive_document(
 
 
 def format_late_record_warnings(late: LateRedriveReport) -> Iterator[str]:
-    """Yield warnings and advice about dead letters that would be late when replayed."""
+    """Yield warnings about dead-letter records that are too old to be replayed normally.
+
+    For example, the windows of such a record may already be closed. The last line suggests ``--time
+    now``.
+    """
     for table, count, outcome, late_topic in late.tables:
         records = "1 record is" if count == 1 else f"{count:,} records are"
         if outcome is LateRecordOutcome.FIRES_AT_ONCE:
@@ -184,7 +197,10 @@ def format_late_record_warnings(late: LateRedriveReport) -> Iterator[str]:
 
 
 def print_dead_letters(document: Mapping[str, Any]) -> None:
-    """Print each dead letter on one line, or on two in a terminal, without truncation."""
+    """Print a list of dead-letter records, one per line, without truncating any text.
+
+    In a terminal, each record's error is printed on a second line.
+    """
     if document.get("total"):
         print_text(f"{pluralize(document['total'], 'dead-letter record')}, oldest first")
     before_error = "\n    " if create_console().is_terminal else "  "
@@ -206,7 +222,11 @@ def print_dead_letters(document: Mapping[str, Any]) -> None:
 
 
 def print_redrive_result(document: Mapping[str, Any], *, is_each: bool = False) -> None:
-    """Print the result of ``dlq replay``: every dead letter, or counts by error type."""
+    """Print how many dead-letter records ``dlq replay`` has replayed or would replay.
+
+    If ``is_each`` is True, also list every record. Otherwise print the number of records per error
+    type.
+    """
     if document["is_executed"]:
         print_text(f"{pluralize(document['sent'], 'dead-letter record')} replayed")
     else:
@@ -235,7 +255,11 @@ def _print_error_counts(dead_letters: Iterable[Mapping[str, Any]]) -> None:
 def print_polled_records(
     run: RecordRun, indices: Iterable[int], output: OutputOption, schemas: SchemaCache | None
 ) -> None:
-    """Print the records of ``run`` at ``indices``, as text columns or as JSON."""
+    """Print selected Kafka records, as text columns or as JSON.
+
+    ``run`` holds consecutive records of one partition. ``indices`` gives the positions of the
+    records to print.
+    """
     for index in indices:
         if output == "json":
             print_lossless_json(build_record_document(run, index, schemas))
@@ -258,7 +282,10 @@ def _decode_for_display(raw: bytes | None, schemas: SchemaCache | None) -> Any:
 
 
 _COLUMN_WIDTH_MAX = 24
-"""Maximum width of a column, so that one long key does not widen all later lines."""
+"""The maximum width to which the topic and key columns of the output are padded.
+
+Without a limit, one long key would widen all later lines.
+"""
 
 
 class LocalRunPrinter:
@@ -272,7 +299,10 @@ class LocalRunPrinter:
     def print_results(
         self, results: Iterable[DecodedOutputRecord | DecodedDeadLetter | ReplayedInputRecord]
     ) -> None:
-        """Print sent, failed and processed records. Failures go to standard error."""
+        """Print the output records, failures and replayed input records of a local run.
+
+        A failure is printed to standard error and sets ``has_failures``.
+        """
         for each in results:
             if isinstance(each, DecodedDeadLetter):
                 self.has_failures = True
@@ -300,7 +330,7 @@ class LocalRunPrinter:
         print_text(f"{topic:{wide[0]}}  {key:{wide[1]}}  {format_json_value(value)}")
 
     def print_changed_entry(self, row: ChangedEntry) -> None:
-        """Print a table entry that a replay has changed."""
+        """Print a table entry whose value changed during ``onceflow replay``."""
         if self._is_json:
             print_lossless_json(row._asdict())
         else:

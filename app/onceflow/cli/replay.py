@@ -1,4 +1,7 @@
-"""``onceflow replay``: re-runs an application on past input, against the state of that time."""
+"""``onceflow replay``: re-runs an application locally on past input.
+
+The application starts with the table contents that it had at that time.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +42,7 @@ if TYPE_CHECKING:
 app = typer.Typer()
 
 _DEFAULT_PERIOD_MS = 60_000
-"""Length of the replayed period if ``--at`` is given without ``--for``."""
+"""How much input time ``onceflow replay --at`` covers if ``--for`` is not given, in ms."""
 
 _PROGRESS_INTERVAL_S = 2.0
 
@@ -101,17 +104,18 @@ class ReplayCliOptions:
     ] = None
     with_calls: CallsOption = False
     again: Annotated[int | None, typer.Option("--again", hidden=True)] = None
-    """The id of the replay checkpoints that the first of two replays used.
+    """Marks this replay as a repetition, and makes it use the same state history as before.
 
-    Only the determinism check sets this option. That check repeats a replay with the inputs in
-    reverse order.
+    To find nondeterministic results, ``--save`` runs the replay a second time with the inputs in
+    reverse order. Only that second replay sets this hidden option. The value is the offset up to
+    which the first replay read the checkpoint topic.
     """
 
     def resolve_period(self) -> tuple[int, int]:
-        """Return the start and end of the period, in milliseconds since 1970.
+        """Return the start and end of the period to replay, in milliseconds since 1970.
 
         Raises:
-            ConfigError: neither or both of ``--at`` and ``--last`` are given.
+            ConfigError: the user did not give exactly one of ``--at`` and ``--last``.
         """
         if (self.at_ms is None) == (self.last_ms is None):
             raise ConfigError(
@@ -197,10 +201,10 @@ def replay(
 
 
 def clamp_start_to_state_history(history: StateHistory, from_ms: int, until_ms: int) -> int:
-    """Return the time at which a replay can start.
+    """Return the start time of a replay, moved later if the state history begins later.
 
-    That time is normally ``from_ms``. If the state history begins between ``from_ms`` and
-    ``until_ms``, the replay starts at the beginning of the history instead.
+    The result is normally ``from_ms``. If the history begins between ``from_ms`` and ``until_ms``,
+    print a message and return the time at which the history begins.
     """
     beginning = history.earliest_replay_start
     if not from_ms < beginning.from_ms <= until_ms:
@@ -283,10 +287,11 @@ def _replay_to_file(
 def _mark_nondeterministic_results(
     app_path: str, header: SavedReplayHeader, results_path: Path, again: Path, with_calls: object
 ) -> None:
-    """Find the nondeterministic topics and tables, and mark them in the saved file.
+    """Find the topics and tables with nondeterministic results, and list them in the saved file.
 
-    The replay is repeated with the inputs in reverse order. A topic or table whose results then
-    differ is nondeterministic.
+    The replay is repeated with the inputs in reverse order, and its results are written to
+    ``again``. A topic or table is nondeterministic if its results differ from the results in
+    ``results_path``. Its name is then added to the header of ``results_path``.
     """
     from onceflow.operate.replay.saved_results import diff_saved_results, replace_saved_header
 

@@ -75,7 +75,7 @@ class RescaleCliOptions:
     timeout_s: TimeoutOption = 30.0
 
     def to_request(self, topic: str) -> RescaleRequest:
-        """Convert these options and the ``TOPIC=COUNT`` argument to a request for the planner."""
+        """Build a `RescaleRequest` from these options and ``topic``, such as ``orders=32``."""
         from onceflow.operate.rescale.planning import (
             InputProducerRunState,
             RescaleDirection,
@@ -195,7 +195,7 @@ def import_function(text: str) -> Any:
 
 
 def build_rescale_document(plan: RescalePlan, moved: int | None) -> dict[str, Any]:
-    """Return the JSON document of a rescale. Its fields are a public interface.
+    """Return the JSON output of ``onceflow rescale``. The field names are a public interface.
 
     ``moved`` is the number of table entries that were moved, or None for a dry run.
     """
@@ -215,7 +215,7 @@ def build_rescale_document(plan: RescalePlan, moved: int | None) -> dict[str, An
 
 
 def print_rescale_plan(document: Mapping[str, Any]) -> None:
-    """Print the result of a rescale, or its plan in a dry run."""
+    """Print the result of ``onceflow rescale``. In a dry run, print what it would do."""
     print_table(document["topics"], title="topics that grow together")
     if document["stage"] == "settling":
         print_message(

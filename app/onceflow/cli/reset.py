@@ -43,12 +43,15 @@ UNCHANGED_BY_RESET = (
     "the dead-letter queue",
     "the coordinator's transaction log",
 )
-"""The data that a reset does not change."""
+"""Descriptions of the data that ``onceflow reset`` leaves unchanged, for its output."""
 
 
 @dataclass(frozen=True, slots=True)
 class ResetCliOptions:
-    """Command-line options of ``reset``: the new start offsets, and the coordinator connection."""
+    """The options of ``onceflow reset``, such as where to start reading the input.
+
+    They also specify how to connect to the coordinator.
+    """
 
     to: Annotated[
         str,
@@ -94,7 +97,7 @@ class ResetCliOptions:
     timeout_s: TimeoutOption = 30.0
 
     def to_request(self) -> ResetRequest:
-        """Validate these options and convert them to a request for the planner."""
+        """Validate these options and convert them to a `ResetRequest`."""
         from onceflow.operate.reset.planning import ResetRequest, ResetStartPosition, TableResetMode
 
         offsets = dict(parse_partition_offset(each) for each in self.offsets or [])
@@ -190,7 +193,11 @@ def reset(
 def load_app_and_in_doubt_txns(
     app_path: str, broker: str | None, coordinator: CoordinatorCliOptions
 ) -> tuple[Any, list[str]]:
-    """Import an application, and return it with the ids of its in-doubt sink transactions."""
+    """Import an application, and return it with the ids of its in-doubt transactions.
+
+    A transaction is in doubt if a sink has prepared it but has not yet committed it or rolled it
+    back.
+    """
     from onceflow.cli.sink_transaction_actions import fetch_transaction_list
     from onceflow.coordinator.messages import TxnCategory
     from onceflow.engine.adapter.agent import Agent
@@ -218,9 +225,9 @@ def parse_partition_offset(text: str) -> tuple[Partition, int]:
 
 
 def build_reset_document(plan: ResetPlan, emptied: Mapping[str, int] | None) -> dict[str, Any]:
-    """Return the JSON document of a reset. Its fields are a public interface.
+    """Return the JSON output of ``onceflow reset``. The field names are a public interface.
 
-    ``emptied`` is the number of deleted entries per table, or None for a dry run.
+    ``emptied`` maps each table's name to its number of deleted entries. It is None for a dry run.
     """
     return {
         "app": plan.app_id,
@@ -272,7 +279,7 @@ def format_duplicate_output_warnings(duplicated: DuplicatedOutputs) -> Iterator[
 
 
 def print_reset_plan(document: Mapping[str, Any], *, is_each: bool = False) -> None:
-    """Print the result of a reset, or its plan in a dry run."""
+    """Print the result of ``onceflow reset``. In a dry run, print what it would do."""
     moves = document["offsets"]
     print_text(f"offsets to set: {len(moves)}, tables to empty: {len(document['tables'])}")
     if is_each or len(moves) <= LISTED_PARTITIONS_MAX:
@@ -294,7 +301,10 @@ def print_reset_plan(document: Mapping[str, Any], *, is_each: bool = False) -> N
 
 
 def _summarize_offset_changes(moves: Sequence[Mapping[str, Any]]) -> Iterator[dict[str, object]]:
-    """Yield one row per topic, with the number of offsets that are reprocessed and skipped."""
+    """Summarize the offset changes of a reset in one table row per topic.
+
+    A row shows how many offsets are reprocessed and how many are skipped.
+    """
     topics: dict[str, list[int]] = {}
     for move in moves:
         rewind = 0 if move["from"] is None else move["from"] - move["to"]

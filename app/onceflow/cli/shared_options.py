@@ -1,7 +1,7 @@
-"""Options that several commands share, and parsers for their values.
+"""Defines the options that several commands share, and the parsers for their values.
 
-``@with_dataclass_options(Group)`` adds the fields of a dataclass to the options of a command. The
-command receives them as one object, its first argument.
+``@with_dataclass_options(Group)`` turns each field of the dataclass ``Group`` into an option of a
+command. The command receives the values as one ``Group`` object, in its first argument.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ Result = TypeVar("Result")
 def with_dataclass_options(
     group: type[Group],
 ) -> Callable[[Callable[..., Result]], Callable[..., Result]]:
-    """Return a decorator that adds the fields of the dataclass ``group`` to a command's options."""
+    """Return a decorator that turns each field of a dataclass into a command-line option.
+
+    The decorated command receives an instance of the dataclass ``group`` as its first argument.
+    """
     hints = get_type_hints(group, include_extras=True)
     options = {
         each.name: Parameter(
@@ -65,7 +68,10 @@ AllPartitionsOption = Annotated[
 ]
 
 LISTED_PARTITIONS_MAX: Final = 20
-"""The most partitions that a command lists. With more, it shows one row per topic."""
+"""The maximum number of partitions that a command lists individually by default.
+
+If there are more partitions, the command shows one row per topic.
+"""
 
 OutputOption = Annotated[
     Literal["table", "json"], typer.Option("--output", "-o", help="Output format.")
@@ -88,7 +94,11 @@ ByOption = Annotated[
 
 
 def parse_argument_with_regex(text: str, pattern: str, description: str) -> tuple[str, ...]:
-    """Match an argument against a regular expression; return its groups or raise `ConfigError`."""
+    """Match a command-line argument against a regex, and return the captured groups.
+
+    If the whole argument does not match, raise `ConfigError`. ``description`` names the expected
+    value in the error message.
+    """
     match = re.fullmatch(pattern, text)
     if match is None:
         raise ConfigError(f"{text!r} is not a valid {description}. Nothing was changed.")
@@ -101,7 +111,7 @@ def now_ms() -> int:
 
 
 TIMESTAMP_FORMATS = "now, 2026-01-31T15:00:00Z, milliseconds since 1970, or an age (15m, 2h, 3d)"
-"""The formats that `parse_time_argument` accepts, for help texts."""
+"""Help text that lists the time formats that `parse_time_argument` accepts."""
 
 
 def parse_time_argument(text: str) -> int:

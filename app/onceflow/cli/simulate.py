@@ -1,4 +1,4 @@
-"""``onceflow simulate``: runs a program under simulated crashes, and reports its mistakes."""
+"""``onceflow simulate``: runs an application under simulated crashes to find bugs in it."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ if TYPE_CHECKING:
 app = typer.Typer()
 
 _PROGRESS_LINES = 10
-"""Number of progress lines printed if standard error is not a terminal."""
+"""How many progress lines a simulation prints if standard error is not a terminal."""
 
 
 @dataclass(frozen=True, slots=True)
 class InputLineFormatOptions:
-    """Options that locate the record's key and timestamp in each input line."""
+    """Command-line options that say where an input line has the record's key and timestamp."""
 
     key: Annotated[
         list[str] | None,
@@ -76,7 +76,7 @@ class InputLineFormatOptions:
 
 @dataclass(frozen=True, slots=True)
 class SimulationCliOptions(InputLineFormatOptions):
-    """The input options, and the options that control the simulated runs."""
+    """The options of ``onceflow simulate``, such as the input format, seeds and worker count."""
 
     seeds: Annotated[
         int, typer.Option(min=1, help="The number of runs with faults, each with its own seed.")

@@ -1,12 +1,21 @@
-"""The logic of ``onceflow txn``, and its output as tables or JSON.
+"""Implements ``onceflow txn``, which inspects and resolves two-phase-commit sink transactions.
 
-The JSON fields are a public interface. The data comes from the coordinator's transaction log, the
-sinks and Kafka. A transaction id is ``EPOCH@INCARNATION``, for example ``7@cGF5bWVudHM``. An age is
-this machine's time minus the time that the worker reported, so clock skew distorts it.
+The data comes from the coordinator's transaction log, from the sinks and from Kafka. It is printed
+as tables or as JSON. The JSON field names are a public interface.
 
-Manual resolution has three steps: read the evidence, commit or roll back the branches, and update
-the transaction log. If the outcome agrees with the evidence, the coordinator need not be reachable.
-An outcome that contradicts the evidence is heuristic, and must be logged before any sink changes.
+A transaction id has the form ``EPOCH@INCARNATION``, for example ``7@cGF5bWVudHM``. The incarnation
+identifies one start of a worker process, and the epoch numbers that worker's transactions. A
+transaction's age compares this machine's clock with the worker's clock, so clock skew distorts the
+age.
+
+Resolving a transaction manually takes three steps:
+
+1. Read the evidence in Kafka and in the sinks, which shows whether the transaction committed.
+2. Commit or roll back the prepared transaction in each sink.
+3. Update the transaction log.
+
+If the requested outcome agrees with the evidence, the coordinator need not be reachable. An outcome
+that contradicts the evidence is called heuristic. It must be logged before any sink is changed.
 """
 
 from __future__ import annotations
@@ -52,10 +61,11 @@ from onceflow_consensus.client import ClientOptions
 
 @asynccontextmanager
 async def open_two_phase_sinks(app: Any) -> AsyncGenerator[tuple[EngineRuntime, str]]:
-    """Open an application's two-phase-commit sinks and Kafka clients.
+    """Open an application's two-phase-commit sinks and Kafka clients, without consuming records.
 
-    No records are consumed. Yield the application's runtime and its scope. The scope is a string
-    made from the application id and the Kafka cluster id.
+    Yield the application's runtime and its scope. The scope is the string that identifies the
+    application in the coordinator's transaction log. It is made from the application id and the
+    Kafka cluster id.
     """
     runtime = get_runtime(app)
     # The caller updates the transaction log.
@@ -69,11 +79,15 @@ async def open_two_phase_sinks(app: Any) -> AsyncGenerator[tuple[EngineRuntime, 
 
 
 NOT_RECORDED = "not_recorded"
-"""State of a transaction that is prepared in a sink but missing from the transaction log."""
+"""The state shown for a transaction that a sink has prepared but the coordinator never logged."""
 
 
 def parse_transaction_id(text: str) -> BranchId:
-    """Parse a transaction id of the form ``EPOCH@INCARNATION``."""
+    """Parse a transaction id as ``onceflow txn list`` shows it, such as ``7@cGF5bWVudHM``.
+
+    The form is ``EPOCH@INCARNATION``: the transaction's number, and the id of the worker instance
+    that began it.
+    """
     what = "transaction id (EPOCH@INCARNATION, as shown by 'onceflow txn list')"
     number, incarnation = parse_argument_with_regex(text, "([0-9]+)@(.+)", what)
     return BranchId(Incarnation(incarnation), CommitEpoch(int(number)))
@@ -148,7 +162,7 @@ def describe_transaction(row: TransactionRow, now_unix_ms: int) -> dict[str, Any
 
 
 def describe_evidence(evidence: TxnCommitEvidence) -> dict[str, Any]:
-    """Return a JSON document with the evidence of whether a transaction committed."""
+    """Return as JSON data what Kafka and the sinks show about whether a transaction committed."""
     return {
         "markers": [
             {
@@ -221,9 +235,9 @@ def _format_nested_lines(value: dict[str, Any] | list[Any]) -> Iterator[str]:
 async def fetch_transaction_list(
     options: ClientOptions, app: Any, categories: Sequence[TxnCategory]
 ) -> dict[str, Any]:
-    """Return the JSON document of ``txn list``.
+    """Fetch the sink transactions from the coordinator, and return the JSON of ``txn list``.
 
-    If ``app`` is not None, query its sinks and Kafka as well as the coordinator.
+    If ``app`` is not None, also query Kafka and the application's sinks.
     """
     async with CoordinatorClient(options) as client:
         contradictions, total = await client.fetch_alarms()
@@ -262,7 +276,11 @@ async def _fetch_logged_transactions(
 async def _fetch_app_transactions(
     client: CoordinatorClient, app: Any, categories: Sequence[TxnCategory]
 ) -> list[dict[str, Any]]:
-    """Return an application's transactions, from both the transaction log and its sinks."""
+    """Return JSON summaries of an application's two-phase-commit transactions.
+
+    The result combines the transactions in the coordinator's log with the transactions that are
+    prepared in the sinks.
+    """
     async with open_two_phase_sinks(app) as (runtime, scope):
         rows = await _fetch_logged_transactions(client, scope, categories)
         prepared: dict[BranchId, list[str]] = {}
@@ -292,7 +310,11 @@ def _transaction_sort_key(document: dict[str, Any]) -> tuple[int, float]:
 async def fetch_transaction_details(
     options: ClientOptions, app: Any, branch: BranchId
 ) -> dict[str, Any]:
-    """Return the JSON document of ``txn show``, with the evidence if ``app`` is not None."""
+    """Fetch one transaction from the coordinator, and return the JSON of ``txn show``.
+
+    ``branch`` is the transaction's id. If ``app`` is not None, the result also shows whether the
+    transaction committed according to Kafka and the application's sinks.
+    """
     evidence = None
     scope = ""
     if app is not None:
@@ -311,13 +333,14 @@ async def fetch_transaction_details(
 
 
 _COORDINATOR_TIMEOUT_DIVISOR = 6
-"""The ratio of the command's timeout to the timeout of one coordinator request.
+"""The timeout of ``txn resolve`` is divided by this number for each coordinator request.
 
-A coordinator request has a short timeout, because the command can succeed without the coordinator.
+The command can succeed without the coordinator, so it should not spend all its time waiting for the
+coordinator.
 """
 
 _RECORDED_RESULTS = frozenset({TxnLogChangeResult.APPLIED, TxnLogChangeResult.ALREADY})
-"""The responses which mean that the coordinator has logged a change."""
+"""The coordinator's responses that confirm that a change is in its transaction log."""
 
 _VERDICT_BY_DECISION = {
     TxnDecision.COMMIT: TxnOutcomeVerdict.COMMIT,
@@ -327,11 +350,12 @@ _VERDICT_BY_DECISION = {
 
 @dataclass(frozen=True, slots=True)
 class ManualTxnResolution:
-    """An operator's request to commit or abort an in-doubt transaction.
+    """An operator's request to commit or abort an in-doubt sink transaction.
 
     Fields:
-        is_forced: apply the outcome even if it contradicts the evidence.
-        by: the operator and host, for the transaction log.
+        is_forced: whether to apply the requested outcome even if Kafka or the sinks show that it is
+            wrong.
+        by: the operator's name and host, which are recorded in the transaction log.
     """
 
     branch: BranchId
@@ -340,11 +364,14 @@ class ManualTxnResolution:
     by: str
 
     async def run(self, options: ClientOptions, app: Any) -> dict[str, Any]:
-        """Resolve the transaction, and return a JSON document with the evidence and the result.
+        """Commit or abort the transaction in the sinks, and return the result as JSON data.
+
+        The result includes the evidence: what Kafka and the sinks show about whether the
+        transaction committed.
 
         Raises:
-            OnceflowError: the worker is still running, or the evidence contradicts the requested
-                outcome. Nothing was changed.
+            OnceflowError: the worker that began the transaction is still running, or the evidence
+                contradicts the requested outcome. Nothing was changed.
         """
         options = replace(options, timeout_s=options.timeout_s / _COORDINATOR_TIMEOUT_DIVISOR)
         async with (
@@ -369,10 +396,11 @@ class ManualTxnResolution:
     async def _check_outcome_against_evidence(
         self, txn_log: _AppTransactionLog, evidence: TxnCommitEvidence
     ) -> bool:
-        """Check that the requested outcome agrees with the evidence in Kafka and the sinks.
+        """Raise an error if the requested commit or abort is wrong, unless it is forced.
 
-        If the outcome contradicts the evidence, raise an error. With ``is_forced``, log the outcome
-        as heuristic instead. Return True if the outcome was forced.
+        The outcome is wrong if it contradicts Kafka, the sinks or the coordinator's logged
+        decision. If a wrong outcome is forced (``is_forced``), record it in the transaction log as
+        a heuristic outcome and return True. If nothing contradicts the outcome, return False.
         """
         recorded = await txn_log.fetch_decision(self.branch)
         against = f"the register says {recorded.name.lower()}" if recorded is not None else ""
@@ -442,7 +470,7 @@ class ManualTxnResolution:
 class _AppTransactionLog:
     """Reads and writes one application's entries in the coordinator's transaction log.
 
-    The coordinator may be unreachable.
+    Callers must expect the coordinator to be unreachable at times.
     """
 
     record: CoordinatorClient
@@ -483,7 +511,10 @@ class _AppTransactionLog:
                 )
 
     async def fetch_decision(self, branch: BranchId) -> TxnDecision | None:
-        """Return the logged decision; None if there is none or the coordinator is unreachable."""
+        """Return the commit or abort decision that the coordinator logged for a transaction.
+
+        Return None if no decision is logged, or if the coordinator is unreachable.
+        """
         try:
             found = await self.record.fetch_transaction(self.scope, *branch)
         except Unreachable:

@@ -1,6 +1,7 @@
 """``onceflow txn``: lists, shows and manually resolves transactions of two-phase-commit sinks.
 
-``txn_connection`` connects to the coordinator; ``txn_actions`` has the logic and the output.
+``transaction_log_connection`` connects to the coordinator. ``sink_transaction_actions`` contains
+the logic and formats the output.
 """
 
 from __future__ import annotations
@@ -194,7 +195,12 @@ def end_forgotten(app_path: AppPath, output: OutputOption = "table") -> None:
 async def _repair_hanging_transactions(
     app_path: str,
 ) -> tuple[dict[Partition, bool], list[str], list[OnceflowError]]:
-    """Repair hanging transactions; return the repaired partitions, remarks and errors."""
+    """Complete the Kafka transactions that were decided but are still open in a partition.
+
+    Return three items: the repaired partitions, messages for the user, and the errors. Each
+    repaired partition maps to True if its transaction was committed, and to False if it was
+    aborted.
+    """
     from onceflow.kafka.hanging_transactions import (
         TRANSACTION_LOG,
         HangingTxnRepairLimits,
@@ -221,12 +227,13 @@ async def _repair_hanging_transactions(
 
 
 _REPAIR_TIMEOUT_S = 300.0
-"""Timeout for the repair of hanging transactions by ``txn end-forgotten``."""
+"""The seconds that ``onceflow txn end-forgotten`` may take to repair hanging transactions."""
 
 _REPAIR_LOG_BYTES = 1 << 30
-"""How many bytes of Kafka's transaction log a repair reads per transactional id.
+"""The most bytes of ``__transaction_state`` that are read for one transactional id.
 
-This covers several log segments of the default size.
+The limit applies when ``onceflow txn end-forgotten`` repairs hanging transactions. It covers
+several log segments of the default size.
 """
 
 

@@ -1,4 +1,4 @@
-"""``onceflow audit``: recomputes recent state from the input and reports differences."""
+"""``onceflow audit``: recomputes recent state from the input and compares it with stored state."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ app = typer.Typer()
 
 _DEFAULT_PERIOD_MS = 600_000
 _PRINTED_DIFFERENCES_MAX = 50
-"""Maximum number of differences in human-readable output."""
+"""The most differing table entries that ``onceflow audit`` prints, except as JSON."""
 
 
 @app.command()

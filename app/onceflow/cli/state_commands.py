@@ -1,4 +1,7 @@
-"""``onceflow state``: reads table entries from workers or changelogs, and edits them."""
+"""``onceflow state``: reads and edits the entries of an application's tables.
+
+Entries are read either from the running workers or from the changelog topics.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +48,7 @@ DEFAULT_ENTRY_LIMIT = 100
 
 @dataclass(frozen=True, slots=True)
 class StateQueryOptions:
-    """Options that select the table entries to read, and their source."""
+    """Command-line options that select which table entries to read, and where to read them."""
 
     window_ms: Annotated[
         int | None, timestamp_option("--window", "Only windows that contain this time")
@@ -141,7 +144,10 @@ def _query_and_print_entries(
     selection: RowFilter,
     output: OutputOption,
 ) -> StateQueryResult:
-    """Query the workers for table entries, or read them from the changelog, and print them."""
+    """Fetch the selected table entries, print them, and return them.
+
+    The entries come either from the running workers or from the table's changelog topic.
+    """
     from onceflow.cli.record_formatting import build_state_document, print_state_entries
     from onceflow.engine.runtime.runtime import get_runtime
     from onceflow.operate.progress_reporting import create_progress_reporter
@@ -188,7 +194,10 @@ Key = Annotated[str, typer.Argument(metavar="KEY", help="The key, as for 'state 
 
 @dataclass(frozen=True, slots=True)
 class StateEditOptions:
-    """Options of ``state set`` and ``state delete``: the partition and the connections."""
+    """The command-line options of ``onceflow state set`` and ``state delete``.
+
+    They select the partition, the Kafka brokers and the coordinator.
+    """
 
     partition: PartitionOption = None
     broker: BrokerOption = None

@@ -16,7 +16,10 @@ if TYPE_CHECKING:
 
 
 def load_effective_settings(**arguments: object) -> Settings:
-    """Load the settings of this process, ignoring arguments that are None."""
+    """Load the settings from ``arguments``, the environment and the settings file.
+
+    Arguments that are None are ignored.
+    """
     from onceflow.settings import Settings, settings_file
 
     overrides = {name: value for name, value in arguments.items() if value is not None}
@@ -52,7 +55,11 @@ class KafkaConnectionOptions:
     ] = 10.0
 
     def resolve_app_and_cluster(self, app_path: str | None) -> CommandTarget:
-        """Return the application, if any, and the Kafka cluster that the options select."""
+        """Return the Kafka cluster and the application that a command should operate on.
+
+        The application is imported from ``app_path``. If ``app_path`` is None, the result has no
+        application.
+        """
         from onceflow.engine.adapter.worker import import_app
         from onceflow.operate.target_app import build_app_target, build_broker_target
 
@@ -83,10 +90,10 @@ def load_connected_app(app_path: str, broker: str | None) -> Any:
 
 
 def adopt_existing_topic_names(runtime: EngineRuntime) -> EngineRuntime:
-    """Make ``runtime`` use the existing names of its repartition topics, and return it.
+    """Make ``runtime`` use the names that its repartition topics already have in Kafka.
 
-    Kafka is queried only if the existing names may differ from the configured names. Commands that
-    also work without Kafka can therefore call this function.
+    Return the same ``runtime``. Kafka is queried only if the existing names may differ from the
+    configured names. So even a command that normally works without Kafka can call this function.
     """
     from onceflow.engine.runtime.repartition_topic_names import (
         adopt_repartition_names,

@@ -56,7 +56,7 @@ AppAndTopicArgument = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class TopicReadOptions(KafkaConnectionOptions):
-    """Options that select the records to read."""
+    """The options of ``onceflow topic read`` that select the records to read."""
 
     start: Annotated[
         str | None,
@@ -84,7 +84,10 @@ class TopicReadOptions(KafkaConnectionOptions):
     ] = None
 
     def resolve_start(self) -> tuple[int, int | None]:
-        """Return the start offset, and the start time in ms if ``--from`` specifies one."""
+        """Return where ``topic read`` starts, as a pair (offset, time in ms).
+
+        The time is None unless ``--from`` specifies a time.
+        """
         from onceflow.kafka.changelog_reader import LOG_END, LOG_START
 
         if self.offset is not None:

@@ -104,7 +104,10 @@ def topology(
 def _estimate_history_cost(
     app_path: str, described: Topology, keep_ms: int
 ) -> StateHistoryCost | None:
-    """Estimate the cost of the state history. If that fails, print the reason and return None."""
+    """Estimate the storage and restore time that ``keep_ms`` of state history would need.
+
+    If the estimate fails, print the reason and return None.
+    """
     from onceflow.operate.state_history_cost import estimate_history_cost
 
     try:

@@ -1,8 +1,10 @@
 """Connects ``onceflow txn`` to the coordinator cluster, which stores the transaction log.
 
-The cluster is specified by ``--endpoints``, the settings or the application. Otherwise the
-coordinator that is embedded in the application's workers is used. The engine and the consensus
-modules are imported inside functions, so that ``--help`` is fast.
+The cluster's address comes from ``--endpoints``, from the settings or from the application. If no
+address is configured, the command uses the embedded coordinator that runs next to the application's
+workers.
+
+The engine and the consensus modules are imported inside functions, so that ``--help`` is fast.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ if TYPE_CHECKING:
 Result = TypeVar("Result")
 
 _CLEANUP_MARGIN_S = 5.0
-"""Extra time on top of the command's timeout, for closing threads and connections."""
+"""The seconds that are added to a command's timeout for closing threads and connections."""
 
 Endpoints = Annotated[
     str | None,
@@ -60,10 +62,11 @@ class CoordinatorCliOptions:
     def run_request(
         self, app: Any, request: Callable[[ClientOptions], Coroutine[None, None, Result]]
     ) -> Result:
-        """Run ``request`` with the coordinator's client options, in a new event loop.
+        """Call ``request`` with the coordinator's connection options, and return its result.
 
-        If the application uses an embedded coordinator that is not running, this process hosts it
-        for the duration of the request.
+        The request runs in a new event loop. An application may use an embedded coordinator instead
+        of a separate cluster. If that coordinator is not running, it is started for the duration of
+        the request.
         """
         settings = load_effective_settings(
             coordinator=self.endpoints,
@@ -95,7 +98,9 @@ class CoordinatorCliOptions:
 def _use_app_coordinator(app: Any) -> Generator[Settings]:
     """Yield the settings for connecting to an application's coordinator.
 
-    If the application has no coordinator configured, its embedded coordinator is used.
+    If the application configures no coordinator cluster, the settings point to its embedded
+    coordinator. If the embedded coordinator is not running, it is started for the duration of the
+    ``with`` block.
     """
     from onceflow.engine.adapter.worker import find_coordinator_directory, use_hosted_coordinator
     from onceflow.engine.runtime.runtime import get_runtime

@@ -1,4 +1,4 @@
-"""``onceflow try``: runs a program on records from files or the keyboard, without Kafka."""
+"""``onceflow try``: runs an application without Kafka, on records from files or the keyboard."""
 
 from __future__ import annotations
 
@@ -28,10 +28,13 @@ if TYPE_CHECKING:
 app = typer.Typer()
 
 PRINTED_ENTRIES_MAX = 20
-"""Maximum number of entries per table that are printed at the end."""
+"""The most entries per table that ``onceflow try`` prints after the input has ended."""
 
 LINES_MAX = 1_000_000
-"""Maximum number of input lines, because all records and their results stay in memory."""
+"""The most lines that ``onceflow try`` accepts in an input file.
+
+There is a limit because all records and their results stay in memory.
+"""
 
 _STDIN = "-"
 
@@ -134,7 +137,10 @@ def try_out(
 
 
 def build_line_format(key: str | None, time: str | None, separator: str | None) -> LineFormat:
-    """Return the format of input lines that the command-line options describe."""
+    """Return the `LineFormat` for the options ``--key``, ``--time`` and ``--key-separator``.
+
+    The format says how to find a record's key and timestamp in an input line.
+    """
     from onceflow.operate.records.input_line_encoder import LineFormat
     from onceflow.operate.records.line_parser import KeyTimeExtractor
 
@@ -193,7 +199,10 @@ async def _process_input_file(
 def open_input_lines(
     file: str | None, topic: str
 ) -> AbstractAsyncContextManager[AsyncIterator[list[InputLine]]]:
-    """Open a file or standard input as batches of lines. On a terminal, print a prompt first."""
+    """Open ``file`` for reading in batches of lines. If ``file`` is None, open standard input.
+
+    If standard input is a terminal, first prompt the user to type records for ``topic``.
+    """
     from onceflow.operate.records.line_parser import stream_line_batches
 
     if file is None and sys.stdin.isatty():

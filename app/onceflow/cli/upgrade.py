@@ -1,4 +1,7 @@
-"""``onceflow upgrade``: shows the state of a blue/green upgrade, cuts over and rolls back."""
+"""``onceflow upgrade``: shows the status of a blue/green upgrade, or switches versions.
+
+A cutover makes the new version active. A rollback makes the old version active again.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,10 @@ app = typer.Typer(
 )
 
 _WORKER_START_TIMEOUT_S = 30.0
-"""Time that ``status`` and dry runs wait for the new version's workers to start."""
+"""The seconds to wait for the new version's workers to start in a blue/green upgrade.
+
+This timeout applies to ``onceflow upgrade status`` and to dry runs.
+"""
 
 WithCallsOption = Annotated[
     bool,
@@ -45,7 +51,7 @@ WithCallsOption = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class CutoverFlags:
-    """Options shared by the commands that change the active version."""
+    """The options of the commands that switch the active version in a blue/green upgrade."""
 
     now: Annotated[
         bool,
@@ -213,7 +219,10 @@ async def _preview_cutover(
 def build_cutover_document(
     active: str, paused_s: float | None, dry_run: UpgradeStatus | None
 ) -> dict[str, Any]:
-    """Return the JSON document of a cutover or rollback. Its fields are a public interface."""
+    """Return the JSON output of ``onceflow upgrade cutover`` and ``upgrade rollback``.
+
+    The field names are a public interface.
+    """
     return {
         "active": active,
         "is_executed": dry_run is None,
@@ -223,7 +232,7 @@ def build_cutover_document(
 
 
 def build_upgrade_status_document(upgrade_status: UpgradeStatus) -> dict[str, Any]:
-    """Return the JSON document of ``upgrade status``. Its fields are a public interface."""
+    """Return the JSON output of ``upgrade status``. The field names are a public interface."""
     from onceflow.observe.health import ROLE_NAMES
 
     progress = upgrade_status.progress
@@ -252,7 +261,7 @@ def build_upgrade_status_document(upgrade_status: UpgradeStatus) -> dict[str, An
 
 
 def describe_table_status(table: TableUpgradeStatus) -> dict[str, Any]:
-    """Return the part of the JSON document that describes one table."""
+    """Return one table's entry in the JSON output of ``onceflow upgrade status``."""
     report = table.report
     return {
         "name": table.name,
@@ -267,7 +276,10 @@ def describe_table_status(table: TableUpgradeStatus) -> dict[str, Any]:
 
 
 def describe_unshared_topics(progress: Progress) -> dict[str, list[str]]:
-    """Return the JSON fields that list the input topics read by only one version."""
+    """Return JSON fields that list the input topics that only one application version reads.
+
+    The fields are part of the status of a blue/green upgrade.
+    """
     plan, unshared = progress.standby.plan, progress.find_unshared_topics(progress.standby)
     deferred = [] if plan is None else sorted(plan.deferred)
     return {
@@ -278,7 +290,10 @@ def describe_unshared_topics(progress: Progress) -> dict[str, list[str]]:
 
 
 def print_unshared_topics(document: Mapping[str, Any]) -> None:
-    """Print the input topics that only one version reads, and what happens to their records."""
+    """Print the input topics that only one of the two versions in an upgrade reads.
+
+    Each line also says what happens to the records of these topics.
+    """
     active, standby = (each["app"] for each in document["versions"])
     for field, reader, meaning in (
         ("deferred_topics", standby, "their records wait until it is active"),

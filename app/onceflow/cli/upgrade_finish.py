@@ -1,4 +1,4 @@
-"""``onceflow upgrade finish``: removes the versions that an upgrade has left behind."""
+"""``onceflow upgrade finish``: deletes the data of inactive versions after an upgrade."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def finish(
 
 
 def _build_finish_document(plan: UpgradeFinishPlan) -> dict[str, Any]:
-    """Return the JSON document of ``upgrade finish``. Its fields are a public interface."""
+    """Return the JSON output of ``upgrade finish``. The field names are a public interface."""
     return {
         "active": plan.active,
         "versions": [asdict(each) for each in plan.removals],

@@ -38,7 +38,7 @@ LogLevelOption = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class BlueGreenWorkerOptions:
-    """The options of a worker that runs next to another version of its application."""
+    """The options of ``onceflow worker`` for running a new version alongside the old version."""
 
     upgrade_from: Annotated[
         str | None,
@@ -97,7 +97,10 @@ class BlueGreenWorkerOptions:
     ] = None
 
     def to_environment(self) -> dict[str, str]:
-        """Validate these options, and convert those that are set to environment variables."""
+        """Validate these options, and return them as environment variables.
+
+        Options that are not set are left out.
+        """
         into = self.into
         modes = {"--into": into, "--upgrade-from": self.upgrade_from, "--after": self.after}
         selected_modes = [name for name, value in modes.items() if value is not None]

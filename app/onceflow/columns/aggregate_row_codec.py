@@ -1,16 +1,20 @@
-"""The rows of windowed aggregates: store keys, the row codec, and numbers as text.
+"""Defines how windowed aggregates are stored as keys and values in the state store.
 
-Layout of a store key: the window's start, then the key's own bytes. The start is 8 bytes big-endian
-with the sign bit flipped, so that the order of bytes is the order of time, also before 1970, and
-expiry is a range delete.
+The store has one entry per window and grouping key. The entry's value is called a row. The
+changelog record of a window contains the same store key and row, unmodified.
 
-Layout of a row: words of 8 bytes, little-endian, whatever the machine, because other machines read
-the changelog. The first word is ``count * 2 + kind``; it is followed by the sum, minimum and
-maximum, if the aggregates need them: int64 if the kind is ``INTEGER``, float64 if it is ``FLOAT``.
-A changelog record of a window is the unmodified (store key, row) pair.
+A store key is the window's start time, followed by the bytes of the grouping key. The start time
+takes 8 big-endian bytes, with the sign bit flipped. Store keys therefore sort by time, even before
+1970, and one range delete removes the expired windows.
 
-All functions here work on whole columns: they use ``array('q')`` strides and Arrow buffers, and
-loop over rows in Python only to join or slice ``bytes``.
+A row is a sequence of 8-byte numbers. They are little-endian on every machine, because other
+machines read the changelog. The first number is ``count * 2 + kind``, where ``kind`` is a
+`NumberKind`. The sum, minimum and maximum follow, if the aggregates need them. They are int64 for
+the kind ``INTEGER`` and float64 for the kind ``FLOAT``.
+
+The module also encodes numbers as JSON text. Its functions work on whole columns, using
+``array('q')`` strides and Arrow buffers. They loop over rows in Python only to join or slice
+``bytes``.
 """
 
 from __future__ import annotations
@@ -33,35 +37,37 @@ START_BYTES = 8
 """The number of bytes at the start of a store key that hold the window's start time."""
 
 WINDOW_KEYS_END = b"\xff"
-"""A store key that sorts after the keys of all windows."""
+"""A state store key that sorts after the key of every window. It marks the end of their range."""
 
 GRACE_KEY = WINDOW_KEYS_END * START_BYTES
-"""The store key of a metadata row. Windows are closed up to the time in that row."""
+"""The state store key of the entry that records up to which time windows are closed."""
 
 NUMBERS_KEY = GRACE_KEY + b"numbers"
-"""The store key of a metadata row that names the stored aggregates: sum, min or max.
+"""The state store key of the entry that lists which of sum, min and max are stored.
 
-The length of a window's row is not enough to identify them. For example, a row with a sum is as
-long as a row with a maximum.
+The length of a stored window does not reveal this. For example, a window that stores a sum is as
+long as a window that stores a maximum.
 """
 
 SIZE_KEY = GRACE_KEY + b"size"
-"""Store key of the row that holds the window size."""
+"""The state store key of the entry that records an aggregate's window size."""
 
 _SIGN_BIT = 1 << 63
 
 _TIME_FIRST_BYTE_RANGE = b"\x7f", b"\xa0"
-"""The range of values that the first byte of an encoded time can have.
+"""The range of the first byte of a state store key that starts with an encoded time.
 
-The range also covers times that were given in nanoseconds.
+The upper bound is exclusive. The range is wide enough even for timestamps in nanoseconds.
 """
 
 
 class NumberKind(IntEnum):
     """The numeric type of a window's sum, minimum and maximum.
 
-    ``INTEGER``: every value of the window was a JSON integer; the numbers are exact 64-bit ones.
-    ``FLOAT``: at least one value had a fraction or an exponent; the numbers are float64.
+    ``INTEGER``: every value in the window was a JSON integer. The results are exact 64-bit
+    integers.
+
+    ``FLOAT``: at least one value had a fraction or an exponent. The results are 64-bit floats.
     """
 
     INTEGER = 0
@@ -84,9 +90,10 @@ def arrow_type_for_kind(kind: NumberKind) -> ArrowType:
 
 
 def encode_window_key_prefix(start_ms: int) -> bytes:
-    """Return the store key prefix of the windows that start at ``start_ms``.
+    """Return the state store key prefix of all windows that start at ``start_ms``.
 
-    The prefix sorts before the keys of these windows, and after the keys of all earlier windows.
+    Prefixes sort in time order. So a prefix sorts after the keys of all earlier windows, and just
+    before the keys that begin with it.
     """
     return (start_ms + _SIGN_BIT).to_bytes(START_BYTES, "big")
 
@@ -96,15 +103,16 @@ def decode_window_start_ms(store_key: bytes) -> int:
 
 
 def has_time_prefix(store_key: bytes) -> bool:
-    """Return whether a store key starts with an encoded time, as an aggregate's keys do.
+    """Return whether a state store key appears to start with an encoded time.
 
-    The keys of ordinary tables rarely pass this check.
+    The keys of a windowed aggregate always pass this check. The keys of an ordinary table rarely
+    do.
     """
     return _TIME_FIRST_BYTE_RANGE[0] <= store_key[:1] < _TIME_FIRST_BYTE_RANGE[1]
 
 
 def column_to_numbers(column: ArrowArray) -> list[Any]:
-    """Convert an Arrow column of 64-bit numbers without nulls to a list."""
+    """Convert an Arrow column of 64-bit numbers to a list. The column must have no nulls."""
     # Twenty times faster than to_pylist(), which makes an Arrow scalar of each.
     start = column.offset * WORD_BYTES
     numbers: array[Any] = array("q" if pa.types.is_integer(column.type) else "d")
@@ -118,7 +126,7 @@ def wrap_64bit_array_as_column(words: array[int], arrow_type: ArrowType) -> Arro
 
 
 def column_to_bytes(column: ArrowArray) -> list[bytes]:
-    """Convert a binary Arrow column without nulls to a list."""
+    """Convert a binary Arrow column to a list of ``bytes``. The column must have no nulls."""
     ends = array("i")
     ends.frombytes(memoryview(column.buffers()[1])[column.offset * 4 :][: len(column) * 4 + 4])
     heap = column.buffers()[2]
@@ -127,15 +135,21 @@ def column_to_bytes(column: ArrowArray) -> list[bytes]:
 
 
 def encode_json_numbers(numbers: Sequence[int | float]) -> list[bytes]:
-    """Encode finite 64-bit numbers as JSON, floats in the shortest form that round-trips."""
+    """Return the JSON text of each number. The numbers must be finite and fit in 64 bits.
+
+    A float is written with the fewest digits that parse back to the same value.
+    """
     return orjson.dumps(numbers)[1:-1].split(b",") if numbers else []
 
 
 class WindowRowCodec:
-    """Converts between the stored rows of windows and columns of numbers.
+    """Encodes and decodes the stored value (row) of each window, many windows at a time.
+
+    A row holds the window's record count, and optionally its sum, minimum and maximum.
 
     Args:
-        numbers: which of ``sum``, ``min``, ``max`` a row holds, in that order.
+        numbers: the names of the stored numbers: any of ``sum``, ``min`` and ``max``, in that
+            order.
     """
 
     def __init__(self, numbers: tuple[str, ...]) -> None:
@@ -164,17 +178,17 @@ class WindowRowCodec:
     def unpack(
         self, rows: Sequence[bytes | None], kind: NumberKind
     ) -> tuple[array[int], dict[str, array[int]]]:
-        """Unpack stored rows into columns of 64-bit values.
+        """Decode the stored values of windows into arrays with one element per window.
 
-        A missing row is treated as an empty window with numbers of type ``kind``.
+        A row that is None is treated as an empty window with numbers of type ``kind``.
 
         Returns:
-            A pair. The first item has the header of each row, which encodes the record count and
-            the number type. The second item maps ``sum``, ``min`` and ``max``, where stored, to
-            their columns.
+            A pair. The first item is an array with the header of each row, ``count * 2 + kind``.
+            The second item maps the name of each stored number (``sum``, ``min`` or ``max``) to an
+            array of its raw 64-bit values.
 
         Raises:
-            TaskCorrupted: a row has the wrong length for these aggregates.
+            TaskCorrupted: a row has the wrong length, so it was written with different aggregates.
         """
         words = array("q")
         words.frombytes(self._concatenate_rows(rows, kind))
@@ -187,24 +201,32 @@ class WindowRowCodec:
     def unpack_to_python_numbers(
         self, rows: Sequence[bytes | None], kind: NumberKind
     ) -> list[tuple[Any, ...]]:
-        """Unpack a few stored rows into columns of Python numbers.
+        """Decode the stored values of a few windows into columns of Python numbers.
 
-        The first column holds the first word of each row, which encodes the count and the number
-        kind.
+        Each column is a tuple with one element per window. The first column holds the headers,
+        ``count * 2 + kind``. One column follows for each stored number: the sum, minimum or
+        maximum.
         """
         return list(
             zip(*self._structs[kind].iter_unpack(self._concatenate_rows(rows, kind)), strict=True)
         )
 
     def unpack_row(self, row: bytes | None) -> tuple[NumberKind, int, list[int | float]]:
-        """Return the kind, count and numbers of a row; a missing row is an empty window."""
+        """Decode one stored window into its number type, record count and stored numbers.
+
+        The stored numbers are any of the sum, minimum and maximum. None is treated as an empty
+        window.
+        """
         packed = self._concatenate_rows([row], NumberKind.INTEGER)
         kind = NumberKind(packed[0] & 1)
         head, *numbers = self._structs[kind].unpack(packed)
         return kind, head >> 1, numbers
 
     def _concatenate_rows(self, rows: Sequence[bytes | None], kind: NumberKind) -> bytes:
-        """Concatenate the rows, with an empty window of ``kind`` for each missing row."""
+        """Join the stored values of windows into one byte string.
+
+        Each None is replaced by the encoding of an empty window with numbers of type ``kind``.
+        """
         nothing = self._empty_rows[kind]
         packed = b"".join([nothing if row is None else row for row in rows])
         if len(packed) != len(rows) * self.row_bytes:

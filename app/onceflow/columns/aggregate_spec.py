@@ -1,4 +1,4 @@
-"""The specification of a columnar windowed aggregate, and its default output format."""
+"""Defines the configuration of a windowed aggregate, and the default format of its output."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from onceflow.decisions.event_time.grace_period import (
 from onceflow.errors import ConfigError
 
 WindowSlice: TypeAlias = tuple[int, int, int]
-"""The rows of a columnar result that share one window start time.
+"""A range of consecutive windows in `ChangedWindows` that have the same start time.
 
-The tuple holds the start time in ms, the index of the first row, and the index after the last row.
+The tuple is (start time in ms, index of the first window, index after the last window).
 """
 
 RECORD_TIMESTAMP = "record"
@@ -38,29 +38,33 @@ The record count is always stored, so it is not listed.
 """
 
 _JSON_NAMES = {"count": "n"}
-"""The aggregates that have a different field name in the default JSON output."""
+"""Maps an aggregate's name to its field name in the default JSON output, if the two differ."""
 
 
 @dataclass(frozen=True, slots=True)
 class AggregateSpec:
-    """A windowed aggregate over one stream.
+    """The configuration of a windowed aggregate: what it computes, and over which windows.
 
     Attributes:
         name: the name of the aggregate and of its table.
-        key: the JSON field to group by, a string or an integer (17 and "17" are the same key);
-            None groups by the record's own key.
-        value: the JSON field that is summed, a number; None if only records are counted.
-        aggregates: any of ``count``, ``sum``, ``min``, ``max``, ``mean``; they are emitted in this
-            order. Sums are exact 64-bit integers as long as every value of the window was a JSON
-            integer, and float64 once a value has a fraction or an exponent.
-        size_ms: length of a window, at least ``step_ms``; 0 for sessions.
-        step_ms: the hop between windows. As in windowed tables, windows end at multiples of it
-            since 1970. It is equal to ``size_ms`` for tumbling windows.
-        timestamp: ``record`` for the record's timestamp, or a JSON field in integer milliseconds.
-        expires_ms: how long after its end, in event time, a window is kept; None: forever.
-        grace_ms: how long after its end a window accepts records before it closes; None: windows
-            never close.
-        gap_ms: the inactivity gap of session windows; None for fixed-size windows.
+        key: the name of the JSON field to group by. None groups by the Kafka record key. The field
+            must hold a string or an integer, and 17 and "17" are the same key.
+        value: the name of the numeric JSON field to aggregate. It is None if records are only
+            counted.
+        aggregates: the results to compute, in output order: any of ``count``, ``sum``, ``min``,
+            ``max`` and ``mean``. A window's sum is an exact 64-bit integer if all its values are
+            JSON integers. The sum is a float64 if any value has a fraction or an exponent.
+        size_ms: the length of a window, which is at least ``step_ms``. It is 0 for session windows.
+        step_ms: the time from one window's start to the next window's start. It equals ``size_ms``
+            for tumbling windows. As in windowed tables, a window ends at a Unix time that is a
+            multiple of this step.
+        timestamp: the name of the JSON field that holds the event time in integer milliseconds. The
+            special value ``record`` selects the record's timestamp.
+        expires_ms: how long a window is kept after its end, in event time. None keeps windows
+            forever.
+        grace_ms: how long a window still accepts records after its end. The window then closes.
+            None means that windows never close.
+        gap_ms: the inactivity gap of session windows. It is None for fixed-size windows.
     """
 
     name: str
@@ -107,9 +111,9 @@ class AggregateSpec:
             )
 
     def get_closed_window_bounds(self, watermark_ms: int | None) -> ClosedWindowBounds | None:
-        """Return the bounds of the windows that are closed at a watermark.
+        """Return the boundary between the closed and the open windows at a given watermark.
 
-        Returns None if there is no watermark or no grace period.
+        Return None if ``watermark_ms`` is None, or if the aggregate has no grace period.
         """
         if watermark_ms is None or self.grace_ms is None:
             return None
@@ -118,7 +122,7 @@ class AggregateSpec:
         )
 
     def compute_window_close_time_ms(self, start_ms: int) -> int:
-        """Return the watermark that closes the window that starts at ``start_ms``."""
+        """Return the watermark at which a window closes, given the window's start time."""
         return start_ms + self.size_ms + (self.grace_ms or 0)
 
     def find_closed_windows_containing(
@@ -135,7 +139,10 @@ class AggregateSpec:
 
     @property
     def numbers(self) -> tuple[str, ...]:
-        """The subset of ``sum``, ``min`` and ``max`` that a row stores, in storage order."""
+        """The names of the numbers that each window stores besides its record count.
+
+        The result is a subset of ``sum``, ``min`` and ``max``, in that order.
+        """
         needed = {number for name in self.aggregates for number in _REQUIRED_NUMBERS[name]}
         return tuple(number for number in ("sum", "min", "max") if number in needed)
 
@@ -150,12 +157,14 @@ class ChangedWindows:
     Attributes:
         keys: The grouping key of each window, as bytes.
         starts_ms: The start of each window, as an Arrow int64 column.
-        ends_ms: The end of each session, or None for windows of a fixed size.
-        numbers: A dict from the name of each aggregate to a list with one number per window.
-        aggregates: The same numbers as Arrow columns, of type int64 or float64.
+        ends_ms: The end of each session window. It is None for windows of a fixed size.
+        numbers: Maps each aggregate's name, such as `sum`, to a list with one result per window.
+        aggregates: Maps each aggregate's name to an Arrow column (int64 or float64) with one result
+            per window.
 
     Internal:
-        runs: (start, first row, row after the last) of each run of windows with equal starts.
+        runs: The ranges of consecutive windows that have the same start time. Each range is a tuple
+        (start time, index of the first window, index after the last window).
     """
 
     keys: list[bytes]
@@ -174,13 +183,17 @@ class ChangedWindows:
 
     @cached_property
     def aggregates(self) -> dict[str, ArrowArray]:
-        """The numbers as Arrow columns: int64 or float64, no nulls."""
+        """Maps each aggregate's name, such as `sum`, to an Arrow column of its results.
+
+        A column has one value per window. Its type is int64 or float64, and it has no nulls.
+        """
         return {name: pa.array(numbers) for name, numbers in self.numbers.items()}
 
     def to_arrow(self) -> ArrowTable:
         """Return a `pyarrow.Table` with one row per window.
 
-        Its columns are `key`, `start_ms`, for sessions `end_ms`, and the aggregates.
+        The table has the columns `key` and `start_ms`, and one column per aggregate. For session
+        windows, it also has `end_ms` after `start_ms`.
         """
         columns = {"key": pa.array(self.keys, pa.binary()), "start_ms": self.starts_ms}
         if self.ends_ms is not None:
@@ -189,11 +202,11 @@ class ChangedWindows:
 
 
 OutputColumn: TypeAlias = Callable[[ChangedWindows], Sequence[bytes]]
-"""A function that builds either the keys or the values of the output records.
+"""A function that builds either the keys or the values of an aggregate's output records.
 
-The function returns one entry per changed window, in order. It is called up to twice per partition
-and transaction: once for the integer windows and once for the float windows. Each column therefore
-has one type, and integers stay exact.
+The function returns one byte string per changed window, in order. Windows with integer results and
+windows with float results are passed in separate calls, so that integers stay exact. There are
+therefore up to two calls per partition and transaction.
 """
 
 
@@ -207,10 +220,10 @@ def key_at_start(windows: ChangedWindows) -> list[bytes]:
 
 
 def format_session_keys(sessions: ChangedWindows) -> list[bytes]:
-    """Return the default output key of each closed session: ``key@start-end``.
+    """Return the default output key of each closed session window: ``key@start-end``.
 
-    The end is included because a late record may begin a new session with the same start as a
-    session whose result was already emitted.
+    The start alone would not be unique. After a session's result was emitted, a late record may
+    begin a new session with the same start.
     """
     ends = sessions.ends_ms or ()
     return [b"%b-%d" % each for each in zip(key_at_start(sessions), ends, strict=True)]

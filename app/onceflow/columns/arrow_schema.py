@@ -1,10 +1,13 @@
-"""Derives Arrow schemas from a record class's annotations, and JSON decoding types from a schema.
+"""Converts between Python types and Arrow types, for decoding records into Arrow columns.
 
-A type is either supported exactly or rejected with ``ConfigError``; unsupported types never fall
-back to strings. A field may be null only if the schema says so: ``Optional`` in an annotation,
-``nullable=True`` in a schema (Arrow's default).
+The module derives an Arrow schema from the annotations of a record class. It also derives from a
+schema the Python types that the JSON decoder needs.
 
-Must never import Faust: it takes annotations, not record classes.
+An unsupported type raises ``ConfigError``, and is never stored as a string instead. A field may be
+null only if it is declared so: with ``Optional`` in an annotation, or with ``nullable=True`` in a
+schema, which is Arrow's default.
+
+This module must never import Faust. Its functions therefore take annotations, not record classes.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ PythonType: TypeAlias = Any
 
 @dataclass(frozen=True, slots=True)
 class RecordDecodingSpec:
-    """Describes how to decode the values of a record class into Arrow columns.
+    """Describes how to decode Kafka values of a `faust.Record` class into Arrow columns.
 
     The columns hold the same values that an agent would see if it read one record at a time.
 
@@ -34,10 +37,11 @@ class RecordDecodingSpec:
         schema: the Arrow schema, with one column per field of the class.
         kinds: maps the JSON name of each field to its Python type, in schema order.
         defaults: maps the JSON name of a field to the value to use if the field is missing.
-        read: decodes a value into the object that an agent receives. It raises ValueError or
-            TypeError.
-        is_plain: True if the faster decoding with ``kinds`` may be used. When that decoding
-            succeeds, it gives the same values as ``read``.
+        read: a function that decodes one Kafka value into the object that an agent receives. It
+            raises ValueError or TypeError for an invalid value.
+        is_plain: whether the fields may be decoded directly by their types in ``kinds``, which is
+            faster than calling ``read``. If direct decoding succeeds, it gives the same values as
+            ``read``.
     """
 
     schema: ArrowSchema
@@ -55,9 +59,10 @@ def build_record_decoding_spec(
     *,
     is_plain: bool,
 ) -> RecordDecodingSpec:
-    """Describe how to decode the values of a record class into Arrow columns.
+    """Return the `RecordDecodingSpec` for decoding a record class's values into Arrow columns.
 
-    ``names`` and ``defaults`` are keyed by field name.
+    ``names`` maps each field's Python name to its JSON name. ``defaults`` maps a field's Python
+    name to its default value.
     """
     schema = schema_from_annotations(annotations)
     kinds: dict[str, PythonType] = {}
@@ -100,15 +105,15 @@ _PYTHON_OF_ARROW: Sequence[tuple[str, PythonType]] = (
 
 
 def schema_from_annotations(annotations: Mapping[str, Any]) -> ArrowSchema:
-    """Return the Arrow schema of a class with these annotations, in field order.
+    """Build an Arrow schema from a class's type annotations, keeping the field order.
 
     Args:
-        annotations: resolved types by field name, as ``typing.get_type_hints`` gives them: str, int
-            (64 bits), float, bool, bytes, datetime (microseconds, UTC), lists and ``Optional``s
-            of those.
+        annotations: maps each field name to its type, as ``typing.get_type_hints`` returns it. The
+            supported types are str, int (64 bits), float, bool, bytes and datetime (microseconds,
+            UTC). Lists and ``Optional`` forms of these types are supported too.
 
     Returns:
-        a ``pyarrow.Schema``; only ``Optional`` fields may be null.
+        A ``pyarrow.Schema`` in which only the ``Optional`` fields are nullable.
     """
     return pa.schema(
         [_field_from_annotation(name, annotation) for name, annotation in annotations.items()]
@@ -141,13 +146,13 @@ def _unsupported_type_error(name: str, annotation: object) -> ConfigError:
 
 
 def decoding_type_for_field(field: ArrowField) -> PythonType:
-    """Return the Python type that msgspec should decode for an Arrow field."""
+    """Return the Python type into which msgspec should decode the JSON for an Arrow field."""
     found = _non_null_decoding_type(field.name, field.type)
     return found | None if field.nullable else found
 
 
 def _non_null_decoding_type(name: str, arrow_type: ArrowType) -> PythonType:
-    """Return the decoding type for an Arrow type, ignoring nullability."""
+    """Return the Python type into which msgspec should decode a non-null value of an Arrow type."""
     if pa.types.is_list(arrow_type) or pa.types.is_large_list(arrow_type):
         return list[decoding_type_for_field(arrow_type.value_field)]
     if pa.types.is_struct(arrow_type):

@@ -1,11 +1,15 @@
-"""Extracts and validates the columns of a batch that an aggregate needs.
+"""Extracts and validates the keys, values and timestamps that an aggregate needs from a batch.
 
-Every invalid record is detected and identified here, before any record of its batch is folded:
-invalid JSON, a field that is missing, null or of another type, no key, a number or a timestamp out
-of bounds.
+The whole batch is validated before any of its records is aggregated, and each error identifies the
+invalid record. A record is invalid in these cases:
 
-Small columns stay lists, which are cheap to build; larger columns become Arrow arrays.
-The batch's own lists are copied, because the agent may modify them.
+- Its value is not valid JSON.
+- A needed field is missing, null or of the wrong type.
+- It has no key to group by.
+- A number or a timestamp is out of range.
+
+Small columns are Python lists, which are cheap to build. Larger columns are Arrow arrays. Lists
+that belong to the batch are copied, because the agent may modify them.
 """
 
 from __future__ import annotations
@@ -31,20 +35,25 @@ if TYPE_CHECKING:
 _YEAR_1970: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 Column: TypeAlias = list[Any] | ArrowArray
-"""A column: a list for up to ``FEW_RECORDS_MAX`` records, otherwise an Arrow array."""
+"""One value per record, stored as either a Python list or an Arrow array.
+
+A list is used for up to ``FEW_RECORDS_MAX`` records.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class AggregateInputColumns:
-    """The timestamps, keys and values of some records of a batch, as columns.
+    """The timestamps, keys and values of records to aggregate, as three columns.
 
-    The values are either all integers or all floats.
+    The values are either all integers or all floats. A batch that mixes the two types is split into
+    two of these objects.
 
     Attributes:
         timestamps_ms: the event times, as int64.
-        keys: the grouping keys, as binary without nulls.
-        values: the values to aggregate, as int64 or float64; None if records are only counted.
-        magnitude: an upper bound on the absolute value of the integer values.
+        keys: the grouping keys, as bytes. No key is null.
+        values: the values to aggregate, as int64 or float64. It is None if records are only
+            counted.
+        magnitude: no integer in ``values`` has a larger absolute value than this number.
     """
 
     timestamps_ms: Column
@@ -58,10 +67,11 @@ class AggregateInputColumns:
 
 @dataclass(frozen=True, slots=True)
 class AggregateInputBatch:
-    """The columns that an aggregate needs from one batch.
+    """The timestamps, keys and values that an aggregate needs from one batch of records.
 
-    Records with integer values and records with float values are in separate chunks. ``latest_ms``
-    is the highest event time in the batch.
+    ``chunks`` has one entry for the records with integer values, and one entry for the records with
+    float values, if the batch has such records. ``latest_ms`` is the highest event time in the
+    batch.
     """
 
     chunks: dict[NumberKind, AggregateInputColumns]
@@ -131,7 +141,10 @@ class AggregateInputExtractor:
         return AggregateInputBatch(chunks, latest_ms)
 
     def _decode_non_json(self, read: Callable[[bytes], Any], value: bytes) -> Any:
-        """Decode a non-JSON value and convert its event time to milliseconds."""
+        """Decode a non-JSON record value with ``read``, and return the result.
+
+        If the timestamp field holds a datetime, it is replaced by milliseconds since 1970.
+        """
         row = read(value)
         if row.__class__ is dict and isinstance(at := row.get(self._timestamp), datetime):
             since = (at if at.tzinfo is not None else at.replace(tzinfo=UTC)) - _YEAR_1970
@@ -173,7 +186,7 @@ class AggregateInputExtractor:
         return column, latest_ms
 
     def _build_integer_values(self, batch: RecordBatch, values: list[int]) -> tuple[Column, int]:
-        """Return a column of integer values, and their largest magnitude."""
+        """Return the integers as a column, together with their largest absolute value."""
         column, lowest, highest = _build_int64_column(batch, f"field {self._value!r}", values)
         return column, max(-lowest, highest)
 
@@ -191,7 +204,10 @@ def _has_few_entries(entries: Sequence[Any]) -> bool:
 def _build_int64_column(
     batch: RecordBatch, what: str, numbers: list[int]
 ) -> tuple[Column, int, int]:
-    """Return a column of integers with its minimum and maximum."""
+    """Return the tuple (column, minimum, maximum) for a list of integers.
+
+    If an integer does not fit in 64 bits, raise an error that identifies its record in ``batch``.
+    """
     if _has_few_entries(numbers):
         lowest, highest = min(numbers), max(numbers)
         if lowest >= -(1 << 63) and highest < 1 << 63:
@@ -212,7 +228,7 @@ def _build_float_column(numbers: list[float]) -> Column:
 
 
 def _build_binary_column(texts: list[str]) -> Column:
-    """Encode strings into a binary column; raise TypeError if some are integers."""
+    """Encode strings as a column of bytes. Raise TypeError if any item is an integer."""
     return list(map(str.encode, texts)) if _has_few_entries(texts) else pa.array(texts, pa.binary())
 
 

@@ -1,7 +1,8 @@
-"""Encodes Arrow data for bulk loading into databases: as CSV, or as one array literal per column.
+"""Encodes Arrow tables for bulk loading into databases, as CSV or as SQL array literals.
 
-No step loops over rows in Python, except for types that Arrow cannot format, whose values go
-through a converter that the caller supplies.
+Arrow formats the values, so no Python loop over the rows is needed. The exception is a column type
+that Arrow cannot format. For such a column, the caller supplies a function that converts each
+value.
 """
 
 from __future__ import annotations
@@ -131,7 +132,7 @@ def find_columns_with_nulls(table: ArrowTable) -> set[str]:
 def convert_columns_to_text(
     table: ArrowTable, converters: Mapping[str, Callable[[Any], str]]
 ) -> ArrowTable:
-    """Return the table with some of its columns converted to strings.
+    """Return the table with the columns that are named in ``converters`` converted to strings.
 
     ``converters`` maps a column name to the function that converts each value. Nulls stay null.
     """

@@ -1,11 +1,11 @@
-"""Decodes JSON values into columns one by one, so that each error is attributed to its record.
+"""Decodes selected fields of JSON record values into columns.
 
-Values are decoded one by one, never joined into one document: two broken values could otherwise
-complete each other into something that decodes. With msgspec this costs no more than the joined
-document does (tests/bench/bench_columns.py).
+Each value is decoded separately, so that an error identifies its record. The values are never
+joined into one JSON document, because two broken values could together form valid JSON. With
+msgspec, decoding them separately is just as fast (see tests/bench/bench_columns.py).
 
-`MappingFieldDecoder` replaces `JsonFieldDecoder` for values that a function reads into mappings,
-such as those with a schema.
+`JsonFieldDecoder` handles JSON values. `MappingFieldDecoder` handles values that another function
+decodes into dicts, such as values with a registered schema.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ class JsonFieldDecoder:
     """Decodes the named fields of JSON objects and skips all other fields.
 
     Args:
-        fields: the type expression of each JSON field by its name in the JSON. A type that admits
-            None makes the field optional, with None as its default.
-        defaults: the values of other missing fields, by JSON name.
+        fields: maps each JSON field name to its Python type. If the type allows None, the field is
+            optional and defaults to None.
+        defaults: maps a JSON field name to the value to use if the field is missing.
     """
 
     __slots__ = ("_attributes", "_decode", "_row")
@@ -103,10 +103,13 @@ def decode_column(
     decode: Callable[[Any], Any],
     blame: Blame,
 ) -> list[Any]:
-    """Decode each entry of a column.
+    """Apply ``decode`` to each item of a column, and return the results.
+
+    Each item belongs to one record. If an item is invalid, ``blame`` creates the error. ``what``
+    names the column in the error message, for example "key".
 
     Raises:
-        ColumnDecodeError: names the first record whose entry does not decode.
+        ColumnDecodeError: an item cannot be decoded. The error identifies the first such record.
     """
     try:
         return list(map(decode, column))
@@ -121,13 +124,14 @@ def decode_column(
 
 
 class MappingFieldDecoder:
-    """Decodes values into mappings with a given function, and extracts the named fields.
+    """Decodes record values into dicts with a given function, and extracts the named fields.
 
     Args:
-        read: decodes a value into a mapping, or raises ValueError or TypeError.
-        fields: the type of each field by name. It is used only to see whether it admits None, in
-            which case the field may be missing.
-        defaults: the values of other missing fields, by name.
+        read: a function that decodes one record value into a dict. It raises ValueError or
+            TypeError for an invalid value.
+        fields: maps each field name to its Python type. A field may be missing if its type allows
+            None. The types are not checked otherwise.
+        defaults: maps a field name to the value to use if the field is missing.
     """
 
     __slots__ = ("_absent", "_read", "_required")

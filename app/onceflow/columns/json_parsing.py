@@ -1,11 +1,14 @@
-"""Parses JSON and times as other programs write them, whichever optional libraries are installed.
+"""Parses and encodes JSON, and parses ISO 8601 times, accepting what other programs write.
 
-Nothing is lost silently: a value that cannot be represented, such as ``1e400`` as a float, raises
-ValueError.
+The results do not depend on which optional libraries are installed. No data is lost silently. A
+value that Python cannot represent, such as the float ``1e400``, raises ValueError.
 
-The fast parsers run first and accept almost everything. Input that they reject is parsed again
-leniently, which accepts NaN and infinity (as Python, Java and JavaScript libraries write them),
-lone surrogates, a byte order mark, and UTF-16 (as Windows saves it).
+A fast parser runs first and accepts almost all input. If it rejects the input, a lenient parser is
+tried. The lenient parser also accepts:
+
+- NaN and infinity, as Python, Java and JavaScript libraries write them;
+- lone surrogates;
+- a byte order mark, and UTF-16 as Windows saves it.
 """
 
 from __future__ import annotations
@@ -25,10 +28,10 @@ parse_strict_json = msgspec.json.Decoder().decode
 """Parses standard JSON, and raises ValueError for anything else."""
 
 encode_simple_json: Callable[[Any], bytes] = msgspec.json.Encoder().encode
-"""Encodes strings, integers, booleans and None as JSON, also in lists and dicts.
+"""Encodes strings, integers, booleans, None, and lists and dicts of these values as JSON.
 
-The output equals that of orjson. It needs less memory, because orjson allocates 4 kB for every
-result. A lone surrogate raises UnicodeEncodeError.
+This function gives the same output as orjson but needs less memory, because orjson allocates 4 kB
+for every result. A string with a lone surrogate raises UnicodeEncodeError.
 """
 
 _SHORT_DATE = re.compile(r"(\d{4})(?:-(\d{1,2})(?:-(\d{1,2})([T ].*)?)?)?")
@@ -43,13 +46,14 @@ class NestedTooDeepError(ValueError):
 
 
 def read_json(text: bytes | str, not_finite: Callable[[str], Any] = float) -> Any:
-    """Parse a JSON document; integers of any size are exact.
+    """Parse a JSON document. Integers of any size are parsed exactly.
 
-    ``not_finite`` returns the value of ``NaN``, ``Infinity`` and ``-Infinity``.
+    ``not_finite`` is called with the text ``NaN``, ``Infinity`` or ``-Infinity``, and returns the
+    value to use for it.
 
     Raises:
-        NestedTooDeepError: its arrays or objects are nested too deeply.
-        ValueError: it is not valid JSON, or has a number that no float can hold.
+        NestedTooDeepError: the arrays or objects are nested too deeply.
+        ValueError: the text is not valid JSON, or contains a number that is too large for a float.
     """
     try:
         return parse_strict_json(text)
@@ -60,7 +64,8 @@ def read_json(text: bytes | str, not_finite: Callable[[str], Any] = float) -> An
 class FloatWithSourceDigits(float):
     """A float that remembers how it was written in JSON.
 
-    It is used for numbers that ``repr`` would write with different digits.
+    It is used only if ``repr`` would write the number differently. For example, ``repr`` turns
+    ``1.50`` into ``1.5``.
     """
 
     digits: str
@@ -79,8 +84,10 @@ _read_exactly = msgspec.json.Decoder(float_hook=_parse_exact_float).decode
 
 
 def read_json_keeping_digits(text: bytes | str) -> Any:
-    """Parse like `read_json`, but return `FloatWithSourceDigits` for numbers that would lose
-    digits.
+    """Parse a JSON document, and remember the original digits of its floats.
+
+    A number such as ``1.50``, whose digits a plain float would not keep, becomes a
+    `FloatWithSourceDigits`. In all other respects, this function works like `read_json`.
     """
     try:
         return _read_exactly(text)
@@ -108,9 +115,10 @@ def convert_floats_with_source_digits(
 
 
 def encode_json_keeping_digits(value: Any) -> bytes | None:
-    """Encode a value as JSON, keeping the original digits of its numbers.
+    """Encode a value as JSON, writing each `FloatWithSourceDigits` with its original digits.
 
-    Return None if `read_json_keeping_digits` could not restore the value from JSON.
+    Return None if the value contains anything that would not be read back unchanged by
+    `read_json_keeping_digits`, such as a tuple.
     """
     try:
         return encode_simple_json(_embed_raw_numbers(value))
@@ -160,9 +168,9 @@ def bytes_to_json_value(raw: bytes) -> Any:
 
 
 def copy_bytes_to_free_spare_buffer(text: bytes) -> bytes:
-    """Copy orjson's output to save memory.
+    """Return a copy of orjson's output that takes only as much memory as it needs.
 
-    The original occupies 4 kB, even if the text is short.
+    orjson allocates 4 kB for every result, even if the text is short.
     """
     return _join_bytes((text, b""))
 
@@ -180,7 +188,7 @@ def encode_plain_json(value: Any) -> bytes:
 
 
 def encode_stdlib_json(value: Any) -> bytes:
-    """Encode with the standard library, which is slow but also writes NaN and infinity."""
+    """Encode a value with Python's ``json`` module, which is slow but supports NaN and infinity."""
     try:
         return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
     except UnicodeEncodeError:

@@ -1,12 +1,13 @@
-"""The only module that imports pyarrow; the rest of the package uses its proxies.
+"""Provides stand-ins for the pyarrow modules that import pyarrow on first use.
 
-pyarrow is imported on first use, because that takes a third of a second and most workers never need
-it. No module may therefore use the proxies at import time.
+No other module imports pyarrow. The import takes a third of a second, and most workers never need
+it. So do not use the stand-ins at import time.
 
-pyarrow ships no type hints, so its modules are typed as ``Any`` here, and its classes have aliases
-for use in signatures. Arrow always runs on the calling thread: a worker shares its cores with other
-workers, and its epochs (about 10,000 records) are far too small to benefit from a thread pool,
-which would only waste CPU time.
+pyarrow has no type hints. Its modules are therefore typed as ``Any`` here, and aliases such as
+`ArrowTable` name its classes in signatures.
+
+Arrow always runs on the calling thread, because a thread pool would only waste CPU time. A worker
+shares its cores with other workers, and one transaction has only about 10,000 records.
 """
 
 from __future__ import annotations
@@ -60,18 +61,19 @@ def is_columnar(value: object) -> bool:
 
 
 def preload_arrow_if_imported() -> None:
-    """Finish loading pyarrow now, if the application has imported it.
+    """Call `preload_arrow` if the application has already imported pyarrow.
 
-    An application that imports pyarrow will use it in its agents.
+    Such an application will use pyarrow in its agents. Without preloading, pyarrow's remaining lazy
+    imports would delay the first records.
     """
     if "pyarrow" in sys.modules:
         preload_arrow()
 
 
 def preload_arrow() -> None:
-    """Trigger pyarrow's lazy imports now, so that they do not delay records by a second or more.
+    """Make pyarrow perform its lazy imports now, rather than while records are processed.
 
-    The first array imports pandas, if installed, and the first ``group_by`` imports the file
-    readers.
+    The imports take a second or more. Creating the first array imports pandas, if it is installed.
+    The first ``group_by`` imports pyarrow's file readers.
     """
     pa.table({"key": pa.array([0])}).group_by("key").aggregate([])

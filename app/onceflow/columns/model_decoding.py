@@ -1,8 +1,10 @@
-"""Decodes values into a declared type, using the library that defines each class.
+"""Decodes JSON data into objects of a declared type, such as a pydantic model or a dataclass.
 
-pydantic reads its own classes and annotations, and the unions and containers around them. msgspec
-reads structs, dataclasses and standard types. Where libraries are mixed, or msgspec would skip a
-part of a class's constructor, the value is assembled here from its parts.
+pydantic decodes its own classes and annotations, and unions and containers of them. msgspec decodes
+structs, dataclasses and standard types.
+
+In two cases, this module builds the object field by field instead: if the type mixes classes of
+different libraries, or if msgspec would skip work that the class's constructor does.
 """
 
 from __future__ import annotations
@@ -56,7 +58,10 @@ __all__ = [
 ]
 
 ValueBuilder: TypeAlias = Callable[[Any], Any]
-"""Builds a value from a decoded document; raises ValueError if the document does not fit."""
+"""A function that builds a typed value from parsed JSON.
+
+It raises ValueError if the JSON does not match the type.
+"""
 
 _COLLECTIONS: Final[Mapping[Any, ValueBuilder]] = {
     **dict.fromkeys((list, abc.Sequence, abc.MutableSequence, abc.Collection), list),
@@ -72,32 +77,32 @@ _MAPPINGS: Final[Mapping[Any, ValueBuilder]] = {
 
 
 class ModelDataOrigin(StrEnum):
-    """The source of the data that a `ModelReader` reads."""
+    """Tells a `ModelReader` whether its data comes from an external producer or from a table."""
 
     EXTERNAL = "external"
-    """Data that any producer may have written.
+    """The data comes from outside, such as from a topic that any producer may write to.
 
-    The model's aliases, validators and converters are applied.
+    The model's aliases, validators and converters are applied when the data is decoded.
     """
     STORED = "stored"
-    """Data that `to_table_storage_form` converted for storage in a table.
+    """The data comes from a table, and was written there by `to_table_storage_form`.
 
     Objects of attrs classes and pydantic dataclasses are restored field by field.
     """
 
 
 def is_structured_type(kind: Any) -> bool:
-    """Return whether a type declares the types of the fields or items of its values.
+    """Return whether a type has typed fields or items, as a dataclass or ``list[int]`` has.
 
-    Faust models do not count as structured types.
+    The result is False for Faust models.
     """
     return has_fields(kind) or not (type(kind) is type or hasattr(kind, "from_data"))
 
 
 def to_table_storage_form(value: Any) -> Any:
-    """Convert objects to plain mappings, for storage in a table.
+    """Convert a value to plain dicts and lists, so that it can be stored in a table.
 
-    A `ModelReader` with the origin ``STORED`` converts the mappings back to objects.
+    A `ModelReader` with the origin ``STORED`` converts the result back to objects.
     """
     if is_pydantic_model(value.__class__):
         return value.model_dump(mode="json", by_alias=True)
@@ -148,10 +153,10 @@ class ModelReader:
         )
 
     def read(self, text: bytes) -> Any:
-        """Return the object that a JSON text describes.
+        """Decode JSON text into an object of the declared type.
 
         Raises:
-            ValueError: the text does not fit the type; the message names the type and the field.
+            ValueError: the text does not match the type. The message names the type and the field.
         """
         try:
             return self._read(text)
@@ -211,14 +216,21 @@ class _MsgspecReader:
 
 
 def _decode_nested_model(kind: Any, members: Any) -> Any:
-    """Build a pydantic model or a `faust.Record` that is nested in a stored value."""
+    """Build a pydantic model or a `faust.Record` from the parsed JSON in ``members``.
+
+    msgspec calls this hook when it finds such a class nested in a stored value.
+    """
     if is_pydantic_model(kind):
         return kind.model_validate(members)
     return kind.from_data(members, preferred_type=kind)
 
 
 def _is_msgspec_compatible(kind: Any) -> bool:
-    """Return whether msgspec, aided by `_decode_nested_model`, can decode a type."""
+    """Return whether msgspec can decode a type.
+
+    Nested pydantic models and Faust models count as decodable, because the hook
+    `_decode_nested_model` builds them.
+    """
     try:
         left: list[Any] = [msgspec.inspect.type_info(kind)]
     except (TypeError, NameError):
@@ -242,7 +254,10 @@ def _is_pydantic_or_faust_type(kind: Any) -> bool:
 
 
 def _select_library_reader(kind: Any) -> PydanticReader | _MsgspecReader | None:
-    """Return a reader if a single library can decode the whole type, otherwise None."""
+    """Return a pydantic or msgspec reader that can decode a type and all its nested types.
+
+    Return None if neither library can do that alone.
+    """
     if is_pydantic_type(kind):
         return PydanticReader(kind)
     parts = collect_nested_types(kind, _is_pydantic_or_faust_type)
@@ -265,7 +280,11 @@ def _is_pydantic_compatible(kind: Any) -> bool:
 
 
 def _needs_constructor_call(kind: Any) -> bool:
-    """Return whether a class relies on its constructor, which msgspec bypasses."""
+    """Return whether objects of a class must be built by calling the class's constructor.
+
+    An example is an attrs class with converters. msgspec cannot decode such a class, because it
+    bypasses the constructor.
+    """
     cls = get_origin_class(kind)
     if is_attrs(cls):
         fields = get_fields(kind)
@@ -274,17 +293,21 @@ def _needs_constructor_call(kind: Any) -> bool:
 
 
 class _ValueBuilderFactory:
-    """Creates the functions that build a typed value from a decoded document.
+    """Creates the functions that build a typed value from parsed JSON.
 
-    It is needed for types that no single library can decode. Each part of the value is decoded by
-    its own library.
+    The factory is needed if no single library can decode a type. An example is a dataclass with a
+    field that is a pydantic model. Each nested value is then decoded by the library that defines
+    its class.
     """
 
     def __init__(self) -> None:
         self._builders: list[tuple[Any, list[ValueBuilder]]] = []
 
     def get_builder(self, kind: Any) -> ValueBuilder:
-        """Return the cached builder for a type; raise TypeError if it is unsupported."""
+        """Return a function that builds values of the type ``kind`` from parsed JSON.
+
+        The function is cached. Raise TypeError if the type is not supported.
+        """
         kind = unwrap_type(kind)
         for other, slot in self._builders:
             if other is kind or (other == kind and repr(other) == repr(kind)):
@@ -404,9 +427,10 @@ def _build_mapping(
 
 
 def _build_enum_member(cls: type[Enum], members: Any) -> Any:
-    """Return the enum member that has a given value.
+    """Return the member of the enum ``cls`` whose value matches the parsed JSON ``members``.
 
-    This handles enums whose values are neither all strings nor all integers.
+    This function is for enums with unusual values: values that are neither all strings nor all
+    integers.
     """
     for each in cls:
         if members in (each, each.value) or members == msgspec.to_builtins(to_external(each.value)):
@@ -426,7 +450,7 @@ def _build_faust_record(cls: Any, members: Any, *, has_decimals: bool) -> Any:
 
 
 class _ModelInstanceBuilder:
-    """Builds the objects of a class by calling its constructor."""
+    """Builds an object from parsed JSON by calling the constructor of its class."""
 
     def __init__(self, cls: Any, fields: Sequence[tuple[FieldSpec, ValueBuilder]]) -> None:
         self._cls = cls
@@ -536,7 +560,7 @@ class _UnionValueDecoder:
 
 
 def _get_input_field_names(kind: Any) -> frozenset[str]:
-    """Return the names of the JSON fields that a class reads."""
+    """Return the JSON field names that the class ``kind`` expects when it is decoded."""
     [kind, *_] = get_union_alternatives(kind)
     cls = get_origin_class(kind)
     if is_faust_model(cls):
@@ -551,7 +575,8 @@ def _get_input_field_names(kind: Any) -> frozenset[str]:
 def _score_union_alternative(members: Any, value: Any, names: frozenset[str]) -> float:
     """Score how well one type of a union fits a JSON document. A higher score is better.
 
-    ``value`` is the result of decoding the document as that type.
+    ``members`` is the parsed document, and ``value`` is the result of decoding it as that type.
+    ``names`` holds the JSON field names of the type.
     """
     if not isinstance(members, dict):
         return value.__class__ is _to_plain_floats(members).__class__

@@ -1,8 +1,9 @@
-"""Converts the rows that agents yield to Arrow, packs them, and writes them as Parquet files.
+"""Validates the rows that agents yield to a file sink, and writes them as Parquet files.
 
-A row either fits the schema exactly or is rejected with an error that is attributed to its record.
-Nothing is dropped, and a null is written only where the schema allows it. Packed rows are an Arrow
-stream, so buffered rows are already typed.
+A row must fit the schema exactly. Otherwise it is rejected with an error that identifies its input
+record. No data is dropped, and a null is written only where the schema allows it.
+
+Until the file is written, the rows are buffered in Arrow's stream format, which keeps their types.
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ _FLOAT32_SAFE_MAX: Final = 2.0**127
 """Numbers below this magnitude stay finite as 32-bit floats."""
 
 ROW_GROUP_ROWS: Final = 131_072
-"""Rows per row group: a few megabytes, the unit in which readers load a file."""
+"""The number of rows in a Parquet row group, which amounts to a few megabytes.
+
+Readers load a file one row group at a time.
+"""
 
 
 def table_to_rows(columns: ArrowTable) -> list[dict[str, Any]]:
@@ -97,10 +101,11 @@ def to_arrow_schema(source: object) -> ArrowSchema:
 
 
 class ParquetRowEncoder:
-    """Validates rows and columns against a schema and packs them as an Arrow stream.
+    """Validates data against a Parquet file's schema, and serializes it as an Arrow stream.
 
     Raises:
-        ConfigError: the partition column is missing, or Parquet has no such type.
+        ConfigError: ``partition_by`` is not a column of the schema, or the schema has a type that
+            Parquet does not support.
     """
 
     def __init__(self, schema: ArrowSchema, partition_by: str | None) -> None:
@@ -128,9 +133,10 @@ class ParquetRowEncoder:
         """A checksum of the file schema that is the same in every process."""
 
     def extract_row_values(self, row: Mapping[str, Any]) -> RowValues:
-        """Return a row's values in the order of the file's columns, checked against the schema.
+        """Validate a row against the schema, and return its values in the file's column order.
 
-        Mutable values are copied, because the row is written only when its epoch ends.
+        Mutable values are copied. The row is written only at the end of the transaction, and the
+        agent could change the values before then.
         """
         if not self._names.issuperset(row):
             unknown = ", ".join(repr(name) for name in row if name not in self._names)
@@ -153,11 +159,11 @@ class ParquetRowEncoder:
         return tuple(values)
 
     def split_by_partition(self, columns: ArrowTable) -> list[tuple[Any, ArrowBatch]]:
-        """Split a table or batch by the partition column.
+        """Validate an Arrow table or batch, and split its rows by the ``partition_by`` column.
 
         Returns:
-            a (partition value, rows) pair per part. The value is None if there is no partition
-            column.
+            A list of pairs. Each pair has one value of that column, and the rows with that value.
+            The value is None if ``partition_by`` is not set.
         """
         if sorted(columns.schema.names) != sorted(self._names):
             raise SerializationError(
@@ -237,7 +243,10 @@ def _type_mismatch_error(field: ArrowField, error: object) -> SerializationError
 
 
 def _check_parquet_support(schema: ArrowSchema) -> None:
-    """Reject Arrow types that Parquet does not support, before any row is committed."""
+    """Raise `ConfigError` if the schema has an Arrow type that Parquet does not support.
+
+    The check runs before any row is committed.
+    """
     try:
         parquet.ParquetWriter(pa.MockOutputStream(), schema).close()
     except pa.ArrowException as error:
@@ -247,14 +256,14 @@ def _check_parquet_support(schema: ArrowSchema) -> None:
 
 
 def _to_parquet_storable_field(field: ArrowField) -> ArrowField:
-    """Return the field with the type that is used to store it in Parquet files.
+    """Return the Arrow field with the type in which Parquet files store it.
 
-    A dictionary type is replaced by the type of its values. Two batches together may have more
-    distinct values than the dictionary's index type can count, and Parquet builds its own
-    dictionaries anyway.
+    Two types are replaced:
 
-    Timestamps in seconds are replaced by milliseconds. The file stores milliseconds, and some
-    values overflow in that conversion.
+    - A dictionary type becomes the type of its values. The dictionary's index type could overflow
+      when two batches are combined, and Parquet builds its own dictionaries anyway.
+    - A timestamp in seconds becomes a timestamp in milliseconds. Parquet would make this conversion
+      when it writes the file, and a very large value would overflow only then.
     """
     if any(pa.types.is_dictionary(inner.type) for inner in _iter_nested_fields(field)):
         raise ConfigError(
@@ -307,7 +316,10 @@ def _cast_may_lose_data(found: ArrowType, wanted: ArrowType) -> bool:
 
 
 def _get_child_fields(arrow_type: ArrowType) -> list[ArrowField]:
-    """Return the direct child fields of a type, except map keys, which are never null."""
+    """Return the fields directly inside a nested Arrow type, such as a struct's fields.
+
+    For a map, only the value field is returned, because map keys are never null.
+    """
     if not pa.types.is_nested(arrow_type):
         return []
     if pa.types.is_struct(arrow_type):
@@ -323,9 +335,10 @@ def _iter_nested_fields(field: ArrowField) -> Iterator[ArrowField]:
 
 
 def _get_child_arrays(array: ArrowArray) -> list[ArrowArray]:
-    """Return the values of each child field of a nested Arrow array.
+    """Return one array of values for each child field of a nested Arrow array.
 
-    Values whose parent is null are left out. So are values outside the array's slice.
+    Values inside a null struct, list or map are left out. If ``array`` is a slice of a larger
+    array, values outside the slice are left out too.
     """
     if pa.types.is_struct(array.type):
         return array.drop_null().flatten()
@@ -336,9 +349,10 @@ def _get_child_arrays(array: ArrowArray) -> list[ArrowArray]:
 
 
 def _check_nested_nulls(array: ArrowArray, path: tuple[str, ...]) -> None:
-    """Reject nulls in nested fields that are not nullable, at any depth.
+    """Raise an error if a nested field contains a null but is not nullable.
 
-    Arrow builds such columns without an error, and only the Parquet writer would notice.
+    Fields at any depth are checked. Arrow builds such a column without an error, so the null would
+    otherwise be noticed only when the Parquet file is written.
     """
     if not pa.types.is_nested(array.type):
         return
@@ -372,9 +386,12 @@ def _create_exact_type_check(kind: type) -> Callable[[Any], bool]:
 
 
 def _create_fast_type_check(arrow_type: ArrowType) -> Callable[[Any], bool] | None:
-    """Return a function that quickly recognizes values that certainly fit an Arrow type.
+    """Return a function that quickly tests whether a Python value fits an Arrow type.
 
-    Return None if the type has no such check. Arrow must then check every value.
+    If the function returns True, the value certainly fits. If it returns False, Arrow must check
+    the value.
+
+    Return None if the type has no quick test. Arrow must then check every value.
     """
     types = pa.types
     if types.is_integer(arrow_type):
@@ -404,8 +421,8 @@ def _create_fast_type_check(arrow_type: ArrowType) -> Callable[[Any], bool] | No
 def _check_column_type(column: Any, field: ArrowField) -> None:
     """Raise an error if a column's values have the wrong type for a schema field.
 
-    The column is checked by the same rule as the value of a single row. An Arrow cast alone would
-    be too lenient, because it converts strings to numbers.
+    The first non-null value is converted as if it came from a single row. Casting the column would
+    be too lenient a check, because an Arrow cast converts strings to numbers.
     """
     try:
         pa.array(column.drop_null()[:1].to_pylist(), field.type)
@@ -443,7 +460,7 @@ def _build_equality_mask(column: Any, value: Any) -> Any:
 
 
 def write_parquet(streams: Iterable[bytes], file: BinaryIO) -> None:
-    """Write packed Arrow streams that share a schema to one Parquet file."""
+    """Write serialized Arrow streams to one Parquet file. All streams must have the same schema."""
     writer: Any = None
     gathered: list[Any] = []
     rows = 0

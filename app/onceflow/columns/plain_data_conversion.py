@@ -48,7 +48,7 @@ _COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
 
 
 class SerializedFieldSet(StrEnum):
-    """Selects which fields of an object are serialized."""
+    """Selects whether all fields of an object are serialized, or only its public fields."""
 
     PUBLIC = "public"
     """Serialize only the public fields, as Faust does.
@@ -61,12 +61,18 @@ class SerializedFieldSet(StrEnum):
 
 
 class OutputValueFormat(StrEnum):
-    """Whether the destination takes JSON values or native Python values."""
+    """Selects whether objects are converted to JSON values or to native Python values."""
 
     JSON = "json"
-    """JSON values: bytes become base64 strings, and pydantic uses its JSON mode."""
+    """Convert to values that JSON can hold.
+
+    Bytes become base64 strings, and pydantic objects are dumped with ``mode="json"``.
+    """
     NATIVE = "native"
-    """Python values: bytes are unchanged, and pydantic uses its Python mode."""
+    """Keep native Python values.
+
+    Bytes stay bytes, and pydantic objects are dumped with ``mode="python"``.
+    """
 
 
 class PlainDataConverter(NamedTuple):
@@ -89,14 +95,14 @@ class PlainDataConverter(NamedTuple):
 
 
 to_external: Final = PlainDataConverter()
-"""Converts a value to plain data, to be written as JSON for other programs."""
+"""Converts an object to plain dicts and lists, ready to be written as JSON for other programs."""
 
 
 @lru_cache(CLASSES_CACHED_MAX)
 def _select_converter(
     cls: Any, fields: SerializedFieldSet
 ) -> Callable[[PlainDataConverter, Any], Any]:
-    """Return the function that converts the objects of a class."""
+    """Return the function that converts objects of the class ``cls`` to plain data."""
     is_dataclass = hasattr(cls, "__dataclass_fields__")
     # Faust's codec does not look for __json__ in dataclasses.
     prefers_fields = is_dataclass or (fields is SerializedFieldSet.ALL and has_fields(cls))
@@ -186,7 +192,11 @@ def _convert_declared_fields_to_dict(form: PlainDataConverter, value: Any) -> di
 
 
 def _convert_dataclass_like_faust(form: PlainDataConverter, value: Any) -> dict[str, Any]:
-    """Convert a dataclass as Faust does, including attributes that are not declared fields."""
+    """Convert a dataclass instance to a dict, as Faust does.
+
+    The dict also includes public attributes that are not declared as fields, if they can be
+    converted to plain data.
+    """
     declared = value.__dataclass_fields__
     written: dict[str, Any] = {}
     for name, each in _drop_private_fields(form, value.__class__, value.__dict__).items():
@@ -241,7 +251,10 @@ _struct_fields: Final = lru_cache(CLASSES_CACHED_MAX)(msgspec.structs.fields)
 
 
 def _find_fields_at_default(value: msgspec.Struct) -> list[str]:
-    """Return the names of the fields that msgspec omits because they have their default."""
+    """Return the JSON names of a struct's fields that currently have their default value.
+
+    msgspec omits these fields if the struct has ``omit_defaults`` set.
+    """
     return [
         field.encode_name
         for field in _struct_fields(type(value))
@@ -315,9 +328,11 @@ def object_to_database_row(value: Any) -> dict[str, Any] | None:
 
 
 def _needs_json_form(column: Any, attribute: Any) -> bool:
-    """Return whether a column value must be replaced by the JSON form of its field.
+    """Return whether a pydantic field must be converted to JSON values for a database row.
 
-    This is the case if the field holds objects that a database has no type for.
+    The conversion is needed if the field holds objects that a database has no type for, such as
+    nested models. ``attribute`` is the field's value in the object. ``column`` is the value that
+    pydantic dumped for the field.
     """
     if column.__class__ in _PASSTHROUGH_TYPES or may_convert_to_builtin_scalar(column.__class__):
         return False
@@ -333,9 +348,9 @@ def _get_json_aliases(cls: Any) -> dict[str, str]:
 
 
 def get_declared_fields(kind: Any, required: object) -> dict[str, tuple[Any, Any]]:
-    """Return the (annotation, default) pair of each field that a class serializes.
+    """Map the name of each serialized field of a class to its (annotation, default) pair.
 
-    For a field without a default, the ``required`` argument is returned as the default.
+    ``required`` is a sentinel. It is returned in place of the default if a field has no default.
     """
     if is_pydantic_v1(kind):
         return {

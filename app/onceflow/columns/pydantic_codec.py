@@ -1,8 +1,11 @@
-"""Validation and serialization with pydantic that preserves decimal digits and NaN.
+"""Validates and serializes values with pydantic, without losing decimal digits or NaN.
 
-pydantic's JSON parser reads every fraction as a float, also for a ``Decimal``. Numbers in
-``Decimal`` fields are therefore quoted before pydantic sees them. Its serializer writes None for
-NaN and infinity in untyped fields, so these values are restored afterwards.
+The module works around two behaviors of pydantic:
+
+- Its JSON parser reads every number with a fraction as a float, even for a ``Decimal`` field.
+  Numbers in ``Decimal`` fields are therefore turned into strings before pydantic sees them.
+- Its serializer writes None for NaN and infinity in untyped fields. These values are therefore put
+  back afterwards.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from onceflow.columns.json_parsing import (
 )
 
 Schema = Mapping[str, Any]
-"""A node of one of pydantic's core schemas."""
+"""A node of a pydantic core schema, the tree of dicts that describes how a type is validated."""
 
 _MAY_LOSE_DIGITS: Final = re.compile(
     rb"(?:^|[:,\[\s])-?\d+(?:\.\d*0(?!\d)|(?:\.\d+)?[eE])|\d[\d.]{15}"
@@ -37,21 +40,26 @@ Such a number has a trailing zero, an exponent, or too many digits.
 _MAY_CONTAIN_FLOATS: Final = (float, FloatWithSourceDigits, dict, list)
 
 _RAW_INPUT_VALIDATORS: Final = frozenset({"function-before", "function-wrap", "function-plain"})
-"""The pydantic schema types whose validators receive the raw input.
+"""The pydantic schema types that pass the unvalidated input to a validator function.
 
-Numbers in that input must not be turned into strings.
+Elsewhere, numbers for ``Decimal`` fields are turned into strings to keep their digits. For these
+types they are not, because the function must see the original input.
 """
 
 _QUOTE_SAFE_TYPES: Final = frozenset(
     {"decimal", "int", "none", "bool", "list", "dict", "model-fields"}
 )
-"""The pydantic schema types that do not accept a quoted fraction such as ``"1.5"``.
+"""The pydantic schema type ``decimal``, and the types that reject a string like ``"1.5"``.
 
-In a union of these types, a quoted fraction is therefore always read as a ``Decimal``.
+In a union of these types, such a string is always read as a ``Decimal``. A number can then safely
+be turned into a string to keep its digits.
 """
 
 _UNTYPED: Final = frozenset({"any", "function-plain", "function-wrap", "is-instance"})
-"""Schema types whose values pydantic serializes according to their runtime class."""
+"""The pydantic schema types that do not declare how their values are serialized.
+
+pydantic serializes such a value according to its class at runtime.
+"""
 
 
 def create_type_adapter(kind: Any) -> Any:
@@ -137,7 +145,7 @@ class PydanticReader:
         )  # perhaps in UTF-16, or with a byte order mark
 
     def build(self, members: Any) -> Any:
-        """Validate already parsed JSON. Raise ValueError if it does not fit the type."""
+        """Build an object from parsed JSON. Raise ValueError if the JSON does not fit the type."""
         rounded: list[FloatWithSourceDigits] = []
         root = [self._adapter.core_schema]
         quoted = self._quote_decimals(members, root, rounded) if self._has_decimals else members
@@ -157,13 +165,15 @@ class PydanticReader:
     def _quote_decimals(
         self, value: Any, schemas: list[Schema], rounded: list[FloatWithSourceDigits]
     ) -> Any:
-        """Replace each number that belongs to a ``Decimal`` field with a string.
+        """Return parsed JSON with the numbers of ``Decimal`` fields replaced by strings.
+
+        pydantic keeps all digits of a string, but rounds a number to a float.
 
         Args:
-            value: a part of the JSON document.
+            value: the parsed JSON document, or a value nested in it.
             schemas: all pydantic schemas that may apply to ``value``.
-            rounded: an output list. It collects the numbers that lose digits as floats but cannot
-                be replaced.
+            rounded: a list to which this method appends. It receives each number that cannot be
+                replaced safely and would lose digits as a float.
         """
         if value.__class__ not in _MAY_CONTAIN_FLOATS or not schemas:
             return value
@@ -192,7 +202,10 @@ class PydanticReader:
         return [*found.values()] if is_list else found
 
     def _resolve_leaf_schemas(self, node: Schema, value: Any) -> Iterator[Schema]:
-        """Yield the schemas that validate a value directly, skipping wrapper schemas."""
+        """Unwrap the pydantic schema ``node``, and yield the inner schemas that check ``value``.
+
+        Wrappers are schemas that only delegate to other schemas, such as unions and references.
+        """
         inner: list[Any]
         match node["type"]:
             case kind if kind in _RAW_INPUT_VALIDATORS:
@@ -218,7 +231,7 @@ class PydanticReader:
 
 
 def _is_strict_type_error(error: Any) -> bool:
-    """Return whether a validation error may come from strict mode's exact type checks."""
+    """Return whether a pydantic error may be caused by strict mode, which needs exact types."""
     kinds = [each["type"] for each in error.errors()] if hasattr(error, "errors") else []
     return any(kind.endswith("_type") or kind == "is_instance_of" for kind in kinds)
 
@@ -231,7 +244,10 @@ def _select_tagged_union_choices(node: Schema, value: Any) -> list[Any]:
 
 
 def _iter_child_schemas(nodes: list[Schema], step: str | int) -> Iterator[Schema]:
-    """Yield the schemas of one member of an object, or of one item of an array."""
+    """Yield the pydantic schemas that apply to one child of a JSON object or array.
+
+    ``nodes`` are the schemas of the object or array. ``step`` is the child's key or index.
+    """
     for node in nodes:
         items = node.get("items_schema")
         if isinstance(items, list):
@@ -251,7 +267,11 @@ def _iter_child_schemas(nodes: list[Schema], step: str | int) -> Iterator[Schema
 
 
 def _iter_field_paths(node: Schema) -> Iterator[tuple[list[Any], Schema]]:
-    """Yield (path in the document, schema) for each location that a field may be read from."""
+    """Yield a (JSON path, field schema) pair for each place where a field may be found.
+
+    ``node`` is the pydantic schema that contains the fields. A field may be found under its name,
+    its position or an alias.
+    """
     if node["type"] == "path":
         yield node["path"], node["to"]
     fields: Any = node.get("fields") or node.get("arguments_schema") or ()
@@ -265,12 +285,15 @@ def _iter_field_paths(node: Schema) -> Iterator[tuple[list[Any], Schema]]:
 
 
 def build_v1_model(model: Any, members: Any) -> Any:
-    """Build a pydantic 1 model from a decoded document."""
+    """Build an instance of a pydantic 1 model from the parsed JSON in ``members``."""
     return model.parse_obj(convert_floats_with_source_digits(members, _to_digit_preserving_float))
 
 
 def dump_v1_model(model: Any) -> Any:
-    """Return the JSON form of a pydantic 1 model, with strings for decimals instead of floats."""
+    """Convert an instance of a pydantic 1 model to JSON-compatible values.
+
+    Decimals become strings instead of floats, so that no digits are lost.
+    """
 
     def encode(value: Any) -> Any:
         is_exact = isinstance(value, Decimal) and Decimal not in model.__config__.json_encoders

@@ -1,9 +1,11 @@
-"""A run of consecutive records of one partition, as columns.
+"""Defines `RecordBatch`, which holds consecutive records of one partition as columns.
 
-An agent receives these from ``stream.batches()``. The columns are plain lists of Kafka's raw data;
-``to_arrow()`` decodes them into Arrow arrays, which polars, DuckDB and pandas read in place. A
-value that does not decode is an error that names its record, never a null, because a null would be
-a lost record that nobody sees.
+An agent receives batches from ``stream.batches()``. The columns are plain lists of Kafka's raw
+data. ``to_arrow()`` decodes them into Arrow arrays, which Polars, DuckDB and pandas read without
+copying.
+
+A value that cannot be decoded raises an error that identifies its record. The value is never
+replaced by a null, because the record would then be lost unnoticed.
 """
 
 from __future__ import annotations
@@ -36,7 +38,10 @@ from onceflow.errors import ColumnDecodeError, ConfigError
 
 KEY_COLUMN, VALUE_COLUMN = "_key", "_value"
 OFFSET_COLUMN, TIMESTAMP_COLUMN = "_offset", "_timestamp"
-"""Columns that ``to_arrow`` adds; the underscore avoids clashes with value fields."""
+"""The name of a column that ``to_arrow`` adds for the records' metadata.
+
+The leading underscore avoids clashes with the field names of the record values.
+"""
 
 
 class RecordBatch:
@@ -145,9 +150,10 @@ class RecordBatch:
         return f"<RecordBatch {self.topic}[{self.partition}] {len(self)} records, {span}>"
 
     def sides(self) -> tuple[RecordBatch, RecordBatch]:
-        """Split a batch of join results into two batches of equal length, left and right.
+        """Split a batch of join results into a batch of left records and a batch of right records.
 
-        In an outer join, the value on the missing side of an unmatched record is None.
+        The two batches have the same length. In an outer join, an unmatched record is paired with
+        the value None in the other batch.
 
         Raises:
             ConfigError: The batch does not come from `App.join`.
@@ -236,12 +242,13 @@ class RecordBatch:
         }
 
     def _decode_by_model(self, record: RecordDecodingSpec) -> dict[str, ArrowArray]:
-        """Decode the batch into one Arrow column per field of a record class.
+        """Decode the batch's values into one Arrow column per field of a `faust.Record` class.
 
         The columns hold the same values that an agent would see if it read one record at a time.
-        The fields are first decoded by their types alone, which handles most values and is ten
-        times as fast. If that fails, the record class decodes the values, because the class may
-        accept more than the types do. Error messages also come from the class.
+
+        A fast path first decodes the fields directly by their types. It handles most values and is
+        ten times as fast. If the fast path fails, the class itself decodes the values, because the
+        class may accept more input. Any error message therefore comes from the class.
         """
         if record.is_plain:
             rows = (
@@ -279,7 +286,10 @@ class RecordBatch:
         return column
 
     def blame(self, index: int, what: str, reason: str) -> ColumnDecodeError:
-        """Return a decode error that is attributed to one record of the batch."""
+        """Return a `ColumnDecodeError` that identifies the record at ``index`` as invalid.
+
+        ``what`` names the part of the record that cannot be decoded, for example "key".
+        """
         offset = self.offsets[index]
         return ColumnDecodeError(
             f"{self.topic}[{self.partition}] offset {offset}: cannot decode {what}: {reason}. All "
@@ -341,9 +351,9 @@ def _is_lossless_type(kind: ArrowType) -> bool:
 
 
 def _to_datetime(value: Any) -> datetime | None:
-    """Convert the value of a time field to a datetime.
+    """Convert the value of a timestamp field to a datetime, parsing it if it is a string.
 
-    The value is still a string if the record class did not parse it.
+    None is returned unchanged.
     """
     if value is None or isinstance(value, datetime):
         return value

@@ -1,7 +1,7 @@
-"""Converts enums, numpy scalars and subclasses to built-in numbers, strings and bytes.
+"""Converts enums, numpy scalars and similar values to built-in numbers, strings and bytes.
 
-A `numpy.float64` or an enum member counts as a number or a string wherever a value is written: in
-JSON, in tables and in the columns of sinks.
+Instances of subclasses of the built-in types are converted too. A `numpy.float64` or an enum member
+can therefore be written like any number or string: to JSON, to tables and to the columns of sinks.
 """
 
 from __future__ import annotations
@@ -25,11 +25,15 @@ _CONVERTERS: Final[tuple[tuple[type[Any], Callable[[Any], Any]], ...]] = (
 )
 
 _NUMPY_NUMBER_KINDS: Final = frozenset("biuf")
-"""numpy's dtype kinds for booleans, integers and floats, but not for times."""
+"""The ``dtype.kind`` codes of numpy's booleans, integers and floats. Times are excluded."""
 
 
 def to_builtin_scalar(value: Any) -> Any:
-    """Convert a number, string or bytes to its built-in type; return other values unchanged."""
+    """Convert a value such as a numpy float or an enum member to a built-in Python type.
+
+    The result is a plain number, string or ``bytes``. A value that has no such equivalent is
+    returned unchanged.
+    """
     cls: type[Any] = value.__class__
     if cls in _BUILTIN_TYPES:
         return value
@@ -43,7 +47,7 @@ def to_builtin_scalar(value: Any) -> Any:
 
 
 def may_convert_to_builtin_scalar(cls: type[Any]) -> bool:
-    """Return whether `to_builtin_scalar` may convert objects of a class."""
+    """Return whether `to_builtin_scalar` might change an instance of the class ``cls``."""
     is_number = cls.__module__ == "numpy" or hasattr(cls, "__index__")
     return cls not in _BUILTIN_TYPES and (
         is_number or issubclass(cls, tuple(kind for kind, _ in _CONVERTERS))

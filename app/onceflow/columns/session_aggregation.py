@@ -1,22 +1,25 @@
 """Computes session window aggregates from record batches, using columnar operations.
 
-Changed and ended sessions are emitted once per epoch (transaction).
+Changed and ended sessions are emitted once per Kafka transaction.
 `decisions.event_time.session_windows` defines which records belong to the same session.
 
-The epoch's own records are first grouped into sessions per key, with columnar operations. These new
-sessions are then merged with the stored sessions in Python, one by one. The cost of merging
-therefore depends on the number of keys, not on the number of records.
+The transaction's new records are first grouped into sessions per key, with columnar operations.
+These new sessions are then merged with the stored sessions in Python, one by one. The cost of
+merging therefore depends on the number of keys, not on the number of records.
 
-Whether a record is late may depend on the records before it. A record that is older than the
-watermark is therefore checked when its batch arrives, after all earlier records.
+An old record is not late if an earlier record has opened a session that it can join. So a record
+that is older than the watermark is checked as soon as its batch arrives, taking all earlier records
+into account.
 
-The store has two rows per key:
+The state store has two entries per record key:
 
-- The session row holds the open sessions, and the due time of the key's timer index entry. Its
+- The session row holds the key's open sessions, and the time at which the key's timer is due. Its
   store key is the byte ``fe`` followed by the record key.
-- The timer index entry schedules the check for closed sessions. Its store key begins with the due
-  time, encoded like the start of a window. The entry may be due too early, but never too late. So
-  the entry need not move when a session grows (`decisions.event_time.timer_firing_order`).
+- The timer index entry is that timer. It schedules a check of whether the key's sessions have
+  closed. Its store key begins with the due time, which is encoded like the start of a window.
+
+A timer may be due too early, but never too late. So the timer need not be moved when a session
+grows. See `decisions.event_time.timer_firing_order`.
 """
 
 from __future__ import annotations
@@ -56,32 +59,37 @@ if TYPE_CHECKING:
     from onceflow.decisions.event_time.session_windows import SessionWindows
 
 SESSION_KEY_PREFIX: Final = b"\xfe"
-"""The prefix of the store keys of the rows that hold sessions.
+"""The first byte of the state store key under which a record key's sessions are stored.
 
-The store keys of all timer index entries sort before this prefix.
+The same store holds the timers that close sessions. All timer keys sort before this prefix.
 """
 
 INDEX_VALUE_PREFIX: Final = b"session"
-"""The prefix that marks a stored value as a timer index entry.
+"""The prefix of a stored value that represents a timer for closing session windows.
 
-See `encode_timer_index_value`. A window row cannot start with these bytes, because they would
-decode to an impossibly large record count.
+See `encode_timer_index_value`. A stored fixed-size window can never start with these bytes, because
+they would decode to an impossibly large record count.
 """
 
 CACHED_KEYS_MAX: Final = 50_000
-"""The number of keys per partition whose sessions are cached, at about 400 bytes each."""
+"""The maximum number of keys per partition whose session windows stay cached in memory.
+
+Each key takes about 400 bytes.
+"""
 
 _EXACT_BELOW: Final = 1 << 62
-"""The magnitude below which int64 arithmetic is safe from overflow.
+"""A bound on absolute values, below which int64 arithmetic cannot overflow here.
 
-The limit applies to sums, and to the sort keys that combine a record's key and time.
+Sums are checked against this bound. So are the integers that encode a record's key and time for
+sorting.
 """
 
 
 class SessionAggregate(NamedTuple):
     """The time range and the aggregates of one session window.
 
-    It may also describe a partial session that holds only the records of the current epoch.
+    Before it is merged with the stored sessions, an instance may cover only the records of the
+    current transaction.
     """
 
     first_ms: int
@@ -92,9 +100,9 @@ class SessionAggregate(NamedTuple):
 
 
 class SessionRowCodec:
-    """Converts between a key's sessions and their stored row.
+    """Encodes and decodes the state store value that holds all session windows of one key.
 
-    Every number is stored as 8 little-endian bytes, as in the rows of fixed-size windows.
+    Every number takes 8 little-endian bytes, as it does in stored fixed-size windows.
     """
 
     def __init__(self, numbers: tuple[str, ...]) -> None:
@@ -128,9 +136,10 @@ class SessionRowCodec:
         return row
 
     def unpack(self, row: bytes) -> tuple[int, list[SessionAggregate]]:
-        """Unpack the stored row of a key.
+        """Decode the stored session windows of one key.
 
-        Return the time at which the key's timer is due, and the key's sessions.
+        Return a pair: the time at which the key is next checked for closed sessions, and the list
+        of sessions.
         """
         size = self._structs[NumberKind.INTEGER].size
         if len(row) % size != WORD_BYTES % size:
@@ -150,15 +159,16 @@ class SessionRowCodec:
 
 @dataclass(slots=True)
 class _SessionsOfKey:
-    """The sessions of one key.
+    """The session windows of one key, as cached in memory.
 
     Attributes:
-        due_ms: the time at which the key's stored timer is due; None if there is no timer.
+        due_ms: the time at which the key's stored timer triggers a check for closed sessions. It is
+            None if there is no timer.
         committed: the sessions as of the last commit.
         closed: the committed sessions that can no longer grow. They stay here until they are
             emitted.
-        open: the other sessions, including the records of this epoch.
-        is_changed: whether this epoch has touched the key.
+        open: the sessions that can still grow, including the records of the current transaction.
+        is_changed: whether the current transaction has loaded the key in order to update it.
     """
 
     due_ms: int | None = None
@@ -169,13 +179,15 @@ class _SessionsOfKey:
 
 
 class SessionChanges(NamedTuple):
-    """The changes that an epoch makes to the sessions of a partition.
+    """The changes that one transaction makes to the session windows of a partition.
 
     Fields:
-        rows: session rows and timer index entries by store key; None deletes one.
-        changed: (key, session) for each session that is new or was extended.
-        removed: sessions that were merged into others or now start earlier.
-        ended: sessions that have closed.
+        rows: the state store writes for sessions and their timers. It maps each store key to its
+            new value, or to None for a deletion.
+        changed: a (key, session) pair for each session that is new or was extended.
+        removed: a (key, session) pair for each previous session that was merged into another
+            session or now starts earlier.
+        ended: a (key, session) pair for each session that has closed.
     """
 
     rows: dict[bytes, bytes | None]
@@ -187,8 +199,8 @@ class SessionChanges(NamedTuple):
 class ColumnarSessionAggregator:
     """Computes the session window aggregates of one partition.
 
-    In each epoch (transaction), call `update` for every batch. Then call `collect_changes`, and
-    finally `on_commit`. `abort` may be called at any point.
+    In each Kafka transaction, call `update` for every batch. Call `collect_changes` before the
+    commit, and `on_commit` after it. `abort` may be called at any point.
     """
 
     def __init__(
@@ -211,27 +223,31 @@ class ColumnarSessionAggregator:
         self._chunks: dict[NumberKind, list[AggregateInputColumns]] = {}
         self._chunk_records = 0
         self._keys: dict[bytes, _SessionsOfKey] = {}
-        """The sessions of this epoch's keys, and of keys cached from earlier epochs."""
+        """Maps each record key to its session windows.
+
+        It contains the keys of the current transaction, and keys cached from earlier transactions.
+        """
         self._changed: list[bytes] = []
         self._sealed: list[tuple[_SessionsOfKey, int | None, list[SessionAggregate]]] = []
 
     def set_session_close_time(self, closed_until_ms: int) -> None:
-        """Set the event time up to which sessions are closed, from the next epoch on.
+        """Set the event time up to which sessions count as closed in the next transaction.
 
-        A session is closed if it has no record after ``closed_until_ms``.
+        A session is closed if its last record is at or before ``closed_until_ms``.
         """
         self._closed_until_ms = closed_until_ms
 
     # -- records --
 
     def update(self, batch: RecordBatch) -> list[int]:
-        """Add a batch to the epoch. If this raises, no record of the batch was added.
+        """Add a batch of records to the session windows, leaving out late records.
 
         Returns:
-            the indexes of the records that are late, and were left out.
+            The indexes of the late records in the batch.
 
         Raises:
-            ColumnDecodeError: identifies the invalid record. Let it propagate out of the agent.
+            ColumnDecodeError: a record is invalid, and the error identifies it. No record of the
+                batch was added. Let the error propagate out of the agent.
         """
         extracted = self._extractor.extract(batch)
         behind = find_records_before(batch.timestamps, self._closed_until_ms + 1)
@@ -280,9 +296,9 @@ class ColumnarSessionAggregator:
         return late
 
     def _load_sessions_for_update(self, keys: Iterable[bytes]) -> dict[bytes, _SessionsOfKey]:
-        """Return the sessions of these keys, and mark the keys as changed.
+        """Return the session windows of each key, and mark the keys as changed.
 
-        Sessions that are not cached are read from the store.
+        Sessions that are not cached are read from the state store.
         """
         known = self._keys
         unknown = [key for key in keys if key not in known]
@@ -299,7 +315,10 @@ class ColumnarSessionAggregator:
         return found
 
     def _mark_key_changed(self, key: bytes, known: _SessionsOfKey) -> None:
-        """Mark a key as changed in this epoch, and split its sessions into open and closed ones."""
+        """Mark a key as changed in the current transaction.
+
+        Also split the key's committed sessions into ``known.open`` and ``known.closed``.
+        """
         closed_until_ms = self._closed_until_ms
         known.open = [each for each in known.committed if each.last_ms > closed_until_ms]
         if len(known.open) < len(known.committed):
@@ -308,7 +327,7 @@ class ColumnarSessionAggregator:
         self._changed.append(key)
 
     def _aggregate_buffered_records(self) -> None:
-        """Merge the collected records with the sessions of their keys."""
+        """Add the buffered records to the session windows of their keys, and empty the buffer."""
         are_apart = len(self._chunks) == 1  # integers and floats may share a session
         found: defaultdict[bytes, list[SessionAggregate]] = defaultdict(list)
         for kind, chunks in self._chunks.items():
@@ -324,7 +343,7 @@ class ColumnarSessionAggregator:
             known.open = self._merge_sessions([*known.open, *found[key]])
 
     def _merge_sessions(self, sessions: list[SessionAggregate]) -> list[SessionAggregate]:
-        """Merge those sessions of a key that are at most one gap apart."""
+        """Sort one key's sessions, and merge neighbors that are at most ``gap_ms`` apart."""
         sessions.sort(key=itemgetter(0))
         merged = sessions[:1]
         for each in sessions[1:]:
@@ -350,15 +369,17 @@ class ColumnarSessionAggregator:
     def collect_changes(
         self, watermark_ms: int | None, due_keys: Iterable[bytes]
     ) -> SessionChanges:
-        """Return the epoch's changes, including the sessions that its watermark closes.
+        """Close the sessions that are due, and return all session changes of this transaction.
 
         Args:
-            watermark_ms: the watermark that the epoch commits; None if it is unknown.
-            due_keys: the keys with due timer index entries that this epoch handles.
+            watermark_ms: the watermark that the transaction commits, which determines the sessions
+                that close. It is None if the watermark is unknown.
+            due_keys: the record keys whose timers fire in this transaction. Their sessions are
+                checked even if they received no new records.
 
         Raises:
-            ProcessingError: a sum overflows 64 bits; no single record is at fault.
-            TaskCorrupted: a stored row was not written by this aggregate.
+            ProcessingError: a sum overflows 64 bits. No single record is at fault.
+            TaskCorrupted: a stored value was not written by this aggregate.
         """
         self._aggregate_buffered_records()
         changes = SessionChanges({}, [], [], [])
@@ -386,9 +407,10 @@ class ColumnarSessionAggregator:
     def _close_and_store_sessions(
         self, key: bytes, watermark_ms: int | None, changes: SessionChanges
     ) -> None:
-        """End the closed sessions of a key, and store its open sessions.
+        """Close the sessions of a key that have ended by ``watermark_ms``, and save the rest.
 
-        The ended sessions and the updated store rows are added to ``changes``.
+        Nothing is written to the state store yet. The closed sessions are added to
+        ``changes.ended``, and the store writes to ``changes.rows``.
         """
         known, closed_until_ms = self._keys[key], self._windows.closed_until_ms(watermark_ms)
         left = [*known.closed, *known.open] if known.closed else known.open
@@ -420,7 +442,7 @@ class ColumnarSessionAggregator:
         self._sealed.append((known, index_due_ms, left))
 
     def on_commit(self) -> None:
-        """Apply the epoch's sessions, now that they are committed in Kafka and in the store."""
+        """Update the cached sessions after a commit to Kafka and to the state store."""
         for known, index_due_ms, sessions in self._sealed:
             known.due_ms, known.committed = index_due_ms, sessions
         for key in self._changed:
@@ -462,10 +484,10 @@ def _drop_records(batch: RecordBatch, left_out: list[int]) -> RecordBatch:
 
 
 def encode_timer_index_value(numbers: tuple[str, ...]) -> bytes:
-    """Return the value of a timer index entry.
+    """Return the value to store for a timer that closes session windows.
 
-    The value names the stored aggregates, such as ``count,sum``. The length of a session row is not
-    enough to identify them.
+    The value lists the stored aggregates, for example ``session of count,sum``. The aggregates are
+    recorded here because the length of the stored sessions does not identify them.
     """
     return b"%b of %b" % (INDEX_VALUE_PREFIX, ",".join(("count", *numbers)).encode())
 
@@ -533,9 +555,11 @@ def _aggregate_groups(
     numbering: Any,
     numbers: tuple[str, ...],
 ) -> list[list[Any]]:
-    """Compute the sum, minimum or maximum of each session, as ``numbers`` requests.
+    """Compute the aggregates named in ``numbers`` (sum, min or max) for each session.
 
-    The result has one column per requested number. Sessions are numbered from 0 in record order.
+    ``order`` holds the indexes that sort the records by key and time. ``numbering`` gives each
+    sorted record the number of its session, counting from 0. The result has one list per aggregate,
+    with one value per session.
     """
     values = concat_columns([chunk.values or [] for chunk in chunks], arrow_type_for_kind(kind))
     if sum([chunk.magnitude * len(chunk) for chunk in chunks]) >= _EXACT_BELOW:
@@ -586,9 +610,10 @@ def _column_to_list(column: Any) -> Any:
 def sessions_to_columns(
     sessions: Sequence[tuple[bytes, SessionAggregate]], spec: AggregateSpec
 ) -> list[ChangedWindows]:
-    """Convert sessions to the columns that output functions receive.
+    """Convert (key, session) pairs to the `ChangedWindows` that output functions receive.
 
-    Sessions with integer values and sessions with float values are returned separately.
+    The result has up to two items: one for sessions with integer values, and one for sessions with
+    float values.
     """
     found: list[ChangedWindows] = []
     for kind in NumberKind:

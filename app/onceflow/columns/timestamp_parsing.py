@@ -1,12 +1,17 @@
-"""Parses timestamps, as programs write them into records, into milliseconds since 1970.
+"""Converts the timestamps found in records to milliseconds since 1970.
 
-A timestamp is an ISO 8601 string, a `datetime`, a date and time written as digits, or a number of
-seconds, milliseconds, microseconds or nanoseconds since 1970. It is truncated to the millisecond,
-so that it stays in its second. Columns in one common format are parsed in bulk.
+These forms are accepted:
 
-Nothing is guessed. If a timestamp has two interpretations, the record's Kafka timestamp decides,
-provided that it is close to one of them. Otherwise the timestamp is an error. The wall clock is
-never read, so a record has the same time whenever it is processed.
+- An ISO 8601 string, or a `datetime`.
+- A date and time written as digits, such as ``20260307143000``.
+- A number of seconds, milliseconds, microseconds or nanoseconds since 1970.
+
+The result is rounded down to the millisecond, so it never moves into the next second. If all
+timestamps of a column have the same common format, they are parsed in bulk.
+
+A timestamp may have two interpretations. If the record's Kafka timestamp is close to one of them,
+that interpretation is chosen. Otherwise the timestamp raises an error. The wall clock is never
+read, so a record gets the same time whenever it is processed.
 """
 
 from __future__ import annotations
@@ -27,10 +32,10 @@ A larger number is either in another unit or not a Unix time.
 """
 
 _UNIT_INFERABLE_MIN: Final = 100_000_000
-"""The smallest timestamp whose unit can be inferred from its magnitude.
+"""The smallest numeric timestamp whose unit can be inferred from its size.
 
-Read as seconds, a smaller number is a time before March 1973. Read in any other unit, it is a time
-in the first days of 1970.
+A smaller number is implausible in every unit. In seconds, it is a time before March 1973. In any
+finer unit, it is a time in the first days of 1970.
 """
 
 _PER_MS: Final = {"ms": 1, "us": 1_000, "ns": 1_000_000}
@@ -39,10 +44,10 @@ UNITS: Final = ("s", *_PER_MS)
 """The supported units of numeric timestamps."""
 
 _UNAMBIGUOUS_RANGE_S: Final = (1_000_000_000, 1_970_000_000)
-"""The Unix times, in seconds, that do not look like a date such as ``2026030714``.
+"""The range of Unix times, in seconds, whose digits cannot be mistaken for a date.
 
-The same times are also unambiguous in the other units. Later Unix times look like dates of the form
-YYYYMMDDhh.
+A later Unix time, such as ``2026030714``, looks like a date of the form YYYYMMDDhh. The times in
+this range are also unambiguous in milliseconds, microseconds and nanoseconds.
 """
 
 _DATE_DIGITS: Final = frozenset({8, 10, 12, 14, 15, 16, 17, 18, 19, 20, 23})
@@ -53,16 +58,17 @@ The date is YYYYMMDD, optionally followed by hours, minutes, seconds and a fract
 
 _DATE_YEARS: Final = range(1970, 2100)
 _SHORT_YEARS: Final = range(2020, 2100)
-"""The years that are recognized in dates with a two-digit year. Dates in earlier years cannot be
-distinguished from current Unix times in seconds.
+"""The years that are recognized in a date with a two-digit year, such as ``260307143000``.
+
+Earlier years are excluded, because such dates look like current Unix times in seconds.
 """
 
 _DAY_MS: Final = 86_400_000
 _TOLERANCES_MS: Final = (_DAY_MS, 366 * _DAY_MS)
-"""Time tolerances for resolving a timestamp that has two possible meanings.
+"""How close to the Kafka timestamp an interpretation of an ambiguous timestamp must be.
 
-The tolerances are tried in order. If exactly one meaning is within the tolerance of the record's
-Kafka timestamp, that meaning is chosen.
+For example, ``2026030714`` may be a date or a Unix time. The tolerances are tried in order. As soon
+as exactly one interpretation is within the tolerance, that interpretation is chosen.
 """
 
 _UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -71,13 +77,20 @@ _MS: Final = timedelta(milliseconds=1)
 
 _NUMBER = re.compile(r"-?\d+(\.\d*)?")
 _LONG_NUMBER = re.compile(r"-?\d{8,}(\.\d*)?")
-"""Matches a long numeric string, which `datetime` could misread as a date in 1712."""
+"""Matches a numeric string with at least eight digits before any fraction.
+
+Such a string must not reach `datetime.fromisoformat`. That method could misread a Unix time that
+begins with ``1712`` as a date in the year 1712.
+"""
 
 _ZONE = re.compile(r"\[([\w/+-]+)\]$")
 """Matches the time zone name that Java appends to a time, such as ``[Europe/Paris]``."""
 
 _DATE_AND_OFFSET = re.compile(r"\d{4}-\d\d-\d\d[+-]\d\d:\d\d")
-"""Matches an XML Schema date with a UTC offset, which `datetime` misreads as a time."""
+"""Matches a date with a UTC offset but no time of day, such as ``2026-03-07+01:00``.
+
+XML Schema allows this form. `datetime` would misread the offset as a time of day.
+"""
 
 _DATE_LENGTH: Final = len("2026-01-31")
 
@@ -88,10 +101,13 @@ def parse_timestamp_ms(
     """Convert a timestamp to milliseconds since 1970.
 
     Args:
-        timestamp: may also be a date, which means its midnight, or a Protobuf Timestamp.
-        unit: the unit of numbers, one of `UNITS`; None infers it from their magnitude.
-        zone: the time zone of timestamps that have none.
-        sent_ms: the record's Kafka timestamp, if known.
+        timestamp: a number, a string, a datetime, a date or a Protobuf Timestamp. A date means
+            midnight at the start of that day.
+        unit: the unit of a numeric timestamp, one of `UNITS`. If it is None, the unit is inferred
+            from the size of the number.
+        zone: the time zone to assume if the timestamp has no time zone.
+        sent_ms: the record's Kafka timestamp, if known. It helps to interpret an ambiguous
+            timestamp.
     """
     if isinstance(timestamp, str):
         timestamp = _parse_timestamp_text(timestamp.strip(), unit, sent_ms)
@@ -108,12 +124,12 @@ def parse_timestamp_ms(
 
 
 def _protobuf_to_datetime(timestamp: Any) -> object:
-    """Convert a Protobuf `Timestamp`, whose class this package must not import."""
+    """Convert a Protobuf `Timestamp` to a UTC datetime, without importing Protobuf."""
     return timestamp.ToDatetime(tzinfo=UTC)
 
 
 def _parse_timestamp_text(text: str, unit: str | None, sent_ms: int | None) -> str | date:
-    """Parse a string as a date or datetime; return it unchanged if it is a number."""
+    """Parse a string as a date or datetime. Return a numeric string unchanged."""
     if (_LONG_NUMBER if unit is None else _NUMBER).fullmatch(text):
         return text
     if _DATE_AND_OFFSET.fullmatch(text):
@@ -134,8 +150,9 @@ def _parse_timestamp_text(text: str, unit: str | None, sent_ms: int | None) -> s
 def _date_to_ms(timestamp: date, zone: tzinfo, sent_ms: int | None) -> int:
     """Convert a date or datetime to milliseconds since 1970.
 
-    A local time may be ambiguous because of daylight saving time. The Kafka timestamp ``sent_ms``
-    then decides.
+    A value without a time zone is interpreted in ``zone``. When daylight saving time begins or
+    ends, a local time can have two interpretations. The record's Kafka timestamp, ``sent_ms``, then
+    selects the interpretation. If ``sent_ms`` is missing or too far away, raise ValueError.
     """
     if not isinstance(timestamp, datetime):
         return (datetime.combine(timestamp, time(), zone) - _UNIX_EPOCH) // _MS
@@ -163,7 +180,10 @@ def _date_to_ms(timestamp: date, zone: tzinfo, sent_ms: int | None) -> int:
 
 
 def _parse_unitless_number(timestamp: float | str, zone: tzinfo, sent_ms: int | None) -> int:
-    """Convert a Unix time of unknown unit, or a date written as digits, to Unix ms."""
+    """Convert a numeric timestamp without a known unit to milliseconds since 1970.
+
+    The number may be a Unix time, or a date written as digits, such as ``20260307143000``.
+    """
     number = _parse_numeric_timestamp(timestamp)
     unit = _infer_unit(number)
     counted_ms = None if unit is None else _number_to_ms(number, unit)
@@ -195,9 +215,10 @@ def _parse_unitless_number(timestamp: float | str, zone: tzinfo, sent_ms: int | 
 def _reject_two_digit_year_date(
     timestamp: float | str, counted_ms: int, sent_ms: int | None
 ) -> None:
-    """Reject a number that is probably a date with a two-digit year, not a Unix time.
+    """Raise ValueError if a number is probably a date such as ``260307143000``, not a Unix time.
 
-    The record's Kafka timestamp decides which of the two readings is more likely.
+    ``counted_ms`` is the number interpreted as a Unix time. The number is rejected if only the date
+    is close to the record's Kafka timestamp, ``sent_ms``.
     """
     written = _parse_digits_as_date(f"20{timestamp}", _SHORT_YEARS) if sent_ms is not None else None
     if written is None:
@@ -213,7 +234,11 @@ def _reject_two_digit_year_date(
 
 
 def _parse_digits_as_date(text: str, years: range) -> date | None:
-    """Parse digits such as YYYYMMDDhhmmss as a date or local time; None if invalid."""
+    """Parse digits of the form YYYYMMDD or YYYYMMDDhhmmss as a date or a naive datetime.
+
+    The time of day may be shortened or have a fraction. Return None if the digits are not a valid
+    date in one of ``years``.
+    """
     digits, _, fraction = text.partition(".")
     if len(digits) not in _DATE_DIGITS or not digits.isdigit() or int(digits[:4]) not in years:
         return None
@@ -229,7 +254,10 @@ def _parse_digits_as_date(text: str, years: range) -> date | None:
 
 
 def _pick_time_near_kafka_timestamp(sent_ms: int | None, *candidates_ms: int) -> int | None:
-    """Return the only candidate that is close to the record's Kafka timestamp, or None."""
+    """Return the candidate time that is close to the record's Kafka timestamp, ``sent_ms``.
+
+    Return None unless exactly one candidate is close.
+    """
     for tolerance_ms in _TOLERANCES_MS if sent_ms is not None and sent_ms >= 0 else ():
         close = [each for each in candidates_ms if abs(each - cast("int", sent_ms)) <= tolerance_ms]
         if len(close) == 1:
@@ -328,7 +356,11 @@ def parse_event_times(
 def _try_parse_numbers_in_bulk(
     numbers: list[Any], unit: str | None, kinds: set[type]
 ) -> list[int] | None:
-    """Convert numbers to ms if all have the same unit and are unambiguous; else return None."""
+    """Convert a list of Unix times to milliseconds, using one unit for the whole list.
+
+    Return None if the numbers may have different units, or if any number is ambiguous or out of
+    range.
+    """
     first, last = min(numbers), max(numbers)
     known = unit or _infer_unit(first)
     if known is None:
@@ -344,7 +376,11 @@ def _try_parse_numbers_in_bulk(
 
 
 def _try_parse_iso_strings_in_bulk(texts: list[str], zone: tzinfo) -> list[int] | None:
-    """Convert ISO 8601 strings to ms; return None if any of them needs the general parser."""
+    """Convert a list of ISO 8601 strings to milliseconds since 1970, using a fast path.
+
+    Return None if the fast path cannot handle one of the strings. The caller then parses the
+    strings one by one.
+    """
     try:
         times = list(map(datetime.fromisoformat, texts))
     except ValueError:
@@ -360,7 +396,10 @@ def _try_parse_iso_strings_in_bulk(texts: list[str], zone: tzinfo) -> list[int] 
 
 
 def _try_convert_local_times_in_bulk(times: list[datetime], zone: tzinfo) -> list[int] | None:
-    """Convert datetimes to Unix ms; return None if one falls in a DST transition."""
+    """Convert datetimes to milliseconds since 1970, interpreting naive datetimes in ``zone``.
+
+    Return None if a naive datetime falls within a daylight saving time change.
+    """
     offsets_ms: dict[int, int] = {}
     """The zone's UTC offset, cached per minute: the lookup costs more than everything else."""
     found: list[int] = []

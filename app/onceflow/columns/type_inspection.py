@@ -1,8 +1,8 @@
-"""Inspection of annotations and of classes with fields.
+"""Helpers that inspect type annotations, and the fields of model classes.
 
-Such classes are pydantic models and dataclasses, msgspec structs, attrs classes, dataclasses,
-TypedDicts and named tuples. They are recognized by their attributes, so that neither pydantic nor
-attrs is imported for a program that does not use them.
+The supported classes are pydantic models, pydantic dataclasses, standard dataclasses, msgspec
+structs, attrs classes, TypedDicts and named tuples. The helpers recognize these classes by their
+attributes. A program therefore never imports pydantic or attrs unless it uses them.
 """
 
 from __future__ import annotations
@@ -30,21 +30,26 @@ from typing import (
 import msgspec
 
 CLASSES_CACHED_MAX: Final = 1024
-"""The size of the per-class caches; limits memory if classes are created at runtime."""
+"""The maximum number of classes for which inspection results are cached.
+
+The limit bounds memory use if a program creates classes at runtime.
+"""
 
 _PYDANTIC_MODULES: Final = ("pydantic", "annotated_types")
 
 
 class FieldSpec(NamedTuple):
-    """Describes a field of a non-pydantic class.
+    """Describes one field of a dataclass, attrs class, struct, named tuple or TypedDict.
 
     Fields:
-        attribute: its name in objects.
-        name: its name in the data.
-        argument: its name in the constructor; None if the constructor does not take it.
-        annotation: its type, with the arguments of a generic class filled in.
-        is_required: whether the data must have it.
-        has_converter: whether attrs passes the argument through a function.
+        attribute: the field's attribute name on Python objects.
+        name: the field's name in serialized data.
+        argument: the name of the constructor argument; None if the constructor does not take the
+            field.
+        annotation: the field's type. Type variables of a generic class are replaced by their actual
+            types.
+        is_required: whether serialized data must contain the field.
+        has_converter: whether the field has an attrs converter function.
     """
 
     attribute: str
@@ -101,11 +106,11 @@ def is_faust_model(cls: Any) -> bool:
 
 @lru_cache(CLASSES_CACHED_MAX)
 def is_pydantic_class(cls: Any) -> bool:
-    """Return whether pydantic reads and writes the objects of a class.
+    """Return whether a class must be serialized and deserialized with pydantic.
 
-    This includes a standard dataclass that has a pydantic configuration. It also includes a
-    dataclass that uses pydantic's ``Field`` as a default or to set an alias. No other library would
-    apply these settings.
+    Besides pydantic's classes, the result is True for a standard dataclass that uses pydantic
+    features: a pydantic configuration, or pydantic's ``Field`` as a default value or for an alias.
+    Other libraries would ignore these features.
     """
     marks = ("__get_pydantic_core_schema__", "__pydantic_validator__", "__pydantic_config__")
     if any(hasattr(cls, mark) for mark in marks):
@@ -149,7 +154,11 @@ def is_union(kind: Any) -> bool:
 
 
 def unwrap_type(kind: Any) -> Any:
-    """Return the type that a NewType, an alias, a type variable or a qualifier stands for."""
+    """Return the underlying type of a wrapped annotation, such as ``int`` for ``Final[int]``.
+
+    The wrappers are ``NewType``, type aliases, ``Final``, ``Required`` and ``NotRequired``. A type
+    variable gives its bound, or ``Any``.
+    """
     if isinstance(kind, TypeVar):
         return Any if kind.__bound__ is None else unwrap_type(kind.__bound__)
     if get_origin(kind) in (Final, Required, NotRequired):
@@ -166,7 +175,10 @@ def unwrap_type(kind: Any) -> Any:
 
 
 def get_union_alternatives(kind: Any) -> list[Any]:
-    """Return the types that a value of an annotation can have, without their metadata."""
+    """Return the members of a union type: ``[int, str]`` for ``int | str``.
+
+    Any other type gives a list with one element. ``Annotated`` metadata is removed.
+    """
     kind = unwrap_type(kind)
     if get_origin(kind) is Annotated:
         return get_union_alternatives(get_args(kind)[0])
@@ -221,7 +233,10 @@ def _describe_dataclass_field(field: dataclasses.Field[Any], hints: Mapping[str,
 
 
 def resolve_annotations(kind: Any) -> dict[str, Any]:
-    """Return the annotations of a class, with the arguments of generic classes filled in."""
+    """Return the type hints of a class, with type variables replaced by actual types.
+
+    For example, the field ``item: T`` of ``Box[int]`` gets the type ``int``.
+    """
     cls = get_origin_class(kind)
     hints = get_type_hints(cls, include_extras=True)
     for owner, type_args in _iter_type_arguments(kind, {}):
@@ -234,7 +249,10 @@ def resolve_annotations(kind: Any) -> dict[str, Any]:
 def _iter_type_arguments(
     kind: Any, outer: Mapping[Any, Any]
 ) -> Iterator[tuple[Any, dict[Any, Any]]]:
-    """Yield a class and its generic bases, each with the values of its type variables."""
+    """Yield a generic class and each generic base class, paired with its type arguments.
+
+    For example, ``Box[int]`` yields ``(Box, {T: int})``.
+    """
     cls = get_origin_class(kind)
     if not isinstance(cls, type):
         return
@@ -255,9 +273,9 @@ def _substitute_type_vars(kind: Any, type_args: Mapping[Any, Any]) -> Any:
 
 
 def collect_nested_types(kind: Any, is_opaque: Callable[[Any], bool]) -> list[Any]:
-    """Return an annotation and all annotations that are nested in it.
+    """Return an annotation and all types inside it, including the field types of classes.
 
-    The search does not look inside opaque types.
+    The search does not look inside a type for which ``is_opaque`` returns True.
     """
     found: list[Any] = []
     left = [kind]
@@ -286,7 +304,10 @@ def _get_child_types(kind: Any) -> list[Any]:
 
 
 def get_field_values(value: Any) -> dict[str, Any] | None:
-    """Return the fields of an object by their attribute names; None if it has no fields."""
+    """Return the fields of a dataclass or model instance, as ``{attribute name: value}``.
+
+    Return None if ``value`` is not such an instance.
+    """
     names = _get_attribute_names(value.__class__)
     if names is None:
         return dict(value) if is_pydantic_v1(value.__class__) else None

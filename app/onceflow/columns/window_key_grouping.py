@@ -1,16 +1,19 @@
-"""Groups records by window and key: with Arrow for large epochs, in Python for small ones.
+"""Groups records by window and key, and computes the count, sum, min and max of each group.
 
-A *pane* is an interval of event time whose records are in the same windows; tumbling windows are
-panes, and a hopping window is a whole number of them. Records are grouped by pane first, then the
-few groups are spread over the windows that contain their pane.
+A *pane* is a time slice that no window boundary cuts. A tumbling window is one pane, and a hopping
+window consists of several panes. Records are first grouped by pane. Each of the few resulting
+groups is then added to every window that contains its pane.
 
-Groups are an Arrow table: ``start`` (int64, ms), ``key`` (binary), ``count`` (int64), and ``sum``,
-``min``, ``max`` if they are needed. The Arrow path does not loop over records in Python.
+Large inputs are grouped with Arrow, without a Python loop over the records. The result is an Arrow
+table with the columns ``start`` (int64, ms), ``key`` (binary) and ``count`` (int64). The columns
+``sum``, ``min`` and ``max`` are added if they are needed.
 
-A call into Arrow costs about 5 us whatever its size, and a fold makes a hundred of them. An epoch
-of 20 ms has about fifty records of a partition, which `group_without_arrow` folds in a fifth of the
-time. Its results are identical to Arrow's: floats are summed in record order, and in pane order for
-hopping windows. Only the order of the keys within a window differs.
+Small inputs are grouped in plain Python, by `group_without_arrow`. Each Arrow call costs about 5
+us, and one aggregation makes a hundred calls. A transaction of 20 ms has about fifty records per
+partition, and Python groups them in a fifth of that time.
+
+Python and Arrow give identical numbers, because they add floats in the same order: by record, and
+then by pane. Only the order of the keys within a window differs.
 """
 
 from __future__ import annotations
@@ -40,10 +43,10 @@ def overflow_safe_sum_type() -> ArrowType:
 
 @dataclass(frozen=True, slots=True)
 class WindowTimeSlicer:
-    """Divides event time into panes, and maps the panes to windows.
+    """Cuts event time into slices (panes), and finds the windows that contain each slice.
 
-    A pane is a time slice that no window boundary cuts. For example, windows of 10 minutes that
-    start every 5 minutes have panes of 5 minutes.
+    No window boundary falls inside a pane. For example, windows of 10 minutes that start every 5
+    minutes have panes of 5 minutes.
 
     Attributes:
         size_ms: the length of a window. It is at least ``step_ms``.
@@ -63,7 +66,10 @@ class WindowTimeSlicer:
         return gcd(self.size_ms, self.step_ms)
 
     def compute_pane_starts(self, timestamps_ms: ArrowArray) -> ArrowArray:
-        """Return the start of the pane that contains each timestamp, even before 1970."""
+        """Round each timestamp down to the start of its time slice (pane).
+
+        Timestamps before 1970 are also rounded down, not towards zero.
+        """
         # Arrow divides towards zero, but pane starts are rounded down, so time is shifted by a
         # whole number of panes to where all of it is positive.
         length_ms = self.length_ms
@@ -93,7 +99,7 @@ class WindowTimeSlicer:
 
 
 def find_records_before(timestamps_ms: list[int], before_ms: int) -> list[int]:
-    """Return the indexes of the records before a timestamp."""
+    """Return the indexes of the timestamps that are earlier than ``before_ms``."""
     if min(timestamps_ms) >= before_ms:
         return []
     column = pa.array(timestamps_ms, pa.int64())
@@ -103,14 +109,14 @@ def find_records_before(timestamps_ms: list[int], before_ms: int) -> list[int]:
 def group_records(
     starts: ArrowArray, keys: ArrowArray, values: ArrowArray | None, numbers: tuple[str, ...]
 ) -> ArrowTable:
-    """Group records by pane and key.
+    """Group records by time slice (pane) and key, and aggregate each group with Arrow.
 
     Args:
-        starts: pane of each record.
-        keys: key of each record, binary.
-        values: int64, float64 or ``overflow_safe_sum_type()``; None if nothing but the count is
-            wanted.
-        numbers: which of ``sum``, ``min``, ``max`` are wanted.
+        starts: the start time of each record's pane.
+        keys: the key of each record, as binary data.
+        values: the number to aggregate from each record; None if only counts are needed. The type
+            is int64, float64 or ``overflow_safe_sum_type()``.
+        numbers: the aggregates to compute besides the count: any of ``sum``, ``min`` and ``max``.
     """
     columns = {"start": starts, "key": keys}
     if values is not None:
@@ -121,7 +127,10 @@ def group_records(
 
 
 def merge_groups(parts: Sequence[ArrowTable], numbers: tuple[str, ...]) -> ArrowTable:
-    """Merge tables of groups, combining the groups with the same start and key."""
+    """Merge several Arrow tables of partial aggregates into one table.
+
+    Rows with the same start time and key are combined into one row.
+    """
     return _aggregate_groups(
         pa.concat_tables(parts).combine_chunks(),
         [("count", "sum"), *((name, name) for name in numbers)],
@@ -148,7 +157,10 @@ def _aggregate_groups(
 
 
 _GroupKey: TypeAlias = tuple[int, bytes]
-"""Identifies a group: (start of its pane or window, grouping key)."""
+"""The pair by which records are grouped: a start time in ms, and a record key.
+
+The time is the start of a window, or of a time slice (pane) within a window.
+"""
 
 
 def _sum_in_order(numbers: Sequence[Any]) -> Any:

@@ -55,20 +55,23 @@ MERGE_NUMBERS: dict[str, Callable[[int | float, int | float], int | float]] = {
 
 @dataclass(frozen=True, slots=True)
 class Windows(Generic[Column]):
-    """The aggregates of several windows of one number kind, stored as columns.
+    """Aggregated values in column form, with one row per window and key.
 
-    Rows with the same window start are adjacent.
+    Rows with the same window start are adjacent. ``Windows[list[Any]]`` holds lists of Python
+    numbers. ``Windows[ArrowArray]`` holds int64 or float64 arrays, or decimal arrays if integers
+    could overflow.
 
-    ``Windows[ArrowArray]`` has int64 and float64 columns (or decimals, where integers could
-    overflow). ``Windows[list[Any]]`` has Python integers and floats.
+    At first, the values cover only the records of the current transaction. After the merge with the
+    stored rows, the values cover the whole window.
 
     Attributes:
-        kind: the number kind of all windows.
-        runs: the row range of each window start.
+        kind: whether the values are integers or floats. All rows have the same type.
+        runs: for each window start, a tuple of that start time, the first row index and the end row
+            index.
         keys: the grouping key of each row.
-        store_keys: the store key of each row.
-        counts: the record counts of the epoch, or of the whole window once merged.
-        numbers: one column per stored number, for the epoch or, once merged, the whole window.
+        store_keys: the key under which each row is saved in the state store.
+        counts: the number of records in each row.
+        numbers: maps each aggregate in use (``sum``, ``min`` or ``max``) to its column.
     """
 
     kind: NumberKind
@@ -82,7 +85,7 @@ class Windows(Generic[Column]):
 def groups_to_windows(
     kind: NumberKind, groups: ArrowTable, numbers: tuple[str, ...]
 ) -> Windows[ArrowArray]:
-    """Convert grouped records to `Windows`, sorted by window start."""
+    """Convert an Arrow table of aggregates to a `Windows` object, sorted by window start."""
     extent = pc.min_max(groups["start"])
     if extent["min"] != extent["max"]:
         groups = groups.sort_by("start")
@@ -103,7 +106,7 @@ def groups_to_windows(
 
 
 def filter_open_windows(windows: Windows[Any], first_open_ms: int) -> Windows[Any]:
-    """Leave out the windows that start before ``first_open_ms``."""
+    """Return only the open windows, which start at or after ``first_open_ms``."""
     open_runs = [run for run in windows.runs if run[0] >= first_open_ms]
     if len(open_runs) == len(windows.runs):
         return windows
@@ -121,7 +124,10 @@ def filter_open_windows(windows: Windows[Any], first_open_ms: int) -> Windows[An
 def decode_stored_windows(
     kind: NumberKind, rows: Mapping[bytes, bytes], codec: WindowRowCodec
 ) -> Windows[list[Any]]:
-    """Decode one or more stored rows of the same kind into columns."""
+    """Decode window aggregates from the state store into a `Windows` object.
+
+    ``rows`` must not be empty. All rows must have the number type ``kind`` (integer or float).
+    """
     store_keys = sorted(rows)
     heads, *numbers = codec.unpack_to_python_numbers([rows[key] for key in store_keys], kind)
     return Windows(
@@ -143,9 +149,9 @@ def build_store_keys(runs: Sequence[WindowSlice], keys: Sequence[bytes]) -> list
 
 
 def find_window_slices(starts_ms: Iterable[int]) -> list[WindowSlice]:
-    """Return one `WindowSlice` for each distinct time in ``starts_ms``.
+    """Return ``(start time, first index, end index)`` for each distinct window start.
 
-    ``starts_ms`` holds the window start of each row, and must be sorted.
+    ``starts_ms`` must be sorted. For example, ``[0, 0, 60]`` gives ``[(0, 0, 2), (60, 2, 3)]``.
     """
     runs: list[WindowSlice] = []
     first = 0
@@ -171,15 +177,15 @@ def to_list_columns(windows: Windows[ArrowArray]) -> Windows[list[Any]]:
 def merge_arrow_columns(
     added: Windows[ArrowArray], stored: Sequence[bytes | None], codec: WindowRowCodec
 ) -> Windows[list[Any]] | None:
-    """Merge windows with their stored rows, in Arrow.
+    """Add the aggregates of new records to the stored window aggregates, using Arrow.
 
     Returns:
-        the merged windows, or None if a stored row has another number kind, which requires
-        ``merge_row_by_row``.
+        the merged windows. The result is None if ``stored`` and ``added`` mix integers and floats.
+        The caller must then use ``merge_row_by_row``.
 
     Raises:
-        ProcessingError: a sum does not fit.
-        TaskCorrupted: a stored row is not one of these aggregates.
+        ProcessingError: a sum does not fit in 64 bits.
+        TaskCorrupted: a stored row does not have the format that ``codec`` expects.
     """
     heads, words = codec.unpack(stored, added.kind)
     head_column = wrap_64bit_array_as_column(heads, pa.int64())
@@ -210,9 +216,9 @@ def merge_arrow_columns(
 def merge_list_columns(
     added: Windows[list[Any]], stored: Sequence[bytes | None], codec: WindowRowCodec
 ) -> Windows[list[Any]] | None:
-    """Merge windows with their stored rows in plain Python.
+    """Add the aggregates of new records to the stored window aggregates, in plain Python.
 
-    The result and the errors are the same as those of ``merge_arrow_columns``.
+    This function returns the same result and raises the same errors as ``merge_arrow_columns``.
     """
     heads, *words = codec.unpack_to_python_numbers(stored, added.kind)
     kind = int(added.kind)
@@ -230,11 +236,13 @@ def merge_list_columns(
 def merge_row_by_row(
     parts: Sequence[Windows[list[Any]]], stored: Mapping[bytes, bytes], codec: WindowRowCodec
 ) -> list[Windows[list[Any]]]:
-    """Merge windows of any number kind with their stored rows, one by one.
+    """Add the aggregates of new records to the stored aggregates, one window at a time.
+
+    Unlike the column-wise merge functions, this function accepts a mix of integers and floats.
 
     Raises:
-        ProcessingError: a sum does not fit.
-        TaskCorrupted: a stored row is not one of these aggregates.
+        ProcessingError: a sum does not fit in 64 bits.
+        TaskCorrupted: a stored row does not have the format that ``codec`` expects.
     """
     totals: dict[bytes, _WindowAccumulator] = {}
     for part in parts:
@@ -257,7 +265,7 @@ def merge_row_by_row(
 
 
 class _WindowAccumulator:
-    """The running totals of one window during a row-by-row merge."""
+    """Accumulates the count, sum, minimum and maximum of one window and key."""
 
     __slots__ = ("count", "key", "kind", "names", "numbers", "start_ms")
 
@@ -268,7 +276,7 @@ class _WindowAccumulator:
         self.kind, self.count, self.numbers = codec.unpack_row(row)
 
     def add(self, kind: NumberKind, count: int, numbers: list[int | float]) -> None:
-        """Add a partial aggregate to this window."""
+        """Merge the count and aggregates of further records into this window's totals."""
         if self.count == 0:
             self.kind, self.count, self.numbers = kind, count, numbers
             return

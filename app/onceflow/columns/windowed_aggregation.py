@@ -1,23 +1,24 @@
 """Computes windowed aggregates from record batches, using columnar operations.
 
 An epoch is the work between two commits. During an epoch, ``update`` decodes and validates each
-batch, so that an error can be attributed to its record. The columns are only buffered, because most
-of the cost of aggregating is per call. They are aggregated when the buffer is large, or when the
-commit begins. Small epochs are aggregated without Arrow, with the same result (`grouping`).
+batch, so that an error can be attributed to its record. The decoded columns are only buffered,
+because each aggregation call has a high fixed cost. The buffer is aggregated when it is large, or
+when the commit begins. Small epochs are aggregated without Arrow, with the same result (see
+`window_key_grouping`).
 
-When the commit begins, ``collect_changes`` reads the stored rows of the affected windows, merges
-the new records into these rows, and returns the changed windows. The merged rows take effect in
-``on_commit``. ``abort`` discards them.
+When the commit begins, ``collect_changes`` merges the new records into the stored rows of their
+windows. It returns the changed windows. The merged rows take effect in ``on_commit``, or ``abort``
+discards them.
 
 The module does no I/O: it reads the store through callbacks, and writes nothing. It does not loop
 over records in Python. Adding a batch is atomic. Integer sums are exact. The last digits of float
 sums depend on where batches and epochs end.
 
-The committed rows of recent windows are cached (`WindowCache`), so a commit seldom reads the store.
-Reading a key takes about 1.2 us from the store, and 0.1 us from the cache. A cached window is
-*complete* if the store had no row for it when it was first seen. A key that is missing from a
-complete window need not be looked up in the store. A row is cached only after Kafka has committed
-it and the store has written it. The cache is cleared whenever either step is uncertain.
+`WindowCache` holds the committed rows of recent windows, so a commit seldom reads the store.
+Reading a key takes about 1.2 us from the store, and 0.1 us from the cache. If a window has been
+cached since its first row, the cache is *complete* for that window. A cache miss then needs no
+lookup in the store. A row is cached only after Kafka has committed it and the store has written it.
+The cache is cleared whenever the commit or the write is uncertain.
 """
 
 from __future__ import annotations
@@ -105,16 +106,16 @@ class ChangedWindowRows:
 
 @dataclass(slots=True)
 class _UncommittedPartitionRecords:
-    """The records that one partition received in this epoch.
+    """The records of one partition that the current transaction has added to an aggregate.
 
     Attributes:
         fetch: reads committed rows from the store.
         is_range_empty: checks whether a window has no rows in the store; may be None.
-        chunks: the records that are not aggregated yet; integers and floats are kept apart.
-        groups: the aggregated records; integers and floats are kept apart.
+        chunks: the records that are not aggregated yet, by number type (integer or float).
+        groups: the partial aggregates of the other records, by number type.
         chunk_records: the number of records in ``chunks``.
-        sum_bound: an upper bound on the magnitude of any integer sum of these records.
-        latest_ms: the highest timestamp of these records.
+        sum_bound: an upper bound on the absolute value of any integer sum of the records.
+        latest_ms: the highest timestamp of the records.
     """
 
     fetch: RowFetcher
@@ -130,7 +131,7 @@ class _UncommittedPartitionRecords:
 
 @dataclass(frozen=True, slots=True)
 class _RowsAwaitingCommit:
-    """Rows that ``collect_changes`` returned and that await the commit."""
+    """Updated window aggregates that will be cached once their transaction has committed."""
 
     runs: list[WindowSlice]
     store_keys: list[bytes]
@@ -145,10 +146,11 @@ class ColumnarWindowAggregator:
 
     Args:
         spec: the windows and aggregates to compute.
-        output_keys: builds the keys of the output records; by default ``key@start``.
-        output_values: builds their values; by default JSON, such as ``{"n":2,"sum":91.0}``.
-        cached_rows_max: the number of committed rows to cache, to avoid reading them again;
-            0 disables the cache.
+        output_keys: builds the keys of the output records. The default format is ``key@start``.
+        output_values: builds the values of the output records. The default format is JSON, such as
+            ``{"n":2,"sum":91.0}``.
+        cached_rows_max: the maximum number of state store rows to cache in memory. 0 disables the
+            cache.
     """
 
     def __init__(
@@ -190,20 +192,22 @@ class ColumnarWindowAggregator:
         fetch: RowFetcher,
         absent: RangeEmptyCheck | None = None,
     ) -> None:
-        """Add a batch of records to the current epoch.
+        """Add a batch of records to the aggregate, as part of the current transaction.
 
         If this method raises an error, no record of the batch was added.
 
         Args:
             partition: the partition whose windows are updated.
             batch: the records.
-            fetch: reads committed rows. It is called later, when the commit begins.
-            absent: returns whether a range of store keys is empty. It is called when the commit
-                begins, once for each new window. The keys of an empty window then need not be read
-                from the store. Without this function, every key is read.
+            fetch: reads committed rows from the state store. It is called later, when the commit
+                begins.
+            absent: an optional function that returns whether a range of store keys is empty. It is
+                called for each new window when the commit begins. If the window has no stored rows,
+                its keys need not be fetched.
 
         Raises:
-            ColumnDecodeError: identifies the invalid record. Let it propagate out of the agent.
+            ColumnDecodeError: a record is invalid. The error identifies that record, so let it
+                propagate out of the agent.
         """
         invariant(
             partition not in self._sealed,
@@ -227,16 +231,22 @@ class ColumnarWindowAggregator:
             self._aggregate_buffered_records(pending)
 
     def latest_ms(self, partition: int) -> int | None:
-        """Return the highest event time of a partition in this epoch, or None."""
+        """Return the highest event time that this transaction has seen in a partition.
+
+        Return None if the partition has no pending records.
+        """
         pending = self._pending.get(partition)
         return None if pending is None else pending.latest_ms
 
     def collect_changes(self, partition: int) -> ChangedWindowRows:
-        """Aggregate a partition's new records, and return each changed window once.
+        """Merge a partition's new records into their windows, and return the changed windows.
+
+        Each changed window appears once in the result.
 
         Raises:
-            ProcessingError: a sum overflows 64 bits. No single record is at fault, so
-                abort the epoch; smaller epochs then isolate the record.
+            ProcessingError: a sum overflows 64 bits. The error does not identify a record, so the
+                caller must abort the transaction. Retries with smaller transactions then find the
+                record.
             TaskCorrupted: a stored row was not written by this aggregate.
         """
         folded = ChangedWindowRows([], [], [], [])
@@ -257,7 +267,10 @@ class ColumnarWindowAggregator:
         return folded
 
     def on_commit(self) -> None:
-        """Cache the epoch's rows, now that they are committed in Kafka and in the store."""
+        """Cache the window aggregates that the last transaction changed.
+
+        Call this method after Kafka has committed and the state store is written.
+        """
         invariant(
             not self._pending,
             "INV-EPOCH-2: an epoch was committed before all of its records were aggregated",
@@ -310,7 +323,8 @@ class ColumnarWindowAggregator:
     def evict_windows_before(self, partition: int, horizon_ms: int) -> bytes:
         """Remove the windows that start before ``horizon_ms`` from the cache.
 
-        Return a store key that separates the removed windows from all later windows.
+        Return a boundary key for the state store. The keys of the removed windows sort below the
+        boundary, and the keys of later windows do not.
         """
         self._horizon_ms[partition] = horizon_ms
         self._cache.evict_windows(partition, before_ms=horizon_ms)
@@ -397,7 +411,7 @@ class ColumnarWindowAggregator:
         return self._merge_row_by_row(list(map(to_list_columns, added)), stored)
 
     def _drop_closed_windows(self, partition: int, added: list[Windows[Any]]) -> list[Windows[Any]]:
-        """Return the windows that are still open."""
+        """Return ``added`` without the windows that are already closed in this partition."""
         first_open_ms = self._first_open_ms.get(partition)
         if first_open_ms is None:
             return added
@@ -407,7 +421,7 @@ class ColumnarWindowAggregator:
     def _merge_row_by_row(
         self, added: list[Windows[list[Any]]], stored: list[list[bytes | None]]
     ) -> list[Windows[list[Any]]]:
-        """Merge windows one by one with the committed rows."""
+        """Merge new aggregates with the stored aggregates, one window at a time."""
         rows = {
             store_key: row
             for windows, stored_rows in zip(added, stored, strict=True)
@@ -419,7 +433,10 @@ class ColumnarWindowAggregator:
     def _read_stored_rows(
         self, partition: int, pending: _UncommittedPartitionRecords, windows: Windows[Any]
     ) -> list[bytes | None]:
-        """Return the committed row of each window, from the cache if possible."""
+        """Return the stored aggregate of each window and key, or None where nothing is stored.
+
+        The state store is read only if the cache cannot answer.
+        """
         rows: list[bytes | None] = []
         unknown: list[int] = []
         for start_ms, first, end in windows.runs:
@@ -460,14 +477,20 @@ class ColumnarWindowAggregator:
 
 @dataclass(slots=True)
 class CachedWindow:
-    """The cached rows of one window of one partition."""
+    """The cached aggregates of all keys in one window of one partition.
+
+    ``is_complete`` means that the state store has no further rows for this window.
+    """
 
     is_complete: bool
     rows: dict[bytes, bytes] = field(default_factory=dict[bytes, bytes])
 
 
 class WindowCache:
-    """Caches committed rows by partition and window, up to ``rows_max`` rows in total."""
+    """An in-memory cache of committed window aggregates, grouped by partition and window.
+
+    The cache holds at most ``rows_max`` state store rows in total.
+    """
 
     def __init__(self, rows_max: int) -> None:
         self._rows_max = rows_max
@@ -490,9 +513,11 @@ class WindowCache:
         *,
         is_complete: bool,
     ) -> None:
-        """Cache committed (store key, row) pairs of one window.
+        """Add committed ``(store key, row)`` pairs to the cache entry of one window.
 
-        ``is_complete`` is used only if the window is not cached yet.
+        ``is_complete`` means that the state store has no other rows for the window. The flag is
+        ignored if the window is already cached. If the cache is full, the least recently updated
+        windows are evicted.
         """
         window_id = (partition, start_ms)
         window = self._windows.pop(window_id, None) or CachedWindow(is_complete)

@@ -1,12 +1,18 @@
-"""The coordinator's replicated transaction log (transactions, offsets, workers) and its clients.
+"""A replicated log in which workers record their transactions, offsets and liveness.
 
-The coordinator cluster decides nothing. Kafka decides the outcome of an epoch, and recovery does
-not need the log; see ``app/ARCHITECTURE.md``. Operators and tools read there which transactions are
-in doubt, since when, and which have heuristic outcomes. The cluster is part of the package because
-etcd would be another server to install, and its client may apply a retried write twice. A plain
-key-value store would also leave rules such as "a decision never changes" to the clients.
+The log runs on the coordinator cluster, and is only informational. Kafka decides whether a
+transaction commits, and recovery does not need the log (see ``app/ARCHITECTURE.md``). Operators and
+tools use the log to see which transactions are in doubt, and since when. The log also shows where a
+sink may disagree with Kafka (heuristic outcomes).
 
-``messages`` has the commands and queries, ``app_state`` the state of one application,
-``state_machine`` the replicated state, ``cluster_state_machine`` that state combined with the
-key-value store, ``client`` the clients, and ``reporter`` a worker's non-blocking reports.
+onceflow includes this cluster instead of using etcd. etcd would be another server to install, and
+its client may apply a retried write twice. A plain key-value store also could not enforce rules
+such as "a decision never changes".
+
+- ``messages`` defines the commands and queries.
+- ``app_transaction_log`` holds the log of one application.
+- ``transaction_log_state_machine`` holds the replicated log of all applications.
+- ``cluster_state_machine`` combines the log with the key-value store.
+- ``transaction_log_client`` contains the clients.
+- ``commit_reporter`` sends a worker's reports without blocking.
 """

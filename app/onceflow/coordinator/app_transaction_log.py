@@ -1,20 +1,20 @@
-"""The transaction log's state for one application: transactions, offsets and leases.
+"""Stores the transactions, offsets and worker leases that one application has reported.
 
-Several workers and tools report to the log, and the log waits for none of them. Reports may
-therefore be late, out of order or missing. For example, an epoch may be reported as prepared but
-never as begun. ``TRANSITIONS`` lists the reports that advance a transaction. All other reports have
-no effect. A commit or abort decision never changes (INV-META-1).
+Workers and tools send reports to the coordinator's transaction log. Reports may be late, out of
+order or missing. For example, a transaction may be reported as prepared but never as begun.
+``TRANSITIONS`` lists the reports that advance a transaction. All other reports have no effect. A
+commit or abort decision never changes (INV-META-1).
 
 An ``AppTxnLogState`` changes only in ``apply``. It holds immutable values in insertion-ordered
 dictionaries. So the same changes always give the same state, and copying the dictionaries copies
 the state.
 
-Each transaction is in one of three dictionaries, according to its ``TxnCategory``. Open and
-heuristic transactions are never dropped. Of the cleanly ended transactions, only the most recent
-are retained. The log remembers the highest dropped epoch of each incarnation (worker instance), so
-that a late report cannot reopen a transaction.
+Each transaction has a ``TxnCategory``: open, cleanly ended, or heuristic (a sink may disagree with
+Kafka). Open and heuristic transactions are never dropped. Cleanly ended transactions are dropped
+when they get old. For each worker instance, the log remembers the highest transaction number that
+it has dropped. A late report therefore cannot reopen a dropped transaction.
 
-Pure: must never import anything that does I/O.
+This module must never import anything that does I/O.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ from onceflow.coordinator.messages import (
 from onceflow.errors import invariant
 
 TxnStep = Begun | Prepared | Committed | Aborted | Ended
-"""The changes that advance a transaction's state."""
+"""A worker's report that a transaction has reached another step of two-phase commit."""
 
 _S = TxnState
 
@@ -93,8 +93,10 @@ DECISIONS: dict[type[TxnLogChange], TxnDecision] = {
 def evaluate_txn_transition(
     known: TxnEntry | None, step: TxnStep
 ) -> tuple[TxnLogChangeResult, TxnState | None]:
-    """Decide whether a reported change advances a transaction. Return the result and the next
-    state, which is None if the change has no effect.
+    """Decide whether a worker's report moves a transaction to a new state.
+
+    Return the result for the sender, and the new state. The state is None if the report has no
+    effect.
     """
     state = None if known is None else known.state
     reported = DECISIONS.get(type(step))
@@ -112,7 +114,10 @@ def evaluate_txn_transition(
 def apply_txn_transition(
     known: TxnEntry | None, step: TxnStep, state: TxnState, reported_unix_ms: int, index: int
 ) -> TxnEntry:
-    """Return the transaction after a change that ``evaluate_txn_transition`` accepted."""
+    """Return a copy of a transaction's log entry, updated with the report ``step``.
+
+    ``evaluate_txn_transition`` must have accepted the report.
+    """
     before = known or TxnEntry(
         0, step.incarnation, step.commit_epoch, state, begun_unix_ms=reported_unix_ms
     )
@@ -153,11 +158,11 @@ def apply_txn_transition(
 def add_heuristic_outcome(
     known: TxnEntry | None, heuristic: Heuristic, reported_unix_ms: int, index: int
 ) -> TxnEntry | None:
-    """Return a copy of a transaction with a heuristic outcome added.
+    """Return a copy of a transaction's log entry, with a heuristic outcome added.
 
     A heuristic outcome is a possible disagreement between a sink and Kafka. Return None if the
-    transaction already has this outcome. If ``known`` is None, a new transaction is created in the
-    state ENDED, because no further reports are expected.
+    entry already has this outcome. If ``known`` is None, a new entry is created in the state ENDED,
+    because no further reports are expected.
     """
     before = known or TxnEntry(
         0,
@@ -194,9 +199,10 @@ def categorize_txn(transaction: TxnEntry) -> TxnCategory:
 
 @dataclass(frozen=True, slots=True)
 class LogCommandTimestamps:
-    """The position and time of a command in the coordinator's replicated log.
+    """The index and the timestamps of a command in the coordinator's replicated log.
 
-    ``log_time_ms`` is the replicated log's own clock. ``told_unix_ms`` is the sender's wall clock.
+    ``log_time_ms`` comes from the clock that all coordinator nodes share through the log.
+    ``told_unix_ms`` comes from the sender's wall clock.
     """
 
     index: int
@@ -210,15 +216,17 @@ def _create_empty_txns_by_category() -> dict[TxnCategory, dict[TxnKey, TxnEntry]
 
 @dataclass(slots=True)
 class AppTxnLogState:
-    """The transactions, offsets and worker leases of one application.
+    """The transactions, offsets and worker leases that one application has reported.
 
     Fields:
-        scope: identifies the application and its Kafka cluster.
+        scope: a unique id for the application on its Kafka cluster.
         name: the application's name, from its last report.
-        moves: counts how often any transaction entered a category. Sequence numbers come from this
-            counter.
-        transactions: the transactions of each category, ordered by sequence number.
-        forgotten: the highest epoch that was dropped from the log, for each worker instance.
+        moves: the last sequence number that was assigned. A transaction gets a new number whenever
+            it enters a category.
+        transactions: the transactions by category (open, heuristic or ended), ordered by sequence
+            number.
+        forgotten: maps each worker instance to its highest transaction number (epoch) that was
+            dropped from the log.
     """
 
     scope: str
@@ -246,7 +254,7 @@ class AppTxnLogState:
         )
 
     def find_transaction(self, incarnation: str, commit_epoch: int) -> TxnEntry | None:
-        """Return a transaction of any category, or None if it is not in the log."""
+        """Return the log entry of a transaction, or None if the log has no such entry."""
         key = (incarnation, commit_epoch)
         for rows in self.transactions.values():
             if key in rows:
@@ -254,11 +262,17 @@ class AppTxnLogState:
         return None
 
     def is_forgotten(self, incarnation: str, commit_epoch: int) -> bool:
-        """Return whether a transaction may have ended and been dropped from the log."""
+        """Return whether a transaction is so old that the log may have dropped its entry.
+
+        The log drops only transactions that have ended.
+        """
         return commit_epoch <= self.forgotten.get(incarnation, -1)
 
     def apply(self, change: TxnLogChange, when: LogCommandTimestamps) -> TxnLogChangeResult:
-        """Apply one reported change, which ``find_command_error`` must have validated."""
+        """Apply one report from a worker to this state, and return the result.
+
+        The caller must have validated the report with ``find_command_error``.
+        """
         match change:
             case Observed():
                 return TxnLogChangeResult.APPLIED
@@ -275,12 +289,12 @@ class AppTxnLogState:
                 return self._record_txn_transition(change, when)
 
     def drop_expired_leases(self, log_time_ms: int) -> None:
-        """Drop the leases that have expired by the given log time."""
+        """Remove the worker leases that have expired at ``log_time_ms``."""
         for incarnation in [*self.find_expired_leases(log_time_ms)]:
             del self.leases[incarnation]
 
     def find_expired_leases(self, log_time_ms: int) -> list[str]:
-        """Return the incarnations whose leases have expired by the given log time."""
+        """Return the ids of the worker instances whose leases have expired at ``log_time_ms``."""
         return [each for each, row in self.leases.items() if row.expires_log_ms <= log_time_ms]
 
     def _record_txn_transition(
@@ -324,7 +338,10 @@ class AppTxnLogState:
         return self._store_transaction(known, after)
 
     def _store_transaction(self, before: TxnEntry | None, after: TxnEntry) -> TxnLogChangeResult:
-        """Replace the transaction entry ``before`` with ``after``, in the right category."""
+        """Store the updated entry ``after`` of a transaction, replacing its entry ``before``.
+
+        The entry moves to another category (open, heuristic or ended) if necessary.
+        """
         key = (after.incarnation, after.commit_epoch)
         to = categorize_txn(after)
         rows = self.transactions[to]
@@ -400,11 +417,12 @@ class AppTxnLogState:
         return outcome
 
     def _is_stale_offset(self, known: OffsetEntry, report: OffsetsMoved, offset: int) -> bool:
-        """Return whether a reported offset is older than the recorded offset.
+        """Return whether a reported offset is outdated, compared with the stored offset.
 
-        If the two offsets come from different workers, a lower offset is stale as long as the
-        worker of the recorded offset holds a lease. This is safe because only a reset decreases
-        offsets, and no worker runs during a reset.
+        Two reports from the same worker instance are compared by transaction number. A report from
+        another worker is outdated if its offset is lower and the stored offset's worker still holds
+        a lease. This rule is safe because only an application reset decreases offsets, and no
+        worker runs during a reset.
         """
         if known.incarnation == report.incarnation:
             return report.commit_epoch < known.commit_epoch
@@ -413,13 +431,14 @@ class AppTxnLogState:
 
 @dataclass(slots=True)
 class TxnLogState:
-    """The complete state of one replica's transaction log.
+    """The whole transaction log, as one coordinator node holds it in memory.
 
     Fields:
-        log_time_ms: the log time of the last command.
-        next_sweep_ms: the log time of the next search for expired leases.
-        alarms_total: the number of alarms ever raised.
-        apps: the state of each application, by scope.
+        log_time_ms: the time of the last command, by the replicated log's clock.
+        next_sweep_ms: the time of the next check for expired worker leases, by the same clock.
+        alarms_total: the number of alarms ever raised. An alarm means that a transaction was
+            reported as both committed and aborted.
+        apps: the state of each application, by its unique id (scope).
         alarms: the most recent alarms.
     """
 

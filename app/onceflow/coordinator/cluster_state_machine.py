@@ -1,9 +1,11 @@
-"""The state that coordinator nodes replicate: the key-value store and the transaction log.
+"""Combines the key-value store and the transaction log into one replicated state machine.
 
-The two are independent; the first byte of a command or query selects one. A snapshot holds both,
-and a prefix byte identifies the owner of each chunk. Snapshots of older nodes, which hold only the
-key-value store, can be read too. Such a node rejects the combined snapshots with an error that
-names the machine that wrote them.
+The store and the log are independent. The first byte of a command or query selects which of them
+handles it. A snapshot contains the store and the log, and each chunk has a prefix byte that tells
+them apart.
+
+Snapshots from older nodes contain only the key-value store, and can still be read. An older node
+rejects a combined snapshot, with an error that names this state machine.
 """
 
 from __future__ import annotations
@@ -25,9 +27,9 @@ STATE_VERSION = 1
 class _ClusterSnapshotHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The header of a snapshot that holds the key-value store and the transaction log.
 
-    The header has the same fields as the header of a key-value snapshot, including the two counts.
-    An older node that knows only key-value snapshots can therefore read it, and report which state
-    machine wrote the snapshot.
+    Older nodes know only key-value snapshots. This header has the same fields as a key-value
+    header, including ``writes`` and ``keys``. An older node can therefore decode the header, and
+    report which state machine wrote the snapshot.
     """
 
     machine: str
@@ -42,7 +44,10 @@ _TXN_LOG = b"r"
 
 
 class ClusterStateMachine:
-    """A replica's key-value store and transaction log; see ``onceflow_consensus.state_machine``."""
+    """The replicated state of a coordinator node: a key-value store and a transaction log.
+
+    The class implements the interface in ``onceflow_consensus.state_machine``.
+    """
 
     def __init__(self) -> None:
         self._keys = KeyValueMachine()
@@ -118,7 +123,10 @@ def _is_combined_snapshot(first: bytes) -> bool:
 def _read_snapshot_section(
     parts: Iterator[tuple[bytes, Iterator[bytes]]], prefix: bytes
 ) -> Iterator[bytes]:
-    """Yield the chunks of the next snapshot section, which must have ``prefix``."""
+    """Yield the chunks of the next section of a snapshot, without their prefix.
+
+    Raise `SnapshotUnreadable` if that section does not have the expected ``prefix``.
+    """
     found, chunks = next(parts, (b"", iter(())))
     if found != prefix:
         raise SnapshotUnreadable("a part of it is missing")

@@ -1,14 +1,15 @@
-"""Reports a worker's epochs to the coordinator without ever blocking on it.
+"""Reports a worker's transactions to the coordinator in the background.
 
-Every report method appends to a bounded backlog and returns. A background task sends the backlog in
-batches, retries each until the cluster responds, and reconnects after a failure. Offsets and the
-worker's lease are reported periodically. Nothing here raises into an epoch: failures are counted
-and logged. When the backlog is full, the least important changes are dropped.
+Each report method adds its report to a bounded queue, and returns immediately. A background task
+sends the queue in batches. The task retries each batch until the cluster responds, and reconnects
+after a failure. Offsets and the worker's lease are reported periodically. A reporting failure is
+counted and logged, but never fails a transaction. When the queue is full, the least important
+reports are dropped.
 
-No decision needs the transaction log, so none waits for it; only ``flush`` waits, with a timeout,
-before a process exits.
+Commits do not depend on the coordinator's transaction log, so they never wait for it. Only
+``flush`` waits, with a timeout, before a process exits.
 
-Rules of this file: all methods are called on one event loop. Must never import the engine.
+All methods must be called on the same event loop. This module must never import the engine.
 """
 
 from __future__ import annotations
@@ -58,14 +59,14 @@ log = EventLogger(__name__)
 _RECORDED = frozenset(
     {TxnLogChangeResult.APPLIED, TxnLogChangeResult.ALREADY, TxnLogChangeResult.FORGOTTEN}
 )
-"""The coordinator's results that count as a successful report.
+"""The coordinator's responses that count as a successful delivery of a report.
 
-FORGOTTEN means that the transaction ended earlier. This result is no error, because a fenced worker
-or its successor cannot know whether the transaction has ended.
+FORGOTTEN means that the transaction has ended and was dropped from the log. That is not an error,
+because a fenced worker or its successor cannot know whether the transaction has ended.
 """
 
 _LOGGED_CHARS_MAX = 300
-"""The maximum length of a change in a log line."""
+"""The maximum number of characters that are logged of a report that the coordinator rejected."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,11 +81,11 @@ class ReporterIdentity:
 
 @dataclass(frozen=True, slots=True)
 class OrphanedTransactions:
-    """A summary of one incarnation's open transactions in the transaction log.
+    """Summarizes the open transactions of one worker instance whose lease has expired.
 
     Fields:
-        commit_epoch: the highest epoch of these transactions.
-        participants: all participants of these transactions.
+        commit_epoch: the highest transaction number (epoch) among these transactions.
+        participants: the names of all sinks that take part in these transactions.
     """
 
     commit_epoch: CommitEpoch
@@ -92,12 +93,12 @@ class OrphanedTransactions:
 
 
 class CoordinatorReporter:
-    """Sends one worker's reports to the coordinator in the background.
+    """Sends one worker's transaction reports to the coordinator in the background.
 
     Attributes:
-        is_connected: whether the cluster responded to the last report.
-        rejected: the number of changes that the cluster rejected, because a limit was reached or
-            the opposite decision is recorded.
+        is_connected: whether the coordinator responded to the last report.
+        rejected: the number of reports that the coordinator rejected. A report is rejected if it
+            exceeds a limit, or contradicts a recorded commit or abort.
     """
 
     def __init__(
@@ -108,9 +109,10 @@ class CoordinatorReporter:
         metrics: WorkerMetrics,
         clock_ms: Callable[[], int],
     ) -> None:
-        """Create the reporter. Reports are only queued until ``start`` is called.
+        """Create the reporter. It queues reports, but sends none until ``start`` is called.
 
-        ``options.timeout_s`` limits each attempt. ``clock_ms`` returns Unix time, for display.
+        ``options.timeout_s`` is the timeout of each attempt to send. ``clock_ms`` returns the Unix
+        time, which is used only for display.
         """
         self.is_connected = False
         self.rejected = 0
@@ -130,12 +132,12 @@ class CoordinatorReporter:
 
     @property
     def waiting(self) -> int:
-        """The number of changes that have not been reported yet."""
+        """The number of queued reports that the coordinator has not acknowledged yet."""
         return len(self._backlog)
 
     @property
     def dropped(self) -> int:
-        """The number of changes that were dropped because the backlog was full."""
+        """The number of reports that were discarded because the send queue was full."""
         return self._backlog.dropped
 
     def start(self) -> None:
@@ -167,9 +169,9 @@ class CoordinatorReporter:
         await asyncio.gather(task, return_exceptions=True)
 
     async def flush(self, timeout_s: float) -> None:
-        """Wait until all changes are reported, or until the timeout expires.
+        """Wait until all queued reports are sent, or until the timeout expires.
 
-        Call it for changes that are added just before the process exits.
+        Call this method if reports were queued just before the process exits.
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
@@ -180,7 +182,7 @@ class CoordinatorReporter:
     def report_begun(
         self, branch: BranchId, partitions: Iterable[Partition], participants: Iterable[str]
     ) -> None:
-        """Report that an epoch is about to be prepared."""
+        """Report that a transaction is about to be prepared in the two-phase-commit sinks."""
         self._enqueue(Begun(*branch, _group_by_topic(partitions), [*participants]))
 
     def report_prepared(
@@ -190,30 +192,32 @@ class CoordinatorReporter:
         branches: Iterable[NamedBranch],
         marker: str,
     ) -> None:
-        """Report that every participant has prepared."""
+        """Report that every two-phase-commit sink has prepared the transaction."""
         self._enqueue(Prepared(*branch, _group_by_topic(partitions), [*branches], marker))
 
     def committed(self, branch: BranchId, marker: str = "") -> None:
-        """Report that Kafka committed an epoch. The epoch may belong to a failed worker that this
-        worker has recovered.
+        """Report to the coordinator that Kafka has committed a transaction.
+
+        The transaction may belong to a failed worker whose partitions this worker took over.
         """
         self._enqueue(Committed(*branch, marker, self._identity.incarnation))
 
     def report_aborted(self, branch: BranchId) -> None:
-        """Report that an epoch was not committed and never can be."""
+        """Report that a transaction was aborted and can never commit."""
         self._enqueue(Aborted(*branch, self._identity.incarnation))
 
     def report_ended(self, branch: BranchId) -> None:
-        """Report that the prepared sink transactions of this epoch are finished. This includes the
-        incarnation's earlier epochs.
+        """Report that the sinks have committed or rolled back a prepared transaction.
+
+        The report also covers all earlier transactions of the same worker instance.
         """
         self._enqueue(Ended(*branch))
 
     def report_incarnation_resolved(self, last: BranchId) -> None:
         """Report that a fenced worker instance has no prepared sink transactions left.
 
-        ``last`` names the instance, and its last committed epoch that wrote to a two-phase-commit
-        sink. The epoch number is 0 if the instance never committed such an epoch.
+        ``last.incarnation`` is the worker instance. ``last.commit_epoch`` is the number of its last
+        committed transaction that wrote to a two-phase-commit sink, or 0 if there is none.
         """
         if last.commit_epoch:
             self.committed(last)
@@ -222,7 +226,10 @@ class CoordinatorReporter:
     def report_heuristic(
         self, branch: BranchId, participant: str, finding: Finding, detail: str
     ) -> None:
-        """Report a heuristic outcome, which is recorded permanently."""
+        """Report that a sink and Kafka may disagree about a transaction's outcome.
+
+        The coordinator keeps such a report (a heuristic outcome) forever.
+        """
         text = encode_utf8(detail, slice(COORDINATOR_TEXT_BYTES_MAX // 2)).decode()
         by = self._identity.incarnation
         self._enqueue(Heuristic(*branch, participant, finding, text, by))
@@ -230,7 +237,10 @@ class CoordinatorReporter:
     def report_offsets(
         self, commit_epoch: CommitEpoch, marker: str, offsets: Mapping[Partition, Offset]
     ) -> None:
-        """Queue an epoch's committed offsets; they are sent about once a second, for display."""
+        """Queue the offsets that a transaction committed, to report them to the coordinator.
+
+        Offsets are sent about once a second. The coordinator uses them only for display.
+        """
         self._backlog.add_offsets(self._identity.incarnation, commit_epoch, marker, offsets)
 
     async def find_orphaned_txns(self) -> dict[Incarnation, OrphanedTransactions]:
@@ -262,7 +272,10 @@ class CoordinatorReporter:
         self._wake.set()
 
     async def _send_reports_with_reconnect(self) -> None:
-        """Send reports, reconnecting on errors, until the worker stops and the backlog is empty."""
+        """Keep sending reports to the coordinator, and reconnect after each error.
+
+        Return when the worker is stopping and no report is left.
+        """
         pause_s = limits.COORDINATOR_PAUSE_S
         while True:
             try:
@@ -296,7 +309,7 @@ class CoordinatorReporter:
                     await self._wake.wait()
 
     def _seconds_until_next_report(self, now_s: float) -> float:
-        """Return the time until the lease or the offsets must next be reported."""
+        """Return the seconds until the next lease renewal or offset report is due."""
         due_s = self._lease_due_s
         if self._backlog.has_offsets:
             due_s = min(due_s, self._offsets_due_s)
@@ -339,7 +352,7 @@ class CoordinatorReporter:
     async def _send_changes(
         self, client: CoordinatorClient, changes: dict[int, TxnStep | Heuristic]
     ) -> None:
-        """Send a batch of changes; if it is rejected, retry each change separately."""
+        """Send a batch of reports. If the batch is rejected, resend its reports one by one."""
         try:
             outcomes = await self._submit_change_batch(client, [*changes.values()])
         except CoordinatorRejected as error:

@@ -1,6 +1,7 @@
-"""Connection options for the coordinator cluster, and translation of its errors.
+"""Builds the options for connecting to the coordinator cluster.
 
-The transport is imported inside the functions, so that ``--help`` stays fast.
+The module also converts errors of the consensus package into onceflow errors. The network code is
+imported inside the functions, so that ``--help`` stays fast.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ if TYPE_CHECKING:
 DEFAULT_CLUSTER = "onceflow"
 
 TLS_FILES = ("tls.crt", "tls.key", "ca.crt")
-"""The file names in a TLS directory, as Kubernetes and cert-manager create them."""
+"""The file names of the certificate, the private key and the CA certificate.
+
+Kubernetes and cert-manager use these names in a TLS directory.
+"""
 
 
 def options_from_settings(settings: Settings, timeout_s: float) -> ClientOptions | None:
@@ -75,7 +79,7 @@ def locate_tls_files(folder: Path | None) -> TlsFiles | None:
 
 
 def read_token(file: Path | None) -> str:
-    """Read the token from a file; return "" if ``file`` is None."""
+    """Read the coordinator's access token from a file. Return "" if ``file`` is None."""
     if file is None:
         return ""
     # Imported lazily, because most commands never need the consensus package.

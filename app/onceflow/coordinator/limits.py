@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 COORDINATOR_CHANGES_MAX = 256
-"""The maximum number of changes in one command to the transaction log.
+"""The maximum number of reports (changes) in one command to the transaction log.
 
-The response has one small number per change. The coordinator keeps the response until the client
-has seen it.
+The limit keeps responses small. A response has one number per report, and the coordinator stores it
+until the client has seen it.
 """
 
 COORDINATOR_NAME_BYTES_MAX = 249
@@ -16,7 +16,7 @@ The longest names are those of Kafka topics, which have at most 249 bytes.
 """
 
 COORDINATOR_TEXT_BYTES_MAX = 2_048
-"""Length of free text in the transaction log, such as a participant's error message."""
+"""The maximum size of free text in the transaction log, such as a sink's error message."""
 
 COORDINATOR_PARTICIPANTS_MAX = 32
 """The maximum number of two-phase-commit sinks in one transaction.
@@ -25,12 +25,13 @@ Each sink costs one PREPARE call, so an application has only a few.
 """
 
 COORDINATOR_PARTITIONS_MAX = 20_000
-"""Maximum partitions per application in the transaction log. With more partitions, a commit would
-take over a second.
+"""The maximum number of partitions per application in the transaction log.
+
+With more partitions, a commit would take over a second.
 """
 
 COORDINATOR_APPS_MAX = 1_000
-"""Applications that one coordinator cluster tracks."""
+"""The maximum number of applications that one coordinator cluster tracks."""
 
 COORDINATOR_OPEN_MAX = 10_000
 """The maximum number of open transactions per application.
@@ -40,29 +41,35 @@ died, and their sink transactions could not be finished.
 """
 
 COORDINATOR_HEURISTICS_MAX = 10_000
-"""The maximum number of transactions with heuristic outcomes per application.
+"""The maximum number of transactions with a heuristic outcome, per application.
 
-Such transactions are kept forever. Reaching the limit means that nobody reviews them.
+A heuristic outcome means that a sink may disagree with Kafka about a commit. Such transactions are
+kept forever. The limit is reached only if nobody reviews them.
 """
 
 COORDINATOR_NOTES_MAX = 64
-"""Maximum heuristic outcomes per transaction: two for each participant."""
+"""The maximum number of heuristic outcomes that are stored for one transaction.
+
+A heuristic outcome is a report that a sink may disagree with Kafka. The limit allows two reports
+per sink.
+"""
 
 COORDINATOR_ENDED_KEPT = 1_000
 """The number of ended transactions per application that are kept for inspection.
 
-This number covers a few minutes.
+That is enough for the last few minutes of history.
 """
 
 COORDINATOR_FORGOTTEN_KEPT = 10_000
-"""How many worker instances per application are protected against late reports.
+"""The number of worker instances per application whose late reports the log can recognize.
 
-For each instance, the log remembers the last epoch that it has dropped. No late report is expected
-after this many worker restarts.
+The transaction log drops old transactions. For each worker instance, it remembers the last dropped
+transaction, so that a late report cannot recreate it. No late report is expected after this many
+worker restarts.
 """
 
 COORDINATOR_WORKERS_MAX = 1_000
-"""Workers per application that may hold a lease at the same time."""
+"""The maximum number of workers per application that can hold a lease at the same time."""
 
 COORDINATOR_LEASE_MS_MIN = 1_000
 """The shortest lease that a worker may request.
@@ -71,14 +78,19 @@ A lease must outlast a change of the coordinator's leader, which takes half a se
 """
 
 COORDINATOR_LEASE_MS_MAX = 3_600_000
-"""Longest lease, so that a dead worker is listed for at most an hour."""
+"""The longest lease that a worker may request.
+
+A dead worker is therefore listed as alive for at most an hour.
+"""
 
 COORDINATOR_SWEEP_MS = 1_000
 """The interval between checks for expired worker leases, measured by the replicated log's clock."""
 
 COORDINATOR_ALARMS_KEPT = 1_000
-"""Maximum stored alarms. An alarm is raised when a report contradicts a recorded commit decision.
-Dropped alarms are still counted.
+"""The number of recent alarms that the coordinator stores.
+
+An alarm means that a transaction was reported as both committed and aborted. Older alarms are
+dropped, but still count in the total.
 """
 
 COORDINATOR_PAGE_ROWS_MAX = 1_000

@@ -1,12 +1,12 @@
 """The commands, queries and responses of the transaction log, and their wire format.
 
-A command is a batch of *changes* of one application. Every command and query starts with a magic
-byte that no other state machine uses, followed by the format version. So the transaction log and
-the key-value store can share a cluster, and a node that is older than its client reports that.
+A command is a batch of reports, called *changes*, from one application. Every command and query
+starts with a magic byte, so that it cannot be confused with a message for the key-value store. The
+second byte is the format version, so that an old node can tell when a client is too new.
 
-Rules of this file: fields are only ever appended, with a default, and each such change increments
-``FORMAT_VERSION``; a node accepts all versions up to its own. Nodes are therefore upgraded before
-workers. Must never import anything that does I/O.
+To change a message, append a field with a default value, and increment ``FORMAT_VERSION``. A node
+accepts its own format version and all earlier versions. Nodes must therefore be upgraded before
+workers. This module must never import anything that does I/O.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ NamedBranch = tuple[str, str]
 
 
 class TxnState(IntEnum):
-    """The progress of an epoch's two-phase commit, as reported to the coordinator."""
+    """The progress of a transaction's two-phase commit, as reported to the coordinator."""
 
     BEGUN = 1
-    """The epoch is about to be prepared."""
+    """The worker is about to prepare the transaction in its sinks."""
     PREPARED = 2
     """All sinks have prepared. If the worker dies now, the transaction is in doubt."""
     COMMITTED = 3
@@ -50,7 +50,10 @@ class TxnState(IntEnum):
 
 
 class TxnDecision(IntEnum):
-    """The outcome of an epoch. Once it is COMMIT or ABORT it never changes (INV-META-1)."""
+    """Whether a transaction was committed, was aborted, or is still undecided (NONE).
+
+    A COMMIT or ABORT decision never changes (INV-META-1).
+    """
 
     NONE = 0
     COMMIT = 1
@@ -58,25 +61,32 @@ class TxnDecision(IntEnum):
 
 
 class Finding(IntEnum):
-    """The ways in which a participant's outcome differs, or may differ, from Kafka's."""
+    """The ways in which a sink can disagree with Kafka about the outcome of a transaction."""
 
     BRANCH_MISSING = 1
-    """Kafka committed, but the sink transaction is neither prepared nor committed. Rows may be
-    lost.
+    """Kafka committed the transaction, but the sink shows it as neither prepared nor committed.
+
+    The transaction's rows may be lost.
     """
     ROW_BEHIND = 2
     """The sink has lost commits: the last commit that it recorded is older than Kafka's."""
     ROW_AHEAD = 3
     """Kafka has lost commits: the last commit that the sink recorded is newer than Kafka's."""
     FORCED_COMMIT = 4
-    """An operator committed a prepared sink transaction against the evidence."""
+    """An operator forced a sink to commit a prepared transaction.
+
+    The evidence in Kafka or in the coordinator's log did not support a commit.
+    """
     FORCED_ABORT = 5
-    """An operator rolled back a prepared sink transaction against the evidence."""
+    """An operator forced a sink to roll back a prepared transaction.
+
+    The evidence in Kafka or in the coordinator's log did not support a rollback.
+    """
     OTHER = 6
 
 
 class Begun(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
-    """Reports that a worker is about to prepare an epoch's sink transactions."""
+    """Reports that a worker is about to prepare a transaction in its two-phase-commit sinks."""
 
     incarnation: str
     commit_epoch: int
@@ -85,8 +95,9 @@ class Begun(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
 
 
 class Prepared(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
-    """Reports that every sink has prepared its transaction. ``marker`` is the epoch's commit
-    marker.
+    """Reports that every two-phase-commit sink has prepared a transaction.
+
+    ``marker`` is the metadata that the worker commits with the transaction's Kafka offsets.
     """
 
     incarnation: str
@@ -97,8 +108,10 @@ class Prepared(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
 
 
 class Committed(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=False):
-    """Reports that Kafka committed an epoch. ``by`` is the reporting worker: either the epoch's
-    owner or its successor.
+    """Reports that Kafka has committed a transaction.
+
+    ``by`` is the worker that sends the report. That worker either ran the transaction, or took over
+    from the worker that ran it.
     """
 
     incarnation: str
@@ -108,7 +121,7 @@ class Committed(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=False):
 
 
 class Aborted(msgspec.Struct, array_like=True, tag=4, frozen=True, gc=False):
-    """Reports that Kafka did not commit an epoch and never will."""
+    """Reports that Kafka has not committed a transaction and never will."""
 
     incarnation: str
     commit_epoch: int
@@ -116,11 +129,11 @@ class Aborted(msgspec.Struct, array_like=True, tag=4, frozen=True, gc=False):
 
 
 class Ended(msgspec.Struct, array_like=True, tag=5, frozen=True, gc=False):
-    """Reports that an epoch's prepared sink transactions are committed or rolled back.
+    """Reports that all sinks have committed or rolled back a prepared transaction.
 
-    The report also covers all earlier epochs of the same worker instance. A worker prepares an
-    epoch only after its earlier epochs are finished. A lost report therefore does not leave an
-    epoch in doubt forever.
+    The report also ends all earlier transactions of the same worker instance. That is correct,
+    because a worker prepares a transaction only after its earlier transactions are finished. So if
+    one report is lost, the next report makes up for it.
     """
 
     incarnation: str
@@ -128,12 +141,16 @@ class Ended(msgspec.Struct, array_like=True, tag=5, frozen=True, gc=False):
 
 
 EVERY_EPOCH = (1 << 63) - 1
-"""The epoch number in an ``Ended`` report that ends all epochs of a worker instance."""
+"""A special transaction number (epoch) that means "all transactions of this worker instance".
+
+It is used in ``Ended`` reports.
+"""
 
 
 class Heuristic(msgspec.Struct, array_like=True, tag=6, frozen=True, gc=False):
-    """Reports that a sink's outcome for an epoch may differ from Kafka's. The log keeps this report
-    forever.
+    """Reports that a sink and Kafka may disagree about whether a transaction committed.
+
+    The coordinator keeps this report forever.
     """
 
     incarnation: str
@@ -145,7 +162,7 @@ class Heuristic(msgspec.Struct, array_like=True, tag=6, frozen=True, gc=False):
 
 
 class OffsetsMoved(msgspec.Struct, array_like=True, tag=7, frozen=True, gc=False):
-    """Reports the offsets that an epoch committed, as (topic, partition, offset) rows."""
+    """Reports the offsets that a transaction committed, as (topic, partition, offset) tuples."""
 
     incarnation: str
     commit_epoch: int
@@ -173,9 +190,9 @@ class Left(msgspec.Struct, array_like=True, tag=9, frozen=True, gc=False):
 
 
 class Observed(msgspec.Struct, array_like=True, tag=10, frozen=True, gc=False):
-    """A change that only advances the replicated log's clock.
+    """An empty report whose only effect is to advance the replicated log's clock.
 
-    Advancing the clock lets the leases of dead workers expire.
+    The leases of dead workers can expire only when that clock advances.
     """
 
 
@@ -194,12 +211,12 @@ TxnLogChange = (
 
 
 class TxnLogCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A command to the transaction log: an ordered list of changes for one application.
+    """A command to the transaction log: an ordered list of reports from one application.
 
     Fields:
-        scope: identifies the application and its Kafka cluster (see the sinks' ``Scope``).
+        scope: a unique id for the application on its Kafka cluster (see ``Scope`` in the sinks).
         app: the application's display name.
-        told_unix_ms: the sender's wall clock, used only to display times and ages.
+        told_unix_ms: the sender's wall-clock time. It is used only to display times and ages.
     """
 
     scope: str
@@ -209,32 +226,43 @@ class TxnLogCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class TxnLogChangeResult(IntEnum):
-    """The result of applying one change."""
+    """The coordinator's response to one report (change) for its transaction log."""
 
     APPLIED = 0
     ALREADY = 1
-    """No effect: the log already has this change or a later one. Retries are harmless."""
+    """The report had no effect, because the log already has this report or a later report.
+
+    Sending a report twice is therefore harmless.
+    """
     CONTRADICTS = 2
-    """The opposite decision is already recorded. Only an alarm was added; the sender must stop so
-    that an operator can investigate (INV-META-1).
+    """The report says "committed" but the log says "aborted", or the reverse.
+
+    The log keeps its decision, and adds an alarm (INV-META-1). The sender must stop, so that an
+    operator can investigate.
     """
     FORGOTTEN = 3
-    """The transaction ended and was dropped from the log, so its outcome is unknown here."""
-    FULL = 4
-    """The change was not recorded, because the log has reached a size limit.
+    """The reported transaction ended earlier, and the log has already dropped its entry.
 
-    Only reports that can be repeated may be lost in this way.
+    The log no longer knows whether that transaction committed.
+    """
+    FULL = 4
+    """The report was not recorded, because the transaction log has reached a size limit.
+
+    Losing a report in this way is acceptable only if the report can be sent again.
     """
 
 
 class CommandResults(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
-    """Response to a command: one outcome for each change, in order."""
+    """The response to a command. It has one result for each report in the command, in order."""
 
     outcomes: list[TxnLogChangeResult]
 
 
 class RejectionResponse(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
-    """Response to an invalid or oversized command or query; nothing changed. Do not retry."""
+    """The response to an invalid or oversized command or query.
+
+    The request had no effect, and must not be retried.
+    """
 
     reason: str
 
@@ -250,13 +278,13 @@ class HeuristicOutcomeEntry(msgspec.Struct, array_like=True, frozen=True, gc=Fal
 
 
 class TxnEntry(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The log's record of one transaction that wrote to two-phase-commit sinks.
+    """The coordinator's log entry for one transaction that wrote to two-phase-commit sinks.
 
     Fields:
-        sequence: orders an application's transactions within a category. It is never reused.
-        begun_unix_ms, decided_unix_ms: when the transaction began and was decided, by the reporting
-            workers' wall clocks; 0 if not reported.
-        index: the log index of the last change.
+        sequence: a unique, increasing number that orders an application's transactions in listings.
+        begun_unix_ms, decided_unix_ms: the wall-clock times at which the transaction began and was
+            decided. Workers report these times. A time is 0 if it was not reported.
+        index: the position in the replicated log of the command that last changed this entry.
     """
 
     sequence: int
@@ -326,18 +354,22 @@ class TxnCategory(IntEnum):
     """The three categories in which transactions are stored and listed."""
 
     OPEN = 1
-    """Not ended: in doubt, or still being finished."""
+    """The transaction has not ended. It is in doubt, or the sinks are still finishing it."""
     HEURISTIC = 2
-    """Ended, with heuristic outcomes; kept for ever."""
+    """The transaction has ended, but a sink may disagree with Kafka about its outcome.
+
+    The log keeps such transactions forever.
+    """
     ENDED = 3
-    """Ended cleanly; only the most recent are retained."""
+    """The transaction ended cleanly. The log keeps only the most recent of these transactions."""
 
 
 class ListTransactionsQuery(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
-    """Requests a page of the transactions in one category, starting after ``after``.
+    """Requests one page of the transactions in the category ``standing``.
 
-    Rows are ordered by scope and sequence. ``of`` is the scope or the name of an application. An
-    empty string selects all applications.
+    ``of`` selects an application by its name or its unique id (scope). An empty string selects all
+    applications. Results are ordered by ``(scope, sequence number)``, and start after the pair
+    ``after``.
     """
 
     of: str
@@ -347,10 +379,10 @@ class ListTransactionsQuery(msgspec.Struct, array_like=True, tag=1, frozen=True,
 
 
 class ShowTransactionQuery(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
-    """Requests a transaction by its worker instance (incarnation) and epoch.
+    """Requests one transaction by its worker instance (incarnation) and number (epoch).
 
-    ``of`` is the scope or the name of the application. If several applications match, each of them
-    is searched.
+    ``of`` selects an application by its name or its unique id (scope). If several applications
+    match, all of them are searched.
     """
 
     of: str
@@ -369,21 +401,25 @@ class ListOffsetsQuery(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=F
 class ListWorkersQuery(msgspec.Struct, array_like=True, tag=4, frozen=True, gc=False):
     """Requests the workers whose leases have not expired.
 
-    ``of`` is the scope or the name of an application. An empty string selects all applications.
+    ``of`` selects an application by its name or its unique id (scope). An empty string selects all
+    applications.
     """
 
     of: str
 
 
 class ListAlarmsQuery(msgspec.Struct, array_like=True, tag=5, frozen=True, gc=False):
-    """Query: the page of alarms that follows the sequence number ``after``."""
+    """Requests one page of alarms, starting after the sequence number ``after``.
+
+    An alarm means that a transaction was reported as both committed and aborted.
+    """
 
     after: int = 0
     limit: int = 100
 
 
 class ListAppsQuery(msgspec.Struct, array_like=True, tag=6, frozen=True, gc=False):
-    """Query: the applications, with their entry counts."""
+    """Requests all applications, each with its number of transactions, offsets and workers."""
 
 
 TxnLogQuery = (
@@ -397,7 +433,10 @@ TxnLogQuery = (
 
 
 class TransactionRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A transaction with its application and category."""
+    """One transaction in a query response, together with its application.
+
+    ``standing`` is the transaction's category: open, heuristic or ended.
+    """
 
     scope: str
     app: str
@@ -409,9 +448,9 @@ class TransactionsPage(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=F
     """The response to ``ListTransactionsQuery`` and ``ShowTransactionQuery``.
 
     Fields:
-        more: whether more rows follow.
-        is_forgotten: for ``ShowTransactionQuery``, whether the incarnation's transactions up to
-            this epoch have ended and were dropped from the log.
+        more: whether another page follows.
+        is_forgotten: whether the requested transaction is so old that the log has dropped it. The
+            log drops only ended transactions. Only ``ShowTransactionQuery`` sets this flag.
     """
 
     rows: list[TransactionRow]
@@ -435,14 +474,21 @@ class WorkerLeaseRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class WorkersResponse(msgspec.Struct, array_like=True, tag=5, frozen=True, gc=False):
-    """The response to ``ListWorkersQuery``; leases expire relative to ``log_time_ms``."""
+    """The response to ``ListWorkersQuery``: the workers and their leases.
+
+    ``log_time_ms`` is the current time on the replicated log's clock. Lease expiry times use that
+    clock.
+    """
 
     rows: list[WorkerLeaseRow]
     log_time_ms: int
 
 
 class AlarmsPage(msgspec.Struct, array_like=True, tag=6, frozen=True, gc=False):
-    """The response to ``ListAlarmsQuery``; ``total`` includes alarms that were dropped."""
+    """The response to ``ListAlarmsQuery``: one page of alarms.
+
+    ``total`` counts all alarms ever raised, including old alarms that are no longer stored.
+    """
 
     rows: list[ConflictingDecisionAlarm]
     more: bool
@@ -450,7 +496,7 @@ class AlarmsPage(msgspec.Struct, array_like=True, tag=6, frozen=True, gc=False):
 
 
 class AppSummary(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The entry counts of one application."""
+    """The number of transactions, offsets and workers that the log holds for one application."""
 
     scope: str
     app: str
@@ -493,7 +539,10 @@ decode_query_response: Callable[[bytes], QueryResponse] = _QUERY_RESPONSES.decod
 
 
 class InvalidMessage(Exception):  # noqa: N818 - control flow within this package
-    """The bytes are not a command or query of a known version; see ``RejectionResponse``."""
+    """Raised if bytes cannot be decoded as a command or query of a supported version.
+
+    The coordinator answers such a message with a ``RejectionResponse``.
+    """
 
 
 def encode_command(batch: TxnLogCommand) -> bytes:

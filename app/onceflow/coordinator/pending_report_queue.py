@@ -1,8 +1,9 @@
-"""A worker's bounded, ordered queue of changes that await reporting to the coordinator.
+"""A bounded queue of the reports that a worker has not yet sent to the coordinator.
 
-If the coordinator is unavailable for long, the queue overflows. The oldest of the least important
-changes is dropped first; heuristic outcomes are dropped last. Offsets and the lease are not queued,
-since only their latest values matter.
+The queue overflows if the coordinator is unavailable for a long time. It then drops the oldest
+report of the lowest priority. Reports that a sink may disagree with Kafka (heuristic outcomes) have
+the highest priority. Offsets and lease renewals are not queued, because only their latest values
+matter.
 """
 
 from __future__ import annotations
@@ -50,10 +51,10 @@ class _UnreportedOffset:
 
 @dataclass(slots=True)
 class ReportBacklog:
-    """A bounded queue of the changes that a worker has not yet sent to the coordinator.
+    """A bounded queue of the reports that a worker has not yet sent to the coordinator.
 
     Fields:
-        dropped: the number of changes that were discarded because the queue was full.
+        dropped: the number of reports that were discarded because the queue was full.
     """
 
     room: int = COORDINATOR_BACKLOG_MAX
@@ -78,10 +79,10 @@ class ReportBacklog:
         return bool(self._pending_offsets or self._offsets_in_flight)
 
     def add(self, change: TxnStep | Heuristic) -> tuple[int, int | None]:
-        """Queue a change for reporting.
+        """Queue a report. If the queue is full, drop the least important report.
 
-        Return two sequence numbers. The first belongs to the new change. The second belongs to the
-        change that was dropped to make space, or is None.
+        Return the sequence numbers of the new report and of the dropped report. The second number
+        is None if nothing was dropped.
         """
         number = self._next
         self._next += 1
@@ -105,15 +106,19 @@ class ReportBacklog:
         marker: str,
         offsets: Mapping[Partition, Offset],
     ) -> None:
-        """Add committed offsets; only the last one of each partition is reported."""
+        """Store committed offsets until they are reported to the coordinator.
+
+        A partition's new offset replaces its earlier offset.
+        """
         for partition, offset in offsets.items():
             self._pending_offsets[partition] = _UnreportedOffset(
                 offset, incarnation, commit_epoch, marker
             )
 
     def peek_batch(self) -> dict[int, TxnStep | Heuristic]:
-        """Return the next changes to report, keyed by sequence number. They stay queued until
-        ``acknowledge`` is called.
+        """Return the next batch of reports to send, keyed by sequence number.
+
+        Each report stays in the queue until ``acknowledge`` is called for it.
         """
         taken: dict[int, TxnStep | Heuristic] = {}
         for number, change in self._waiting.items():
@@ -123,16 +128,16 @@ class ReportBacklog:
         return taken
 
     def acknowledge(self, number: int) -> None:
-        """Remove a change from the queue after the coordinator has received it.
+        """Remove the report with this sequence number, after the coordinator has received it.
 
-        Nothing happens if the change was dropped in the meantime.
+        Nothing happens if the report was already dropped from a full queue.
         """
         change = self._waiting.pop(number, None)
         if change is not None:
             self._by_importance[IMPORTANCE[type(change)]].remove(number)
 
     def take_offsets(self) -> list[TxnLogChange]:
-        """Return the offsets to report, grouped into one change per epoch.
+        """Return the unsent offsets, grouped into one report per transaction.
 
         The offsets stay in the backlog until ``acknowledge_offsets`` is called.
         """

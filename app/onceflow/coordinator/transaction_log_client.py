@@ -1,11 +1,12 @@
-"""Clients of the transaction log: for callers that can wait, and for the status page.
+"""Clients that read and write the coordinator's transaction log.
 
-Commands are idempotent, because each states a fact and requests no action. So if a command's
-outcome is unknown, also after a lost session, the client resends it until the call times out.
-``reporter`` is for callers that must not wait.
+`CoordinatorClient` waits for each response. Callers that must not wait use ``commit_reporter``
+instead. Commands only state facts, so they are idempotent. If a command's outcome is unknown, for
+example after a lost session, the client resends the command until the call times out.
 
-The status page queries each node separately, so that it can show unreachable nodes. Nodes missing
-from the settings are discovered through the others. These responses never block or decide anything.
+The status page queries each coordinator node separately, so that it can show unreachable nodes. It
+discovers further nodes from the responses of the configured nodes. These responses are only
+displayed, and no other work waits for them.
 """
 
 from __future__ import annotations
@@ -90,7 +91,10 @@ class CoordinatorClient:
         await self._stack.aclose()
 
     async def submit_changes(self, changes: TxnLogCommand) -> list[TxnLogChangeResult]:
-        """Record changes on a majority of the nodes, and return the result of each."""
+        """Write a batch of reports to the transaction log, and return one result per report.
+
+        The call returns after a majority of the coordinator nodes have stored the batch.
+        """
         command = encode_command(changes)
         with translate_cluster_errors():
             try:
@@ -117,7 +121,10 @@ class CoordinatorClient:
                 continue
 
     async def advance_log_time(self, scope: str, app: str) -> None:
-        """Advance the log time, so that the leases of dead workers expire."""
+        """Send an empty command that advances the replicated log's clock.
+
+        The leases of dead workers can expire only when that clock advances.
+        """
         await self.submit_changes(TxnLogCommand(scope, app, 0, [Observed()]))
 
     async def transactions(
@@ -127,7 +134,11 @@ class CoordinatorClient:
         consistency: QueryConsistencyLevel = QueryConsistencyLevel.LINEARIZABLE,
         rows_max: int = 10_000,
     ) -> list[TransactionRow]:
-        """Return the transactions of one category, ordered by application and sequence."""
+        """Fetch the transactions in the category ``standing``: open, heuristic or ended.
+
+        ``of`` selects an application by its name or its unique id (scope). The result is ordered by
+        application, then by sequence number.
+        """
         rows: list[TransactionRow] = []
         after = ("", 0)
         while len(rows) < rows_max:
@@ -146,10 +157,10 @@ class CoordinatorClient:
         commit_epoch: int,
         consistency: QueryConsistencyLevel = QueryConsistencyLevel.LINEARIZABLE,
     ) -> TransactionsPage:
-        """Look up a transaction by its worker instance (incarnation) and epoch.
+        """Look up a transaction by its worker instance (incarnation) and number (epoch).
 
-        ``of`` is the scope or the name of the application. If several applications match, each of
-        them is searched.
+        ``of`` selects an application by its name or its unique id (scope). If several applications
+        match, all of them are searched.
         """
         query = ShowTransactionQuery(of, incarnation, commit_epoch)
         return await self._run_query(query, TransactionsPage, consistency)
@@ -170,7 +181,7 @@ class CoordinatorClient:
     async def workers(
         self, of: str, consistency: QueryConsistencyLevel = QueryConsistencyLevel.LINEARIZABLE
     ) -> WorkersResponse:
-        """Return the workers whose leases have not expired at the current log time."""
+        """Fetch the workers of the application ``of`` whose leases have not expired."""
         return await self._run_query(ListWorkersQuery(of), WorkersResponse, consistency)
 
     async def fetch_alarms(
@@ -274,7 +285,10 @@ class CoordinatorClusterStatus:
 async def fetch_coordinator_cluster_status(
     options: ClientOptions, scope: str
 ) -> CoordinatorClusterStatus:
-    """Fetch the status of every configured or discovered node, and the open transactions."""
+    """Fetch the status of all coordinator nodes, and an application's open transactions.
+
+    Nodes that are missing from ``options`` are discovered through the other nodes.
+    """
     responses: dict[str, _NodeStatus | str] = {}
     pending = {str(address): address for address in options.addresses}
     while pending:
@@ -292,7 +306,7 @@ async def fetch_coordinator_cluster_status(
 
 
 async def _fetch_node_status(options: ClientOptions, address: Address) -> _NodeStatus | str:
-    """Return the status of the node at an address, or the error message."""
+    """Return the status of the node at ``address``, or an error message if the request fails."""
     one = replace(options, addresses=[address], timeout_s=CLUSTER_POLL_TIMEOUT_S)
     try:
         async with GroupClient(one) as client:

@@ -1,15 +1,17 @@
-"""The replicated state machine of the transaction log; see ``onceflow_consensus.state_machine``.
+"""The replicated state machine that holds the coordinator's transaction log.
 
-Its state depends only on its commands and the log time. ``app_state`` has the state of each
-application; this module has the applications, alarms, queries and snapshots.
+It implements the interface in ``onceflow_consensus.state_machine``. The state depends only on the
+commands and on the replicated log's clock. This module handles commands, queries, alarms and
+snapshots. ``app_transaction_log`` holds the state of each application.
 
-- Commands with oversized strings, lists or numbers are rejected. Nodes with different limits
-  would diverge, so changing a limit requires incrementing ``messages.FORMAT_VERSION``.
+- Commands with oversized strings, lists or numbers are rejected. Nodes with different limits would
+  diverge, so changing a limit requires incrementing ``messages.FORMAT_VERSION``.
 - A query runs between command batches and must not delay them, so long responses are paged.
-- A snapshot is a stream of chunks. The header names the machine, the format version and the
-  row count; each later chunk holds rows of one kind for one application. A node reads versions
-  up to its own and rejects later ones, because it would lose the rows that it does not know.
-- Snapshots are copy-on-write per application, so taking one only copies the application list.
+- A snapshot is a stream of chunks. The header has the state machine's name, the format version and
+  the row count. Each later chunk holds rows of one kind for one application.
+- A node rejects snapshots in a newer format, because it would lose the rows that it does not know.
+- Snapshots are copy-on-write per application. Taking a snapshot copies only the list of
+  applications.
 """
 
 from __future__ import annotations
@@ -209,7 +211,7 @@ def execute_query(content: TxnLogState, query: TxnLogQuery) -> QueryResponse:
 
 
 def _select_apps(content: TxnLogState, of: str) -> list[AppTxnLogState]:
-    """Return the applications whose scope or name equals ``of``, sorted by scope.
+    """Return the applications whose name or unique id (scope) equals ``of``, sorted by id.
 
     If ``of`` is empty, return all applications.
     """
@@ -326,7 +328,10 @@ _Row = ConflictingDecisionAlarm | TxnEntry | OffsetEntry | WorkerLease | _Pruned
 
 
 def encode_snapshot(content: TxnLogState) -> Iterator[bytes]:
-    """Yield the snapshot chunks of a state, which must no longer be modified."""
+    """Encode the transaction log as a snapshot, and yield the snapshot's chunks.
+
+    The caller must not modify ``content`` afterwards.
+    """
     sections = [*_iter_snapshot_sections(content)]
     yield _ENCODER.encode(
         _TxnLogSnapshotHeader(
@@ -426,7 +431,7 @@ def _restore_snapshot_row(content: TxnLogState, scope: str, row: _Row) -> None:
 
 
 class TxnLogStateMachine:
-    """One replica's transaction log."""
+    """The replicated state machine that holds the transaction log on one coordinator node."""
 
     def __init__(self) -> None:
         self._state = TxnLogState()
@@ -532,9 +537,10 @@ class TxnLogStateMachine:
             return encode_response(RejectionResponse(str(error)))
 
     def collect_metrics(self) -> dict[str, float]:
-        """Return metrics for alerting: counters end in ``_total``, the rest are gauges.
+        """Return the transaction log's metrics for alerting.
 
-        The cost is constant per application, so it may be called several times a second.
+        Names that end in ``_total`` are counters, and all other names are gauges. The method takes
+        constant time per application, so it may be called several times a second.
         """
         records = self._state.apps.values()
         opened = [record.transactions[TxnCategory.OPEN] for record in records]

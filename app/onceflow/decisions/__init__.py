@@ -1,1 +1,1 @@
-"""The rules of tasks, epochs, windows and joins, without any I/O."""
+"""The decision logic for tasks, commits, windows and joins. This package does no I/O."""

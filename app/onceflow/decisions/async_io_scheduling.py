@@ -1,12 +1,14 @@
-"""Scheduling of async I/O calls (``ahead=``), and of the delivery of their records to the agent.
+"""Decides when async I/O calls (``ahead=``) start, and when their records reach the agent.
 
-Calls start in offset order, round-robin across partitions. With ordering by key, a record's call
-starts after the calls of all earlier records with that key have completed. Agents receive the
-records of a partition in order, so a completed record may wait for an earlier one.
+Calls start in offset order, round-robin across partitions. If calls are ordered by key, a record's
+call waits for the calls of all earlier records with that key. Agents receive the records of a
+partition in order. A record may therefore have to wait for an earlier record, even though its own
+call has completed.
 
-Results use memory until their records are committed. A partition whose results exceed the remaining
-shared budget starts no further calls, unless its agent has nothing else to read. A partition that
-waits for long therefore cannot starve the others.
+A call's result stays in memory until its record is committed. All partitions share one memory
+budget. A partition starts no further calls once its results take more memory than is left in the
+budget. The exception is a partition whose agent has nothing else to read. A stalled partition
+therefore cannot starve the other partitions.
 """
 
 from __future__ import annotations
@@ -36,18 +38,21 @@ class ResultMemoryBudget:
 
 @dataclass(slots=True)
 class _PartitionCallQueue:
-    """The async calls of one partition.
+    """The queued, running and completed async I/O calls of one partition.
 
     Fields:
-        uncommitted: the offsets of all records since the committed offset, in order.
-        completed: the result size of each record that needs no further call.
-        size_bytes: the total size of these results.
-        ready: a heap of the records whose calls may start.
-        keys: the keys of incomplete records, if calls are ordered by key.
-        waiting_by_key: per key, the records that wait for its current call.
-        batch_limits: per record, a batch size limit that is lower than the default.
+        uncommitted: the offsets of all uncommitted records, in order.
+        completed: maps the offset of each record that needs no further call to the size of its
+            result.
+        size_bytes: the total size of the results in ``completed``.
+        ready: a heap of the offsets whose calls may start.
+        keys: maps the offset of each unfinished record to its key. It is used only if calls are
+            ordered by key.
+        waiting_by_key: maps each key to the offsets that wait for the key's current call.
+        batch_limits: maps an offset to a reduced batch size for its next call.
         running: the number of calls in flight.
-        urgent_offset: the record whose call may exceed the budget, because the agent waits for it.
+        urgent_offset: the offset of the record that the agent is waiting for. Its call may exceed
+            the memory budget.
     """
 
     uncommitted: deque[int] = field(default_factory=deque[int])
@@ -62,12 +67,12 @@ class _PartitionCallQueue:
 
 
 class AsyncCallScheduler:
-    """Decides the order in which the async calls of one agent start.
+    """Decides the order in which the async I/O calls of one agent start.
 
     Args:
-        concurrency: the concurrency limit.
+        concurrency: the maximum number of calls in flight.
         batch_size: the maximum number of records per call.
-        budget: the memory for results, shared with other agents.
+        budget: the memory budget for call results, which all agents of the worker share.
     """
 
     def __init__(self, concurrency: int, batch_size: int, budget: ResultMemoryBudget) -> None:
@@ -75,10 +80,13 @@ class AsyncCallScheduler:
         self._batch_size = batch_size
         self._budget = budget
         self._average_bytes = 0.0
-        """Moving average of the result size, used as an estimate for calls in flight."""
+        """The moving average of the size of call results.
+
+        It is used to estimate how much memory the calls in flight will need.
+        """
         self._partitions: dict[Partition, _PartitionCallQueue] = {}
         self._ready_partitions: dict[Partition, None] = {}
-        """The partitions that have a ready record, in round-robin order."""
+        """The partitions that have a call ready to start, in round-robin order."""
 
     @property
     def running(self) -> int:
@@ -146,9 +154,10 @@ class AsyncCallScheduler:
         self._average_bytes += (size_bytes - self._average_bytes) / 8
 
     def mark_record_completed(self, partition: Partition, offset: int, size_bytes: int = 0) -> None:
-        """Mark a record as needing no further call.
+        """Mark a record's async call as complete, so that the agent can receive the record.
 
-        The size of the record's result is deducted from the memory budget.
+        The result's size, ``size_bytes``, is deducted from the memory budget. If calls are ordered
+        by key, the next call for the record's key may now start.
         """
         calls = self._partitions[partition]
         calls.completed[offset] = size_bytes
@@ -169,7 +178,7 @@ class AsyncCallScheduler:
     def requeue_completed_record(
         self, partition: Partition, offset: int, key: bytes | None = None
     ) -> None:
-        """Queue a completed record for another call, as if it had just arrived."""
+        """Discard the result of a record's completed async call, and queue the call again."""
         calls = self._partitions[partition]
         self._charge_budget(calls, -calls.completed.pop(offset))
         self._enqueue(partition, offset, key)
@@ -211,7 +220,11 @@ class AsyncCallScheduler:
         return calls.uncommitted[0] if calls is not None and calls.uncommitted else None
 
     def pop_committed_offsets(self, partition: Partition, offset: int) -> list[int]:
-        """Remove the completed records below a committed offset, and return their offsets."""
+        """Stop tracking the records below the committed ``offset``, and return their offsets.
+
+        The memory of their results returns to the budget. The removal stops at the first record
+        whose async call has not completed.
+        """
         calls, gone = self._partitions.get(partition), list[int]()
         while calls is not None and calls.uncommitted and calls.uncommitted[0] < offset:
             if calls.uncommitted[0] not in calls.completed:
@@ -221,7 +234,10 @@ class AsyncCallScheduler:
         return gone
 
     def cancel_queued_calls(self, partitions: Iterable[Partition]) -> None:
-        """Cancel the queued calls of these partitions. Completed records stay deliverable."""
+        """Cancel the queued async calls of these partitions.
+
+        Records whose calls have already completed can still be delivered to the agent.
+        """
         for partition in partitions:
             self._ready_partitions.pop(partition, None)
             calls = self._partitions.get(partition)

@@ -1,20 +1,22 @@
-"""Determines from a changelog's own records which of its earlier states are still intact.
+"""Finds how far back a table's past state can still be rebuilt from a compacted changelog.
 
-Settings cannot answer this: ``min.compaction.lag.ms`` may have been lower at any time. The state at
-an offset is damaged only if compaction has removed a record before that offset in favour of a
-record after it. Two facts limit where this can have happened:
+The module inspects the records themselves. The topic's settings are no proof, because
+``min.compaction.lag.ms`` may have been lower in the past.
+
+The state at offset N is lost only if compaction removed a record before N because of a newer record
+after N. Two facts limit where that can have happened:
 
 - Kafka compacts a prefix of the log, and leaves at most one record per key there. So compaction has
-  not reached the first record whose key also occurs earlier.
-- A removed record leaves a hole in the offsets. A log without holes has lost nothing.
+  not reached the first repeated key.
+- A removed record leaves a gap in the offsets. A log without gaps has lost nothing.
 
-Between the first hole and the first repeated key, any record may have replaced an earlier value,
-and any hole may have been a tombstone that did so. Only the states after the last such record or
-hole are certainly intact. A key that was new there cannot be distinguished from a key whose earlier
-value was removed.
+Between the first gap and the first repeated key, any record may have replaced an earlier value. A
+new key looks the same as a key whose earlier value was removed. Any gap there may also have been a
+tombstone. So the history is certainly intact only after the last record or gap in that range.
 
-Transaction markers take offsets too, and clients do not see them. A single missing offset counts as
-a marker unless the records around it were written together, as those of one transaction are.
+Kafka's transaction markers also take offsets, and clients do not see them. A gap of one offset is
+therefore assumed to be a marker. The exception is a gap between two records with almost the same
+timestamp, because such records belong to one transaction.
 """
 
 from __future__ import annotations
@@ -23,17 +25,21 @@ from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 _COMMIT_MS_MIN: Final = 2
-"""Records closer in time than this are assumed to belong to the same transaction."""
+"""The shortest time that a Kafka commit is assumed to take.
+
+If two records are closer in time than this, they count as part of the same transaction.
+"""
 
 _KEYS_MAX: Final = 1_000_000
-"""The maximum number of keys that a changelog scan keeps in memory.
+"""The maximum number of keys that are remembered while a changelog is scanned for repeated keys.
 
-Forgetting keys is safe. It can only make the intact history appear shorter than it is.
+At the limit, the scan forgets all keys. That is safe: the scan may then only underestimate how much
+history has survived compaction.
 """
 
 
 class ChangelogEntry(NamedTuple):
-    """A record of a changelog, committed or not, without its value."""
+    """The offset, key and timestamp of one changelog record, which may be uncommitted."""
 
     offset: int
     key: bytes | None
@@ -41,11 +47,11 @@ class ChangelogEntry(NamedTuple):
 
 
 class IntactHistoryStart(NamedTuple):
-    """The offset from which compaction has not damaged a changelog partition's history.
+    """The earliest point to which a table can be restored from a compacted changelog partition.
 
     Attributes:
         offset: the table's state can be rebuilt as of this offset, and as of any later offset.
-        timestamp_ms: a time at which the log had reached ``offset``; None if it is not known.
+        timestamp_ms: a time at which the changelog had reached ``offset``; None if it is not known.
     """
 
     offset: int
@@ -55,13 +61,16 @@ class IntactHistoryStart(NamedTuple):
 def find_intact_history_start(
     entries: Iterable[ChangelogEntry], end: int, is_wanted: Callable[[bytes], bool] = lambda _: True
 ) -> IntactHistoryStart:
-    """Return the position from which a compacted partition's history is intact. Reading stops at
-    the first repeated key.
+    """Return the earliest point to which a table can be restored from a compacted changelog.
+
+    The function stops reading ``entries`` at the first repeated key, because compaction has not
+    reached that record.
 
     Args:
-        entries: all records from the start of the log, including those of aborted transactions.
-        end: the high watermark.
-        is_wanted: selects the keys whose state matters.
+        entries: all records from the start of the partition, including the records of aborted
+            transactions.
+        end: the partition's high watermark.
+        is_wanted: returns whether the caller needs the history of a key.
     """
     horizon, has_holes = IntactHistoryStart(0, 0), False
     keys: set[int] = set()

@@ -1,26 +1,27 @@
-"""Decides what happens to the epoch and to the record when an agent fails.
+"""Decides what happens to a record and its transaction when an agent fails.
 
-If the failing record has left partial effects, the epoch is aborted and reprocessed. A failing
-batch is halved on each failure, until one record is left. ``plan_isolation`` then gives this
-*suspect* record an epoch of its own. When the record's retries are exhausted, it no longer goes to
-the agent. ``get_failure_action`` then says whether the record is dead-lettered, is skipped or stops
-the worker. These attempts are counted in memory, per agent.
+**Exceptions.** If the failing record has already sent or written something, the transaction (epoch)
+is aborted and reprocessed. A failing batch is halved on each failure, until one record is left.
+That record is called the *suspect*, and ``plan_isolation`` gives it a transaction to itself. When
+its retries are exhausted, the record no longer goes to the agent. ``get_failure_action`` then says
+whether the record is dead-lettered, is skipped or stops the worker. These attempts are counted in
+memory, per agent.
 
-Each agent also counts the consecutive records that exhausted their retries for the same cause.
-After ``PERMANENT_AFTER_FAILURES`` such records, further records are not retried. A small sample
-still gets all retries, and a successful retry resets the count.
+**Repeated failures.** If ``PERMANENT_AFTER_FAILURES`` records in a row exhaust their retries for
+the same cause, the agent stops retrying such failures. A small sample of records still gets all
+retries. A successful retry turns retries back on.
 
-A crash does not show which record caused it. That record may be thousands of records past the
-committed offset. After ``PROBATION_ATTEMPTS`` workers have died at one offset, the record at that
-offset is tried alone. The following records are read in a *slow start*: in epochs of 1, 4, 16 ...
-records, one partition at a time. If the process dies again, the committed offset is then closer to
-the poison pill.
+**Crashes.** A crash does not show which record caused it. That record may be thousands of records
+past the committed offset. After ``PROBATION_ATTEMPTS`` workers have died at one offset, the record
+at that offset is tried alone. The following records are read in a *slow start*: in transactions of
+1, 4, 16 ... records, one partition at a time. If the process dies again, the committed offset is
+then closer to the poison pill.
 
-Only for such a record is each attempt counted in the commit marker *before* it begins
-(``SingleRecordAttemptDue``), because that count applies to all agents of the topic. An ordinary
-kill costs no attempt, even during a retry.
+Before each attempt on such a record, the worker commits an increased attempt count in the offset
+metadata (``SingleRecordAttemptDue``). That count applies to all agents of the topic, so it is not
+used for ordinary retries. Killing a worker during an ordinary retry therefore costs no attempt.
 
-Must never import anything with side effects; the engine does the waiting.
+This module must never import anything with side effects. The engine does the waiting.
 """
 
 from __future__ import annotations
@@ -42,23 +43,23 @@ if TYPE_CHECKING:
 
 
 PERMANENT_AFTER_FAILURES = 16
-"""How many records in a row must fail for one cause before retries are skipped.
+"""An agent stops retrying a failure after this many records in a row failed for the same cause.
 
 With the default settings, the retries of that many records take over 11 s. That is long enough for
 a service to recover, or for a table to receive its first entries.
 """
 
 PROBE_ONE_IN = 128
-"""The sampling rate for retries after a failure has been classified as permanent.
+"""One in this many failing records is still retried after a failure is classified as permanent.
 
-One record in this many is still retried. These retries take less than 1 % of the time that retrying
+The sample shows whether retries succeed again. It takes less than 1 % of the time that retrying
 every record would take.
 """
 
 _HASH_MULTIPLIER: Final = 2_654_435_761
-"""Knuth's hash multiplier, used to choose a sample of offsets.
+"""Knuth's multiplicative hash constant, used to choose a sample of records by their offsets.
 
-It spreads offsets evenly over 32 bits, however far apart they are.
+The hash spreads offsets evenly over 32 bits, regardless of the gaps between the offsets.
 """
 
 
@@ -67,8 +68,9 @@ class RepeatedFailureTracker:
 
     def __init__(self) -> None:
         self._counts: Final[dict[str, tuple[str, int]]] = {}
-        """The last cause and its count, per agent. The count grows until `reset_count` is called or
-        the cause changes.
+        """Maps each agent's name to its last failure cause, and how often that cause repeated.
+
+        The count starts over when the cause changes or `reset_count` is called.
         """
 
     def count_exhausted_record(self, agent: str, cause: str) -> None:
@@ -80,11 +82,15 @@ class RepeatedFailureTracker:
         self._counts[agent] = cause, count + 1 if cause == known else 1
 
     def reset_count(self, agent: str) -> None:
-        """Reset the agent's count, because a retry succeeded."""
+        """Reset the agent's count of consecutive failed records, because a retry succeeded."""
         self._counts.pop(agent, None)
 
     def is_permanent(self, agent: str, cause: str, offset: int) -> bool:
-        """Return whether this cause has repeated so often that the record is not retried."""
+        """Return whether to skip a record's retries, because its failure seems permanent.
+
+        A failure seems permanent after ``PERMANENT_AFTER_FAILURES`` records in a row failed with
+        this ``cause``. A small sample of offsets is still retried.
+        """
         known, count = self._counts.get(agent, ("", 0))
         return (
             bool(cause)
@@ -123,7 +129,10 @@ class FailureKind(StrEnum):
     DECODE = "decode"
     """The record cannot be decoded, so it was not processed and a retry cannot help."""
     REFUSED = "refused"
-    """An output of the record was rejected for its value, and would be rejected again."""
+    """The record produced output with an invalid value, which was rejected.
+
+    A retry cannot help, because the same value would be rejected again.
+    """
     RAISED = "raised"
     TOO_SLOW = "too_slow"
 
@@ -132,9 +141,12 @@ class RecordFailure(Struct, frozen=True):
     """The failure of one record, or of a batch that an agent processed as a whole.
 
     Fields:
-        offset, end_offset: the first offset, and the one after the last.
-        count: the number of records, because offsets may have gaps.
-        cause: equal for failures with the same cause; "" if the cause may be transient.
+        offset: the offset of the first failed record.
+        end_offset: the offset after the last failed record.
+        count: the number of records. It is less than ``end_offset - offset`` if the offsets have
+            gaps.
+        cause: a string that identifies the cause, so that repeated failures can be recognized. It
+            is empty if the failure may be transient.
     """
 
     partition: Partition
@@ -148,18 +160,19 @@ class RecordFailure(Struct, frozen=True):
 
 
 class ApplyFailureActionNow(Struct, frozen=True):
-    """Dead-letter or skip the failed record without aborting the epoch.
+    """The decision to dead-letter or skip a failed record without aborting the transaction.
 
-    No abort is needed, because the record has not sent or written anything in this epoch.
+    No abort is needed, because the record has not sent or written anything.
     """
 
     action: OnRetriesExhausted
 
 
 class AbortAndRetry(Struct, frozen=True):
-    """Abort the epoch and reprocess. The record's partition pauses for ``after_s``.
+    """The decision to abort the transaction after a record failed, and to process it again.
 
-    ``stop_message``: if set, exit the process after the abort instead.
+    The record's partition is paused for ``after_s`` seconds before the retry. If ``stop_message``
+    is set, the worker exits with that message after the abort, and does not retry.
     """
 
     after_s: float = 0.0
@@ -167,11 +180,13 @@ class AbortAndRetry(Struct, frozen=True):
 
 
 class ReadUntilSuspectRecord(Struct, frozen=True):
-    """Process ``partition`` up to a record that may fail, then end the epoch.
+    """A plan to process ``partition`` up to a possibly failing record, and to commit before it.
 
-    The suspect record is at ``offset``. Offsets may have gaps, so a record beyond ``offset`` also
-    ends the epoch. Other partitions are read normally, except for the partitions in ``held``. They
-    have suspect records too, which would abort the epoch and lead to the same plan again.
+    That record is at ``offset``. If the offsets have a gap there, the worker commits before the
+    next existing record.
+
+    The partitions in ``held`` stay paused. They also have possibly failing records, which would
+    abort the transaction again. All other partitions are read normally.
     """
 
     partition: Partition
@@ -190,11 +205,11 @@ class CommitAttemptCountBeforeRetry(Struct, frozen=True):
 
 
 class ProcessRecordsInOwnEpoch(Struct, frozen=True):
-    """Process the next ``records`` records of ``partition``, then end the epoch.
+    """A plan to process only the next ``records`` records of ``partition``, and then commit.
 
-    No other record is delivered in this epoch. ``is_recorded`` means that the attempt is already
-    counted in the offset metadata. Such an attempt must not be postponed, because any crash in the
-    meantime would be attributed to its record.
+    ``is_recorded`` means that the offset metadata already counts this attempt on a possible poison
+    pill. Such an attempt must run immediately. Otherwise an unrelated crash would be blamed on that
+    record.
     """
 
     partition: Partition
@@ -203,12 +218,12 @@ class ProcessRecordsInOwnEpoch(Struct, frozen=True):
 
 
 class PauseSuspectPartitions(Struct, frozen=True):
-    """Pause these partitions, and read all others normally.
+    """A plan to pause the partitions that have failing records, and to read all other partitions.
 
     Fields:
         partitions: the partitions to pause.
-        awaited: the paused partitions that had no unread record. Reading is planned again when one
-            of them receives a record.
+        awaited: the paused partitions for which no record has been fetched yet. A new plan is made
+            when such a partition receives a record.
     """
 
     partitions: frozenset[Partition]
@@ -242,18 +257,25 @@ class _FailingOffsetRange(Struct):
     end_offset: Offset
     """The offset after the last record of the range."""
     records: int
-    """The number of records per attempt. Each failure halves it, down to 1."""
-    attempts: dict[str, int] = field(default_factory=dict[str, int])
-    """The failed single-record attempts per agent. Crashes count under ``_ANY_AGENT``."""
-    recorded: _IsAttemptCountCommitted = _IsAttemptCountCommitted.NO
-    """Whether the next attempt is already counted in the committed offset metadata.
+    """The number of records from this range to process in one transaction.
 
+    Each failure halves the number, until the failing record is alone.
+    """
+    attempts: dict[str, int] = field(default_factory=dict[str, int])
+    """Maps each agent's name to the number of times that it failed on the isolated record.
+
+    Crashes of the process are counted under the key ``_ANY_AGENT``.
+    """
+    recorded: _IsAttemptCountCommitted = _IsAttemptCountCommitted.NO
+    """Whether the committed offset metadata already counts the next attempt on this record.
+
+    An attempt on a possible poison pill is counted in advance, because it may crash the process.
     Each failure resets this flag.
     """
     seen_attempts: int = 0
-    """The attempt count in the offset metadata at the last commit.
+    """The attempt count that the offset metadata had at the last commit.
 
-    If a commit increases the count, the next attempt has been recorded.
+    If a later commit has a higher count, that commit has counted the next attempt in advance.
     """
     first: Offset | None = None
     """The offset of the first record that exists in the range.
@@ -267,41 +289,55 @@ class _FailingOffsetRange(Struct):
 
 
 class _SlowStartAfterCrashes(Struct):
-    """Limits the records per epoch of a partition after repeated crashes. The limit grows."""
+    """Limits how many records of a partition go into one transaction, after repeated crashes.
+
+    The limit starts at one record, and grows with each commit that advances the offset.
+    """
 
     offset: Offset
-    """Committed offset at the last check. Invariant: only grows."""
+    """The partition's committed offset when the record limit was last set. It only grows."""
     records: int = 1
-    """The number of records in the next epoch. Grows with each commit that makes progress."""
+    """The maximum number of records in the next transaction.
+
+    The limit grows with each commit that advances the offset.
+    """
 
 
 _ANY_AGENT: Final = "\0any"
-"""The placeholder for the unknown agent that was running when a process crashed."""
+"""A placeholder agent name under which crashes of the process are counted.
+
+A crash does not show which agent caused it.
+"""
 
 
 class FailurePolicy:
     """Tracks the failed records of one worker, and decides how they are retried or isolated.
 
-    Args:
-        options: the error policy of each agent, by name.
-        default: the policy of all other agents, and of records that killed the process.
+    The worker sets ``options`` and ``default`` again when it starts, because settings may change
+    until then.
 
-    The worker sets both fields again when it starts, because settings may change until then.
+    Args:
+        options: maps each agent's name to its error policy.
+        default: the policy for agents that are not in ``options``, and for records that crashed the
+            process.
     """
 
     def __init__(self, options: Mapping[str, FailureOptions], default: FailureOptions) -> None:
         self.options: Final = dict(options)
         self.default = default
         self._suspects: Final[dict[Partition, list[_FailingOffsetRange]]] = {}
-        """The offset ranges that contain a failing record, for each partition.
+        """Maps each partition to the offset ranges that contain a failing record.
 
-        The ranges are sorted by offset. A range is removed when it has been committed. Invariant:
-        ranges do not overlap, and no list is empty.
+        The ranges are sorted by offset. A range is removed when the committed offset has passed it.
+        Invariant: ranges do not overlap, and no list is empty.
         """
         self._slow_starts: Final[dict[Partition, _SlowStartAfterCrashes]] = {}
         """The partitions that are read in small epochs after repeated crashes."""
         self._exhausted: Final[dict[Partition, dict[Offset, set[str]]]] = {}
-        """The uncommitted records whose retries were exhausted in an aborted attempt."""
+        """The records that have used up their retries, but are not committed yet.
+
+        The structure is ``{partition: {offset: names of the agents that failed}}``.
+        """
         self._causes: Final = RepeatedFailureTracker()
 
     @property
@@ -311,12 +347,20 @@ class FailurePolicy:
 
     @property
     def has_no_pending_failures(self) -> bool:
-        """Whether every record that failed is committed by now."""
+        """Whether error handling has nothing left to do.
+
+        The value is True if all failed records are committed, and no partition is read in small
+        transactions after crashes.
+        """
         return not (self._suspects or self._slow_starts or self._exhausted)
 
     @property
     def partitions_with_failing_records(self) -> frozenset[Partition]:
-        """The partitions with a record to isolate, or with small epochs after crashes."""
+        """The partitions that need special handling because of a failure.
+
+        Such a partition has a failing record to isolate, or is read in small transactions after
+        repeated crashes.
+        """
         return frozenset(self._suspects.keys() | self._slow_starts.keys())
 
     def on_partitions_taken_over(self, starts: Mapping[Partition, PartitionStartPosition]) -> None:
@@ -373,9 +417,10 @@ class FailurePolicy:
                 del self._slow_starts[partition]
 
     def _forget_unowned_partitions(self, committed: Mapping[Partition, Offset]) -> None:
-        """Forget the partitions whose takeover failed.
+        """Discard the failure state of all partitions that are missing from ``committed``.
 
-        The next takeover reads their attempt counts from Kafka again.
+        These are partitions whose takeover failed. The next takeover reads their attempt counts
+        from Kafka again.
         """
         known = self._suspects.keys() | self._slow_starts.keys() | self._exhausted.keys()
         self.forget_partitions(known - committed.keys())
@@ -402,7 +447,11 @@ class FailurePolicy:
         return suspect
 
     def handle_failure(self, failure: RecordFailure) -> ApplyFailureActionNow | AbortAndRetry:
-        """Return the reaction to a failure, and remember the failure for reprocessing."""
+        """Decide whether a failed record or batch requires aborting the transaction.
+
+        If no abort is needed, the record is dead-lettered or skipped immediately. Otherwise the
+        policy remembers the failed offsets, so that it can handle them during reprocessing.
+        """
         invariant(
             failure.count >= 1 and failure.end_offset > failure.offset,
             "INV-FAIL-1: a failure must identify the records that caused it",
@@ -437,8 +486,8 @@ class FailurePolicy:
         """Decide how to react to a failed record that has not sent or written anything.
 
         This happens if the agent failed before its first send or write, or if an async call
-        (``ahead=``) failed. No epoch has to be aborted. If the result is `ApplyFailureActionNow`,
-        the action is applied when the agent reaches the record.
+        (``ahead=``) failed. The transaction need not be aborted for a retry. If the result is
+        `ApplyFailureActionNow`, the record is dead-lettered or skipped when the agent reaches it.
         """
         options = self.get_options(failure.agent)
         if self.get_action_if_not_retried(failure) is None and tried <= options.retries_max:
@@ -458,11 +507,13 @@ class FailurePolicy:
         exhausted.setdefault(failure.offset, set()).add(failure.agent)
 
     def get_action_if_not_retried(self, failure: RecordFailure) -> OnRetriesExhausted | None:
-        """Return whether to dead-letter or to skip a failed record that gets no retry.
+        """Return the action (dead-letter or skip) for a failed record that gets no retry.
 
-        Return None if the record will be retried, or will stop the worker. If the record has not
-        sent or written anything, the action is applied in the open epoch (`on_action_applied`).
-        Otherwise it is applied when the epoch is reprocessed.
+        Return None if the record will be retried, or will stop the worker.
+
+        If the record has not sent or written anything, the caller applies the action immediately,
+        and calls `on_action_applied`. Otherwise the action is applied during reprocessing, after an
+        abort.
         """
         options = self.get_options(failure.agent)
         is_permanent = (
@@ -480,14 +531,18 @@ class FailurePolicy:
         )
 
     def on_action_applied(self, failure: RecordFailure) -> None:
-        """Count a record that was dead-lettered or skipped in the open epoch without a retry."""
+        """Count a failed record that was dead-lettered or skipped without a retry.
+
+        The count is used to detect failures that repeat for the same cause.
+        """
         self._causes.count_exhausted_record(failure.agent, failure.cause)
 
     def get_exhausted_records(self, partition: Partition) -> Mapping[Offset, set[str]]:
-        """Return the records whose retries ran out in an aborted epoch, with their agents.
+        """Return the uncommitted records of a partition that have used up their retries.
 
-        The failure action is applied when these agents next reach the record, without a further
-        attempt.
+        The result maps each offset to the names of the agents that failed on it. During
+        reprocessing, these agents do not receive the record again. Their ``on_error`` action is
+        applied instead.
         """
         return self._exhausted.get(partition, {})
 
@@ -512,11 +567,11 @@ class FailurePolicy:
     def get_failure_action(
         self, partition: Partition, offset: Offset, agent: str
     ) -> OnRetriesExhausted | None:
-        """Return the failure action for a record if ``agent`` must not receive it again.
+        """Return the ``on_error`` action for a record that has used up its retries in ``agent``.
 
-        Return None if the record may be delivered. While any failing record is being isolated, this
-        method is called before each delivery. STOP is returned only for records that crashed the
-        process.
+        Return None if the agent may still receive the record. While any failing record is being
+        isolated, this method is called before each delivery. The action STOP is returned only for
+        records that crashed the process.
         """
         options = self.get_options(agent)
         if agent in self.get_exhausted_records(partition).get(offset, ()):
@@ -528,10 +583,10 @@ class FailurePolicy:
         return None
 
     def get_isolation_end_offset(self, partition: Partition) -> Offset | None:
-        """Return the end offset of the range that is being isolated, or None if there is none.
+        """Return the end of the partition's first offset range that contains a failing record.
 
-        An isolated epoch must not read past this offset. A later record might always fail, and
-        would then make every attempt of the range fail.
+        Return None if there is no such range. A retry of the range must not read past this offset.
+        Otherwise a failure of a later record would be blamed on the range.
         """
         suspects = self._suspects.get(partition)
         return suspects[0].end_offset if suspects else None
@@ -553,18 +608,21 @@ class FailurePolicy:
         next_offsets: Mapping[Partition, Offset],
         waiting: frozenset[Partition] = frozenset(),
     ) -> IsolationPlan | None:
-        """Plan the next epoch so that a failing record is processed alone.
+        """Decide what the next transaction may read, so that failing records are tried alone.
 
         Return None if all partitions may be read normally. This method is called when record
-        delivery resumes. Records that may fail (suspects) are tried one by one, so that a crash
-        identifies its record. The suspect with the fewest attempts goes first. Partitions that are
-        read in small epochs after crashes go last.
+        delivery resumes.
+
+        Possibly failing records are tried one at a time, so that a crash shows which record caused
+        it. The record with the fewest attempts goes first. Partitions that are only read in small
+        transactions after crashes go last.
 
         Args:
             committed: the committed offset of each partition.
-            next_offsets: the offset of each partition's first unread record. The plan does not wait
-                for a partition that has no unread record, because its next record may never come.
-            waiting: the partitions whose suspect is still backing off (``AbortAndRetry.after_s``).
+            next_offsets: the offset of each partition's first unread record. A partition without an
+                unread record is missing here. The plan does not wait for such a partition, because
+                its next record may never come.
+            waiting: the partitions that are still in their retry delay (``AbortAndRetry.after_s``).
                 The other partitions are read meanwhile.
         """
         self._forget_unowned_partitions(committed)
@@ -599,10 +657,10 @@ class FailurePolicy:
         return later or (PauseSuspectPartitions(held, held) if held else None)
 
     def _sort_failing_ranges_for_retry(self) -> list[tuple[Partition, _FailingOffsetRange]]:
-        """Return each partition's first failing offset range, in the order of their retries.
+        """Return each partition's first failing offset range, in the order in which to retry.
 
-        Ranges whose next attempt is already counted in Kafka come first. After that, ranges with
-        fewer attempts come first.
+        A range goes first if the offset metadata already counts its next attempt. The remaining
+        ranges are sorted by their number of attempts, lowest first.
         """
         firsts = [(partition, suspects[0]) for partition, suspects in self._suspects.items()]
         return sorted(

@@ -1,8 +1,11 @@
-"""Validates an outbox sink's progress, and isolates the rows that the sink rejects.
+"""Checks an outbox sink's stored progress, and isolates messages that the sink rejects.
 
-The *progress row* in the target holds the next outbox offset to apply. Only this row says which
-messages were applied. Comparing the row with the outbox topic reveals a recreated topic, a
-truncated topic, or a target that was restored from a backup. Pure: no I/O, no clock.
+An outbox sink applies the messages of a Kafka topic, the outbox, to a database. The database has a
+*progress row* with the next offset to apply. Only this row says which messages were applied.
+Comparing the row with the outbox topic reveals a recreated topic, a truncated topic, or a database
+that was restored from a backup.
+
+This module does no I/O and reads no clock.
 """
 
 from __future__ import annotations
@@ -14,11 +17,13 @@ from onceflow.ids import is_same_topic
 
 
 class Progress(NamedTuple):
-    """The progress row that an outbox sink stores for one partition of its outbox topic.
+    """How far an outbox sink has applied one partition of its outbox topic.
+
+    The sink stores this value as a row in its target database.
 
     Args:
-        topic_id: The Kafka id of the outbox topic. It changes if the topic is recreated.
-        offset: The next offset to apply. All earlier messages are in the target.
+        topic_id: The Kafka id of the outbox topic. The id changes if the topic is recreated.
+        offset: The next offset to apply. All earlier messages are in the database.
     """
 
     topic_id: str
@@ -34,8 +39,9 @@ class OutboxPartitionBounds(NamedTuple):
 
 
 def find_progress_mismatch(progress: Progress | None, log: OutboxPartitionBounds) -> str | None:
-    """Explain why a sink's stored progress does not fit its outbox partition. Return None if the
-    two are consistent.
+    """Check an outbox sink's stored progress against the partition in Kafka.
+
+    Return a description of the mismatch, or None if the progress is consistent with the partition.
     """
     if progress is None:
         if log.low == 0:

@@ -1,24 +1,28 @@
 """Routes an interactive query: answer it locally, verify ownership first, or forward it.
 
-A *strong* response reflects every commit that completed before the query arrived, as if there were
-one copy of the entry (linearizable per key). It needs proof of ownership, because a stalled worker
-may have lost its partition without knowing. The proof is the partition's commit marker, read from
-Kafka after the query arrived and with a stable read, that is, while no transaction with that
-partition is open:
+A *strong* response reflects every commit that completed before the query arrived (it is
+linearizable per key). A stalled worker may have lost its partition without knowing. So a worker
+must prove that it owns the partition before it gives a strong response.
 
-- Each commit replaces the marker within its transaction. The read therefore sees every commit that
-  completed before the query, and blocks on one that Kafka is still completing. A read that is not
-  stable proves nothing, because it may miss such a commit.
-- If the marker names this worker and an epoch that its store has, the store has that commit and all
-  earlier ones: it was restored from the previous owners' changelogs after fencing them.
-- Anything written to the store before the lookup comes from later commits of this worker. They
-  completed after the query arrived, so the response may or may not include them.
+The proof is the partition's *commit marker*: the metadata of the committed offset, which names the
+worker and the epoch (transaction) that committed. The worker reads the marker from Kafka after the
+query arrived. The read is *stable*: it succeeds only while no transaction is open for the
+partition. This is enough, for three reasons:
 
-A lease would save the read, but would be wrong on a machine whose clock stops. A commit of this
-worker that began after the query would also be proof, but there is none when records are rare.
+- Each commit replaces the marker within its transaction. So the read sees every commit that
+  completed before the query, and waits for a commit that Kafka is still completing. An unstable
+  read could miss such a commit.
+- Suppose that the marker names this worker and an epoch that is in its store. Then the store also
+  has all earlier commits, because the worker fenced the previous owners and then restored their
+  changelog records.
+- Any other write to the store before the lookup comes from a later commit of this worker. That
+  commit completed after the query arrived, so the response is correct with or without it.
 
-One read covers all queries that arrived before it began. Only the worker's current transaction can
-be committed and not yet in its store.
+A lease would avoid the read, but would be wrong on a machine whose clock stops. A commit that this
+worker began after the query would also be proof, but commits are rare when records are rare.
+
+One read serves all queries that arrived before the read began. Only the worker's current
+transaction can be committed without being in the store yet.
 """
 
 from __future__ import annotations
@@ -37,7 +41,7 @@ class ReadConsistency(StrEnum):
     STRONG = "strong"
     """The response reflects every commit that completed before the query."""
     WEAK = "weak"
-    """The response is committed state from the last known owner."""
+    """The last known owner of the partition responds with its committed state."""
     EVENTUAL = "eventual"
     """Any replica may respond with committed state, which may be stale.
 
@@ -46,27 +50,27 @@ class ReadConsistency(StrEnum):
 
 
 class QueryRoutingAction(Enum):
-    """The action that a worker takes on a query for a partition."""
+    """The action that a worker takes when it receives an interactive query for a partition."""
 
     ANSWER = auto()
     VERIFY_OWNERSHIP = auto()
     """Respond after verifying that this worker still owns the partition."""
     FORWARD = auto()
     WAIT = auto()
-    """The partition has no known owner, because it is being reassigned."""
+    """Wait until the partition has a known owner. The partition is being reassigned."""
     REJECT = auto()
-    """Another worker forwarded the query, but this worker does not have the partition."""
+    """Reject a query that another worker forwarded here, because the partition is not here."""
 
 
 @dataclass(frozen=True, slots=True)
 class PartitionAvailability:
-    """A worker's knowledge of where one partition of a table is available.
+    """The facts from which a worker decides how to route a query for one table partition.
 
     Attributes:
-        is_here: whether its store is open and restored here.
-        has_copy: whether this worker has a replica of it, which may be stale.
-        has_owner: whether another worker is known to own it.
-        was_passed_on: whether another worker forwarded the query.
+        is_here: Whether the partition's store is open and restored on this worker.
+        has_copy: Whether this worker has a replica of the partition. The replica may be stale.
+        has_owner: Whether another worker is known to own the partition.
+        was_passed_on: Whether another worker forwarded the query to this worker.
     """
 
     is_here: bool
@@ -78,7 +82,10 @@ class PartitionAvailability:
 def choose_query_action(
     consistency: ReadConsistency, availability: PartitionAvailability
 ) -> QueryRoutingAction:
-    """Return the action for a query. A query is forwarded at most once, so it cannot loop."""
+    """Decide how a worker handles an interactive query, such as answering or forwarding it.
+
+    A query is forwarded at most once, so it cannot loop between workers.
+    """
     if availability.is_here:
         return (
             QueryRoutingAction.VERIFY_OWNERSHIP
@@ -93,9 +100,10 @@ def choose_query_action(
 
 
 class PartitionOwnershipStatus(Enum):
-    """Who owns a partition, according to the metadata of its committed offset.
+    """The result of checking whether this worker still owns a partition.
 
-    That metadata, the commit marker, is read while no transaction is open for the partition.
+    The check reads the metadata of the partition's committed offset, which names the owner. The
+    metadata is read while no transaction is open for the partition.
     """
 
     OURS = auto()
@@ -104,7 +112,7 @@ class PartitionOwnershipStatus(Enum):
     The store contains every commit that was made before the ownership check.
     """
     UNAPPLIED = auto()
-    """This worker made the last commit, but may not have applied it to the store yet."""
+    """This worker made the last commit, but its state store may not contain that commit yet."""
     OTHER_OWNER = auto()
     """Another worker owns the partition."""
     UNOWNED = auto()
@@ -114,15 +122,14 @@ class PartitionOwnershipStatus(Enum):
 def evaluate_partition_ownership(
     marker: CommitMarker | None, own: Incarnation, current_epoch: CommitEpoch
 ) -> PartitionOwnershipStatus:
-    """Determine whether this worker still owns a partition.
-
-    The answer comes from the commit marker, the metadata of the partition's committed offset.
+    """Determine whether this worker still owns a partition, in order to answer a query.
 
     Args:
-        marker: the result of a stable read that began after the query arrived.
-        own: the incarnation of the worker.
-        current_epoch: the worker's latest epoch, the only one that may be committed but not yet in
-            the store.
+        marker: The metadata of the partition's committed offset, which names the owner. It must
+            have been read after the query arrived, while no transaction was open for the partition.
+        own: The id of this worker instance.
+        current_epoch: The number of the worker's latest transaction. Only this transaction can be
+            committed without being in the state store yet.
     """
     if marker is None or marker.released is not PartitionReleaseState.HELD:
         return PartitionOwnershipStatus.UNOWNED
@@ -138,16 +145,18 @@ def evaluate_partition_ownership(
 def list_partitions_left_to_query(
     queried: int, partitions: Iterable[int], *, has_rows: bool, is_scattered: bool
 ) -> list[int]:
-    """Return the partitions that still have to be queried for a key.
+    """Return the other partitions to search for a key, after its own partition responded.
 
-    An entry is stored in the partition of the record that wrote it. Most tables use the record key
-    as their key, so only the key's own partition has the entry.
+    A table entry is stored in the partition of the input record that wrote it. Most tables are
+    keyed by the record key, so the entry is in the partition that its key hashes to. In other
+    tables, the entry may be in any partition.
 
     Args:
-        queried: the partition that the key hashes to, which has already responded.
-        partitions: all partitions of the table.
-        has_rows: whether that partition had an entry.
-        is_scattered: whether any entry of the table was seen outside its key's partition.
+        queried: The partition that the key hashes to. It has already responded.
+        partitions: All partitions of the table.
+        has_rows: Whether the partition ``queried`` had an entry for the key.
+        is_scattered: Whether any entry of the table was ever found outside the partition that its
+            key hashes to.
     """
     if has_rows and not is_scattered:
         return []

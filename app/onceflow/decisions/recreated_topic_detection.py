@@ -1,9 +1,10 @@
-"""Detects topics that were recreated or repartitioned since the application last ran.
+"""Detects topics that were recreated or gained partitions since the application last ran.
 
-Data directories record the same facts (`engine.stores.topic_id_check`). This check uses metadata
-records in Kafka, so it also protects a worker with a new directory. It does not replace the
-directory check: it cannot detect a different cluster, and some applications may not be allowed to
-write the records.
+The check compares each topic's id and partition count with metadata records in Kafka.
+`engine.stores.topic_id_check` makes a similar check against the worker's data directory. Both
+checks are needed. Only this check protects a worker with a new data directory. But this check
+cannot detect a different Kafka cluster, and an application may lack the permission to write the
+metadata records.
 """
 
 from __future__ import annotations
@@ -30,15 +31,19 @@ def find_unsafe_topic_change(
     changelogs: Collection[str],
     rescaled: Mapping[str, RescaledTopic],
 ) -> DataAtRisk | None:
-    """Return an error if a topic changed in an unsafe way since the last run, or None.
+    """Return an error if a topic was recreated, or a changelog's partition count changed.
+
+    Return None if the topics have not changed in such a way since the application last ran.
 
     Args:
-        app_id: the application id.
-        known: the topics when a worker last claimed partitions.
-        present: the current topics.
-        changelogs: the changelogs with entries, which are partitioned by key. Other topics may gain
-            partitions, because they hold no state.
-        rescaled: the topics that gained partitions in a rescale, which also moved the state.
+        app_id: The application id.
+        known: The topics as they were when a worker last took ownership of partitions.
+        present: The topics as they are now.
+        changelogs: The changelog topics that hold table entries. Their partition count must not
+            change, because the entries are partitioned by key. Other topics hold no state, and may
+            gain partitions.
+        rescaled: The topics that gained partitions in a rescale. That change is safe, because the
+            rescale also moved the state.
     """
     for name, now in sorted(present.items()):
         before = known.get(name, now)

@@ -1,12 +1,13 @@
-"""Replay checkpoints: the recorded positions from which a point-in-time replay starts.
+"""Encodes and searches the checkpoints from which a point-in-time replay starts.
 
-With the setting ``keep_past``, each worker writes a checkpoint about every 30 seconds: its input
-offsets, changelog offsets and watermarks. A checkpoint also lists the *steps* since the previous
-one: the offsets and watermarks that each epoch committed. These determine which records were late
-and which windows closed.
+With the setting ``keep_past``, each worker writes a checkpoint about every 30 seconds. A checkpoint
+holds the worker's input offsets, changelog offsets and watermarks. It also lists one *step* for
+each transaction since the previous checkpoint. A step holds the offsets and watermarks that the
+transaction committed. The steps determine which records were late and which windows closed.
 
-A crash or a partition handover leaves a gap of at most one checkpoint interval. `plan_replay_steps`
-crosses it in a single step, to the next owner's first checkpoint.
+If a worker crashes or hands over a partition, the steps of up to one checkpoint interval are
+missing. `plan_replay_steps` fills this gap with a single step that leads to the next owner's first
+checkpoint.
 """
 
 from __future__ import annotations
@@ -30,13 +31,13 @@ _VERSION: Final = 1
 class ReplayStep(NamedTuple):
     """The offsets and watermarks that a point-in-time replay advances to in one step.
 
-    A step corresponds to one committed epoch. Epochs of different workers may be merged into one
-    step.
+    A step corresponds to one committed transaction. Transactions of different workers may be merged
+    into one step.
 
     Fields:
-        at_ms: the time of the commit.
-        offsets: the committed offsets that changed.
-        reached: the watermarks that advanced.
+        at_ms: The time of the commit.
+        offsets: The committed offsets that changed in this step.
+        reached: The watermarks that advanced in this step.
     """
 
     at_ms: int
@@ -45,16 +46,16 @@ class ReplayStep(NamedTuple):
 
 
 class ReplayCheckpoint(NamedTuple):
-    """A worker's offsets and watermarks at one point in time.
+    """A worker's offsets and watermarks at one moment, saved for point-in-time replay.
 
     Fields:
-        at_ms: the wall-clock time.
-        program: a fingerprint of the application's code.
-        topics: the id and partition count of each topic that the application uses.
-        offsets: the committed offset of each of the worker's partitions.
-        tables: the changelog offsets that correspond to this state.
-        reached: the watermarks.
-        steps: all epochs since the worker's previous checkpoint.
+        at_ms: The wall-clock time of the checkpoint.
+        program: A fingerprint of the application's code.
+        topics: Maps each topic that the application uses to its id and partition count.
+        offsets: The committed offset of each of the worker's input partitions.
+        tables: The changelog offsets that mark the tables' state at this moment.
+        reached: The watermarks of the worker's tables.
+        steps: One step for each transaction since the worker's previous checkpoint.
     """
 
     at_ms: int
@@ -100,10 +101,10 @@ def encode_checkpoint(checkpoint: ReplayCheckpoint) -> bytes:
 
 
 def decode_checkpoint(value: bytes) -> ReplayCheckpoint:
-    """Decode a checkpoint from a record value.
+    """Decode a replay checkpoint from the value of a Kafka record.
 
     Raises:
-        DataAtRisk: a later version of onceflow wrote it.
+        DataAtRisk: A later version of onceflow wrote the checkpoint.
     """
     document = orjson.loads(zlib.decompress(value))
     if document["version"] != _VERSION:
@@ -151,10 +152,10 @@ def _decode_offsets(rows: Iterable[Any]) -> dict[Partition, int]:
 class ReplayStartPosition(NamedTuple):
     """The offsets and watermarks from which a point-in-time replay starts.
 
-    For each partition, they come from the last checkpoint before the requested time.
+    Each partition's values come from its last checkpoint before the requested start time.
 
     Fields:
-        at_ms: time of the oldest of these checkpoints.
+        at_ms: The time of the oldest checkpoint that was used.
     """
 
     at_ms: int
@@ -166,7 +167,11 @@ class ReplayStartPosition(NamedTuple):
 def find_replay_start(
     checkpoints: Iterable[ReplayCheckpoint], timestamp_ms: int
 ) -> ReplayStartPosition:
-    """Return the application's position at ``timestamp_ms``, or up to 30 seconds earlier."""
+    """Return the offsets and watermarks from which a replay of ``timestamp_ms`` starts.
+
+    The values come from each partition's last checkpoint at or before that time. So they may be up
+    to 30 seconds older than ``timestamp_ms``.
+    """
     offsets, tables = dict[Partition, int](), dict[Partition, int]()
     reached: dict[TaskId, Mapping[frozenset[str], int]] = {}
     recorded_ms = dict[Partition, int]()
@@ -188,10 +193,11 @@ def _time_sort_key(timed: ReplayCheckpoint | ReplayStep) -> int:
 def plan_replay_steps(
     checkpoints: Iterable[ReplayCheckpoint], start: ReplayStartPosition, until_ms: int
 ) -> Iterator[ReplayStep]:
-    """Yield the replay steps from ``start`` to ``until_ms`` in time order.
+    """Yield the steps of a point-in-time replay from ``start`` to ``until_ms``, in time order.
 
-    A step has all watermarks of its tasks. Consecutive steps of different workers are merged as
-    long as they share no task.
+    A step holds the offsets and watermarks that a past transaction committed. If one watermark of a
+    task advanced, the step includes all watermarks of that task. Consecutive steps of different
+    workers are merged if they have no task in common.
     """
     steps = [
         step
@@ -230,17 +236,21 @@ def plan_replay_steps(
 
 
 def encode_reset_checkpoint(at_ms: int) -> bytes:
-    """Encode a checkpoint that marks a reset. No replay can start before it."""
+    """Encode a checkpoint that records that the application was reset at ``at_ms``.
+
+    A point-in-time replay cannot start before this checkpoint.
+    """
     return encode_checkpoint(ReplayCheckpoint(at_ms, "", {}, {}, {}, {}))
 
 
 def latest_compatible_checkpoints(
     checkpoints: Sequence[ReplayCheckpoint],
 ) -> Sequence[ReplayCheckpoint]:
-    """Return the most recent checkpoints that share the same code and topics.
+    """Return the checkpoints written since the code or topics last changed, oldest first.
 
-    Checkpoints from before an application reset are left out. A reset is recognized by a checkpoint
-    without ``program`` (`encode_reset_checkpoint`), or by an offset that moves backwards.
+    Checkpoints from before an application reset are also left out. A reset shows either as a
+    checkpoint with an empty ``program`` (see `encode_reset_checkpoint`), or as an offset that moves
+    backwards.
     """
     found = sorted(checkpoints, key=_time_sort_key, reverse=True)
     topics, later = dict[str, tuple[str, int]](), dict[Partition, int]()
@@ -273,10 +283,11 @@ def find_time_of_offset(
 def find_checkpoint_gap_range(
     checkpoints: Iterable[ReplayCheckpoint], from_ms: int, until_ms: int
 ) -> tuple[int, int] | None:
-    """Return the time range that contains all gaps in a period's checkpoints.
+    """Return the time range in which the checkpoints lack the details of transactions.
 
-    A gap is a time for which no epochs were recorded. The range runs from the start of the first
-    gap to the end of the last gap. Return None if the period has no gap.
+    A *gap* is a time in which offsets advanced, but the individual transactions were not recorded.
+    Only gaps that overlap the period from ``from_ms`` to ``until_ms`` count. The range runs from
+    the start of the first gap to the end of the last gap. Return None if there is no gap.
     """
     last: dict[Partition, ReplayCheckpoint] = {}
     gaps: list[tuple[int, int]] = []
@@ -291,7 +302,10 @@ def find_checkpoint_gap_range(
 
 
 def oldest_checkpointed_offsets(checkpoints: Iterable[ReplayCheckpoint]) -> dict[Partition, int]:
-    """Return each partition's lowest checkpointed offset. Replays need all records from there."""
+    """Return the lowest offset of each partition in any of the checkpoints.
+
+    A point-in-time replay may need every record from that offset on.
+    """
     found: dict[Partition, int] = {}
     for partition, offset in chain.from_iterable(
         checkpoint.offsets.items() for checkpoint in checkpoints

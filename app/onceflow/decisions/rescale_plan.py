@@ -1,15 +1,20 @@
 """Decides how a stateful application is rescaled to more partitions.
 
-If the count grows by a whole factor, the keys of partition 3 of 8 go to 3, 11, 19 and 27 of 32, and
-nowhere else. So the state of a partition is split, and never merged with another's.
+The new partition count must be a multiple of the old count. For example, going from 8 to 32
+partitions sends the keys of partition 3 only to partitions 3, 11, 19 and 27. So a partition's state
+is split, and never merged with the state of another partition.
 
-Kafka does not move records, and producers learn of new partitions only after some minutes. Until
-then a key's records arrive in both its old and its new partition. So the topic is expanded first,
-and the application continues to read only the old partitions (`RescaleStage.SETTLING`). Once every
-unread record is in the right partition for its key, the table entries are moved, and the new
-partitions are read from the start. This preserves the order of each key's records.
+Kafka does not move records, and producers take a few minutes to notice new partitions. During that
+time, a key's records arrive in both its old and its new partition. To preserve the order of each
+key's records, a rescale has these steps:
 
-Watermarks do not advance meanwhile, because a window that closed would miss the waiting records.
+1. Partitions are added to the topic. The application still reads only the old partitions
+   (`RescaleStage.SETTLING`).
+2. Once every unread record is in the right partition for its key, the table entries are moved.
+3. The application reads the new partitions from their beginning.
+
+Watermarks do not advance during the rescale. Otherwise a window could close without the records
+that wait in the new partitions.
 """
 
 from __future__ import annotations
@@ -35,7 +40,7 @@ class RescaleStage(StrEnum):
     """The stage of a rescale."""
 
     SETTLING = "settling"
-    """The input topics have been expanded, but workers read only the old partitions."""
+    """Partitions were added to the input topics, but workers still read only the old partitions."""
     MOVING = "moving"
     """Table entries are being moved to their new partitions. No worker may start."""
     RETURNING = "returning"
@@ -53,27 +58,28 @@ class RescaledTopic:
     first: int
 
     def matches_topic(self, topic_id: str, partition_count: int) -> bool:
-        """Return whether a topic has this id and the new partition count."""
+        """Return whether the given id and partition count are this topic's after the rescale."""
         return is_same_topic(self.topic_id, topic_id) and self.count == partition_count
 
     def resolve_correct_partition(self, number: int, chosen: int) -> int:
         """Return the partition in which a record belongs after the rescale.
 
-        The record is in partition ``number``, and its key hashes to partition ``chosen``. If a
-        producer with an earlier partition count would have put the record in ``number``, return
-        ``chosen``. Otherwise the producer picked the partition explicitly, so return ``number``.
+        The record is in partition ``number``. With the new partition count, its key hashes to
+        partition ``chosen``. If an outdated partition count explains why the record is in
+        ``number``, return ``chosen``. Otherwise the producer picked the partition explicitly, so
+        return ``number``.
         """
         is_misrouted = number < self.before and chosen % self.first == number % self.first
         return chosen if is_misrouted else number
 
 
 class PartitionCopyProgress(NamedTuple):
-    """The progress of copying one partition's records to their new partitions.
+    """How far a rescale has copied one old partition's records to the new partitions.
 
     Fields:
-        position: the next offset to copy.
-        end: where copying ends. Later records were written by the move itself.
-        is_cleaned: whether the moved entries have been deleted from the old partition.
+        position: The next offset to copy.
+        end: The offset at which copying ends. Later records were written by the rescale itself.
+        is_cleaned: Whether the copied entries have been deleted from the old partition.
     """
 
     position: int
@@ -83,18 +89,19 @@ class PartitionCopyProgress(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class RescaleState:
-    """The state of an application's most recent rescale.
+    """The state of an application's most recent rescale (increase of the partition count).
 
     Attributes:
-        since_ms: when the input was expanded, by the wall clock of the machine that ran the
-            command.
-        topics: the topics that are rescaled together.
-        forms: per table, how to derive the record key from an entry's key: a name in
-            ``operate.rescale.row_migration.PLAIN_KEY_FORMS`` or ``module:function``. Empty until
-            entries move.
-        copied: the progress of each partition whose copy has started.
-        earlier: topics that only an earlier rescale expanded.
-        owners: the incarnations of the last workers before the move; set only after the move.
+        since_ms: The time at which partitions were added to the input topics. It comes from the
+            clock of the machine that ran the command.
+        topics: The topics that are rescaled together.
+        forms: Maps each table to the rule that derives the record key from an entry's key. A rule
+            is a name in ``operate.rescale.row_migration.PLAIN_KEY_FORMS``, or ``module:function``.
+            The dict is empty until entries are moved.
+        copied: The progress of each partition whose copying has started.
+        earlier: The topics that gained partitions in an earlier rescale, but not in this rescale.
+        owners: The ids of the worker instances that last owned the partitions before the entries
+            were moved. This field is set only after the move.
     """
 
     stage: RescaleStage
@@ -109,9 +116,9 @@ class RescaleState:
 
     @property
     def old_partition_counts_in_use(self) -> dict[str, int]:
-        """The old partition count of each topic, while workers still use that count.
+        """Maps each topic to its old partition count, if workers read only the old partitions.
 
-        The result is empty unless the stage is ``SETTLING``.
+        Workers do so in the stage ``SETTLING``. In any other stage, the dict is empty.
         """
         is_settling = self.stage is RescaleStage.SETTLING
         return {name: each.before for name, each in self.topics.items() if is_settling}
@@ -126,7 +133,7 @@ class RescaleState:
     def with_copy_progress(
         self, partition: Partition, copied: PartitionCopyProgress
     ) -> RescaleState:
-        """Return a copy with a partition's progress updated."""
+        """Return a new state in which the copy progress of ``partition`` is ``copied``."""
         before = self.copied.get(partition)
         invariant(
             not copied.is_cleaned or (before is not None and before.position >= before.end),
@@ -138,16 +145,18 @@ class RescaleState:
         return replace(self, copied={**self.copied, partition: copied})
 
     def with_entries_moved_back(self, partition: Partition) -> RescaleState:
-        """Return a new state in which one partition's entries are marked as moved back.
+        """Return a new state that says that a partition's entries were moved back into it.
 
-        Copies of the entries may still remain in the new partitions.
+        This is a step in undoing a rescale. Duplicates of the entries may still remain in the new
+        partitions.
         """
         at = self.copied[partition]._replace(position=_NOTHING_COPIED, is_cleaned=False)
         return replace(self, copied={**self.copied, partition: at})
 
     def without_copy_progress(self, partition: Partition) -> RescaleState:
-        """Return a copy without a partition's copy progress. Call this once the partition's entries
-        exist in no other partition.
+        """Return a new state from which the copy progress of ``partition`` is removed.
+
+        Call this method only when no other partition holds copies of this partition's entries.
         """
         copied = {each: at for each, at in self.copied.items() if each != partition}
         return replace(self, copied=copied)
@@ -162,28 +171,35 @@ class RescaleState:
 
 
 _NOTHING_COPIED: Final = -1
-"""A copy position below every end offset, so that no record counts as copied."""
+"""The copy position that means that a rescale has not copied any record of a partition.
+
+The value is lower than every possible end offset.
+"""
 
 
 def list_new_partitions_for_split(number: int, before: int, count: int) -> range:
-    """Return the new partitions that receive keys from an old partition."""
+    """Return the new partitions that receive keys from the old partition ``number``.
+
+    ``before`` is the old partition count, and ``count`` is the new count. For example, going from 8
+    to 32 partitions, partition 3 gives keys to 11, 19 and 27.
+    """
     return range(number + before, count, before)
 
 
 def used_partition_counts(
     counts: Mapping[str, int], claimed: Collection[Partition], input_topics: Collection[str]
 ) -> dict[str, int]:
-    """Return the number of partitions that an application uses in each of its topics.
+    """Return how many partitions of each topic the application actually uses.
 
-    Kafka's own tools can add partitions without a rescale. Workers then exit, so the new partitions
-    stay unread.
+    This can be fewer than exist in Kafka, if partitions were added with Kafka's tools instead of a
+    rescale. Workers exit in that case, so the added partitions stay unread.
 
     Args:
-        counts: the partition count of each topic in Kafka.
-        claimed: the partitions with a committed offset. Workers claim every partition that they
-            read.
-        input_topics: the input topics. Every other topic, such as a changelog, has the partition
-            count of one of them.
+        counts: The partition count of each topic in Kafka.
+        claimed: The partitions that have a committed offset. Workers commit an offset for every
+            partition that they read.
+        input_topics: The names of the input topics. Every other topic, such as a changelog, uses as
+            many partitions as one of the input topics.
     """
     used = dict(counts)
     for name in input_topics:
@@ -235,13 +251,15 @@ must be at most one in a million.
 class KeyPartitioningChecker:
     """Checks that each table entry is stored in the partition that its key hashes to.
 
-    The record key is either the entry's JSON key or the string that it decodes to. Which of these
-    ``forms`` a table uses is unknown at first. A form is eliminated as soon as it maps an entry to
-    a partition other than the entry's own.
+    The hash depends on how the key was encoded in the input record: as the entry's JSON key, or as
+    the string that this JSON decodes to. ``forms`` lists the candidate encodings, because the
+    table's encoding is unknown at first. An encoding is ruled out as soon as it hashes an entry to
+    the wrong partition.
 
     Fields:
-        rows: the number of records checked, possibly several per key.
-        counterexamples: for each eliminated form, a misplaced entry as (partition, key).
+        rows: The number of records checked. A key may have several records.
+        counterexamples: Maps each ruled-out encoding to the (partition, key) of an entry that did
+            not fit.
     """
 
     def __init__(self, forms: Sequence[str], before: int) -> None:
@@ -259,8 +277,10 @@ class KeyPartitioningChecker:
     def check_key_partitions(
         self, form: str, number: int, keys: Sequence[bytes], chosen: Sequence[int]
     ) -> None:
-        """Check that these keys hash to partition ``number``, where they are stored. If a key does
-        not, rule out the key encoding ``form``.
+        """Rule out the key encoding ``form`` if it hashes any of ``keys`` to the wrong partition.
+
+        The keys are stored in partition ``number``. ``chosen`` holds the partition that each key
+        hashes to with this encoding.
         """
         if len(self._seen) < _KEYS_COUNTED:
             self._seen.update(keys[:_KEYS_COUNTED])
@@ -271,22 +291,28 @@ class KeyPartitioningChecker:
 
     @property
     def has_checked_enough_keys(self) -> bool:
-        """Whether enough keys were checked to rule out a coincidence."""
+        """Whether so many keys were checked that they cannot all be correctly placed by chance.
+
+        The value is also true if no key was checked at all.
+        """
         return not self._seen or len(self._seen) * log(self._before) >= _CERTAINTY_LOG_ODDS
 
 
 _KEYS_COUNTED: Final = 64
-"""The number of distinct keys after which `KeyPartitioningChecker` stops counting. Even with two
-partitions, 20 keys rule out a coincidence.
+"""The number of distinct keys after which `KeyPartitioningChecker` stops counting keys.
+
+The count shows that the keys are not in the right partitions merely by chance. Even with only two
+partitions, 20 keys are enough for that.
 """
 
 
 def iter_unfinished_partitions(
     rescale: RescaleState, partitions: Sequence[Partition]
 ) -> Iterator[tuple[Partition, bool]]:
-    """Yield ``(partition, is_copied)`` for each partition whose move is unfinished.
+    """Yield ``(partition, is_copied)`` for each partition that a rescale has not finished.
 
-    If ``is_copied`` is true, only the deletion of the moved entries remains.
+    A rescale copies a partition's entries to the new partitions, and then deletes the originals. If
+    ``is_copied`` is true, only the deletion remains.
     """
     for partition in partitions:
         copied = rescale.copied.get(partition)

@@ -1,11 +1,12 @@
-"""Stall detection: work is waiting, but commits make no progress on it.
+"""Detects stalls: work is waiting, but the worker's commits make no progress on it.
 
-Each check, about once a second, receives all waiting items and their positions. A stalled item
-shows the same position again, whatever the cause. Sans-IO: the caller passes the time, and the
-items are opaque to this module.
+About once a second, the caller passes in all waiting items and their positions. An item is stalled
+if its position stays the same for too long, whatever the cause. This module does no I/O. The caller
+also passes the time, and the items can be any hashable values.
 
-Time does not count while an agent collects a batch by design. Only time that a restart could save
-counts towards exiting, so time spent waiting for a database or a broker does not.
+Time during which an agent deliberately collects a batch does not count as a stall. A long stall
+makes the worker exit, but only if a restart could help. So time spent waiting for a database or a
+broker does not count towards the exit.
 """
 
 from __future__ import annotations
@@ -18,27 +19,29 @@ from typing import Generic, NamedTuple, TypeVar
 ItemT = TypeVar("ItemT", bound="Hashable")
 
 CHECK_GAP_S_MAX = 5.0
-"""The most waiting time that is counted between two consecutive stall checks.
+"""The most seconds that are added to an item's stall time between two stall checks.
 
 The cap prevents a suspended or CPU-starved process from being reported as stalled.
 """
 
 SLACK_S = 60.0
-"""The safety margin in the stall timeout, on top of the time that retries may take.
+"""The safety margin that is added to the stall timeout, on top of the time for retries.
 
-The margin is ample. By default, epochs last 100 ms and retry delays are at most 5 s. A new leader
-or coordinator is found within 30 s.
+The margin is much longer than normal delays. By default, a transaction lasts 100 ms and a retry
+delay is at most 5 s. A new leader or coordinator is found within 30 s.
 """
 
 TRIES_MAX = 10
-"""The largest number of retries that is used to compute the stall timeout.
+"""The most retries of one record that the stall timeout leaves time for.
 
 A record that is retried more often may be reported as stalled.
 """
 
 EXIT_FACTOR = 5
-"""The worker exits after this multiple of the stall timeout. The delay lets operators inspect the
-process, and lets the transactions of dead workers time out.
+"""A stalled worker exits once the stall has lasted this many times the stall timeout.
+
+The delay gives operators time to inspect the process. It also lets the transactions of dead workers
+time out.
 """
 
 
@@ -48,17 +51,20 @@ class WaitCause(Enum):
     UNKNOWN = auto()
     """The cause is unknown, so a restart may help."""
     EXTERNAL = auto()
-    """An unresponsive broker or sink, or configured retries. A restart would not help."""
+    """The work waits for an unresponsive broker or sink, or for configured retries.
+
+    A restart would not help.
+    """
     AGENT = auto()
     """The wait is intended: an agent is collecting a batch, or awaiting its async calls."""
 
 
 class WaitingItemStatus(NamedTuple):
-    """The position of a waiting item, and the cause of the wait.
+    """The position of one item of pending work, and the reason why the item is waiting.
 
     Fields:
-        position: an opaque value that changes when the item makes progress.
-        waits_for: the cause of the wait.
+        position: Any value that changes when the item makes progress.
+        waits_for: The cause of the wait.
     """
 
     position: object
@@ -66,7 +72,7 @@ class WaitingItemStatus(NamedTuple):
 
 
 class StalledItem(NamedTuple, Generic[ItemT]):
-    """An item that has made no progress for too long."""
+    """An item of pending work that has made no progress for longer than the stall timeout."""
 
     item: ItemT
     stalled_s: float
@@ -88,9 +94,9 @@ class _StallTimer:
 def compute_stall_timeout_s(record_bound_s: float, retries_max: int) -> float:
     """Return how long pending work may wait before it counts as stalled.
 
-    The timeout is long enough for a record to exceed the processing timeout on every attempt. It
-    also covers two more epochs: the epoch of the first failure, and the epoch in which the error
-    policy handles the record.
+    The timeout lets a record use up the processing timeout, ``record_bound_s``, on every retry. It
+    leaves that much time for two more transactions: the first failed attempt, and the transaction
+    in which the error policy handles the record.
     """
     return SLACK_S + record_bound_s * (min(retries_max, TRIES_MAX) + 2)
 
@@ -105,7 +111,11 @@ class StallDetector(Generic[ItemT]):
     def check_for_stall(
         self, now_s: float, waiting: Mapping[ItemT, WaitingItemStatus], timeout_s: float
     ) -> StalledItem[ItemT] | None:
-        """Update the timers, and return the worst item that exceeds the timeout, or None."""
+        """Update how long each waiting item has made no progress, and return a stalled item.
+
+        Return None if no item has reached ``timeout_s``. Otherwise return the longest-stalled item.
+        An item whose stall requires the worker to exit takes priority.
+        """
         passed_s = 0.0 if self._checked_s is None else min(now_s - self._checked_s, CHECK_GAP_S_MAX)
         self._checked_s = now_s
         timers: dict[ItemT, _StallTimer] = {}
@@ -127,6 +137,10 @@ class StallDetector(Generic[ItemT]):
         return StalledItem(worst, timers[worst].stalled_s, should_exit=False)
 
     def reset_exit_countdown(self) -> None:
-        """Restart the exit countdown, because the wait turned out to have an external cause."""
+        """Restart the countdown after which a stalled worker exits.
+
+        Call this method when a wait turns out to have an external cause, which a restart would not
+        fix.
+        """
         for timer in self._timers.values():
             timer.unexplained_s = 0.0

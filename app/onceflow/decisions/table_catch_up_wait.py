@@ -1,11 +1,14 @@
-"""Decides when a record that waits for a table may be delivered to its agent.
+"""Decides how long a record waits for a table to catch up before its agent receives it.
 
-An agent requests this with ``@app.agent(orders, after=[prices], wait=5)``.
+An agent requests this wait with ``@app.agent(orders, after=[prices], wait=5)``. Here the table
+``prices`` is filled from a topic.
 
-A table is ready for a record once it has read changes up to the record's time, or every change that
-existed when the record arrived. A record whose wait has timed out is delivered anyway. But it
-always waits until the table has read all records that its topic had when the worker started: a
-lookup in a still empty table would be wrong.
+A record is delivered once the table has read its topic up to the record's time. The record is also
+delivered once the table has read every change that existed when the record arrived, or once the
+wait times out.
+
+The timeout does not apply until the table has read everything that its topic held when the worker
+started. Until then, a lookup in the incomplete table would be wrong.
 """
 
 from __future__ import annotations
@@ -20,12 +23,15 @@ from onceflow.errors import ConfigError
 
 
 class TableReadProgress(NamedTuple):
-    """How far a materialized table has read one partition of its source topic.
+    """How far a table that is filled from a topic has read one partition of that topic.
+
+    An agent's input records can be made to wait until such a table has caught up.
 
     Fields:
-        has_all: whether the table has read all changes that existed when the records arrived.
-        has_start: whether it has read all changes that existed when the worker started.
-        latest_ms: the largest event time that it has read; None if it is not known.
+        has_all: Whether the table has read all changes that existed when the waiting records
+            arrived.
+        has_start: Whether the table has read all changes that existed when the worker started.
+        latest_ms: The latest event time that the table has read, or None if unknown.
     """
 
     has_all: bool
@@ -36,7 +42,11 @@ class TableReadProgress(NamedTuple):
 def count_deliverable_records(
     times_ms: Sequence[int], tables: Iterable[TableReadProgress], *, has_waited: bool
 ) -> int:
-    """Return how many records at the head of the queue may be delivered."""
+    """Return how many of the records that wait for tables to catch up may be delivered now.
+
+    The records are counted from the head of the queue. ``times_ms`` holds their event times.
+    ``has_waited`` says whether their wait has timed out.
+    """
     reached_ms = float("inf")
     for each in tables:
         if each.has_all:
@@ -50,7 +60,10 @@ def count_deliverable_records(
 
 
 def check_circular_waits(waits: Mapping[str, AbstractSet[str]]) -> None:
-    """Raise `ConfigError` if ``after=`` makes topics wait for each other."""
+    """Raise `ConfigError` if the agents' ``after=`` options make topics wait in a cycle.
+
+    ``waits`` maps each topic to the topics that its records wait for.
+    """
     for topic in sorted(waits):
         found, before = set[str](), {topic}
         while before:

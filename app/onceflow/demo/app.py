@@ -1,14 +1,15 @@
-"""A year of flights from New York: the demo application, written like any Faust application.
+"""The demo application: computes statistics over a year of flights from New York.
 
-It counts departures and their delays per route and hour, the same by the weather of the hour, and
-what each aircraft flew. Nothing in it deals with failures: that outputs, tables and offsets commit
-together is onceflow's job.
+It is written like any Faust application. It counts departures and delays per route and hour, and
+per route and kind of weather. It also sums up the flights of each aircraft. It has no code for
+failures, because onceflow commits outputs, tables and offsets together.
 
-It has two versions. The second one has windows of one hour by weather instead of three, and counts
-what an aircraft flew for each airline, because some fly for several. It rebuilds these two tables
-from the flights, and carries the other three over from the first version.
+The application has two versions. Version 2 shortens the windows of the ``by-weather`` table from
+three hours to one hour. It also splits the ``aircraft`` totals by airline, because an aircraft may
+fly for several airlines. Version 2 rebuilds these two tables from the flights, and copies the other
+three tables from version 1.
 
-Run it manually with ``onceflow worker onceflow.demo.app:app``.
+Run the application manually with ``onceflow worker onceflow.demo.app:app``.
 """
 
 from __future__ import annotations
@@ -51,7 +52,10 @@ app = onceflow.App(
 HOUR = timedelta(hours=1)
 WEATHER_WINDOW = 3 * HOUR if version == 1 else HOUR
 GRACE = 3 * HOUR
-"""The grace period: a flight's record may arrive up to two hours out of order."""
+"""How long a window stays open after its end.
+
+The period is longer than the two hours by which a flight's record may be out of order.
+"""
 
 
 class Flight(faust.Record, include_metadata=False):
@@ -82,7 +86,7 @@ class Weather(faust.Record, include_metadata=False):
 
 
 class Delays(faust.Record, include_metadata=False):
-    """Departures and their delays in minutes."""
+    """Delay statistics: the number of departures, and their total and longest delay in minutes."""
 
     departures: int = 0
     minutes: int = 0
@@ -90,7 +94,7 @@ class Delays(faust.Record, include_metadata=False):
 
     @property
     def mean(self) -> float:
-        """The mean delay; there must be at least one departure."""
+        """The mean delay in minutes. There must be at least one departure."""
         return self.minutes / self.departures
 
     def after(self, delay: int) -> Delays:
@@ -133,7 +137,10 @@ windows_topic = app.topic(WINDOWS, key_type=str, value_type=Window)
 
 
 async def window_closed(key: tuple[str, tuple[float, float]], delays: Delays) -> None:
-    """Emit the final state of a window, which is deleted afterwards."""
+    """Send a closed window's final delay statistics to the output topic.
+
+    The window is deleted from its table afterwards.
+    """
     name, (start_s, end_s) = key
     start, end = int(start_s) // 3600, int(end_s) // 3600 + 1
     window = Window(name, start, end, delays.departures, delays.minutes, delays.longest)
@@ -173,7 +180,10 @@ report_files = Files(SINKS / REPORT_FILES, roll_interval_s=5.0, name="reports")
 
 
 def classify_weather(seen: Weather) -> str:
-    """Return the weather condition that delays flights most."""
+    """Classify an observation as "low visibility", "rain or snow", "windy" or "fair".
+
+    If several conditions apply, return the condition that delays flights most.
+    """
     if seen.visibility < 3:  # noqa: PLR2004 - miles: below this, aircraft fly by instruments
         return "low visibility"
     if seen.precipitation > 0:
@@ -184,9 +194,10 @@ def classify_weather(seen: Weather) -> str:
 
 
 def route_of(key: str) -> str:
-    """Return the route in a key of the ``by-weather`` table.
+    """Extract the route from a ``by-weather`` table key, such as "EWR-UA" from "EWR-UA fair".
 
-    The route is the key of the input records. ``onceflow rescale`` needs it to move the entry.
+    The input records are partitioned by route. So ``onceflow rescale`` needs the route to find the
+    entry's new partition.
     """
     return key.partition(" ")[0]
 

@@ -1,7 +1,8 @@
 """Starts the demo's processes as a user would, and kills them to simulate crashes.
 
 Workers run ``onceflow worker --processes``, and coordinator nodes run ``onceflow meta serve``. Each
-command runs under a guard process, so that it exits with the demo even if the demo is killed.
+command runs under a wrapper process. The wrapper ends the command when the demo exits, even if the
+demo is killed.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ from onceflow.localkafka.cluster_config import find_free_ports
 from onceflow.localkafka.process_guard import ProcessLifetime, build_guard_command
 
 STOP_S = 40.0
-"""The graceful shutdown timeout: a worker's transaction timeout plus a margin."""
+"""The seconds to wait for a process to shut down gracefully before it is killed.
+
+The value is a worker's transaction timeout plus a margin.
+"""
 
 _START_S = 30.0
 """How long to wait for a wrapper process to start its child, normally 0.1 s."""
@@ -38,7 +42,7 @@ _KILL_S = 10.0
 """The timeout for a killed process to exit."""
 
 WORKERS = "workers"
-"""Name of the data directory of the supervised workers."""
+"""The name of the data directory of the workers that run after the demo's upgrade."""
 
 COORDINATOR_NODES = 3
 """The size of the coordinator cluster, which tolerates the loss of one node."""
@@ -48,7 +52,10 @@ _TAIL_LINES = 30
 
 
 class DemoProcessExited(OnceflowError):  # noqa: N818 - as all of our errors
-    """A process exited without being killed, so results are incomplete. See its log."""
+    """A process of the demo exited unexpectedly, so the results are incomplete.
+
+    The process's log shows the reason.
+    """
 
 
 class _Launch(NamedTuple):
@@ -89,10 +96,10 @@ class DemoProcess:
         self._preloaded = self._preloaded or self._launch()
 
     def start(self, **environ: str) -> None:
-        """Start the process, and wait until it exists.
+        """Start the process, and wait until its pid file appears.
 
         Raises:
-            ProcessExited: the process could not be started.
+            DemoProcessExited: The process could not be started.
         """
         self._log_start = len(self.read_log())
         guard, pid_file = self._running = self._preloaded or self._launch()
@@ -121,7 +128,7 @@ class DemoProcess:
         """Check that the process is still running.
 
         Raises:
-            ProcessExited: the process has exited; the message includes the tail of its log.
+            DemoProcessExited: The process has exited. The message includes the end of its log.
         """
         if self._running is None:
             return
@@ -133,7 +140,7 @@ class DemoProcess:
             )
 
     def read_log(self) -> str:
-        """Return the process's output, including that from before any restart."""
+        """Return the process's output from all of its starts."""
         return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
 
     def read_latest_log(self) -> str:
@@ -170,7 +177,7 @@ class DemoProcess:
         return "\n".join(self.read_log().splitlines()[-_TAIL_LINES:])
 
     def _signal_and_wait(self, number: signal.Signals, timeout_s: float) -> bool:
-        """Send a signal; return whether the process ended in time."""
+        """Send a signal to the process, and return whether it exited within ``timeout_s``."""
         if self._running is None:
             return True
         guard, pid_file = self._running
@@ -193,19 +200,23 @@ def _write_and_close_stdin(guard: subprocess.Popen[bytes], line: bytes) -> None:
 
 
 class SupervisedWorkers(DemoProcess):
-    """A supervisor process and the workers that it restarts."""
+    """An ``onceflow worker`` supervisor process, which starts workers and restarts them."""
 
     @property
     def numbers(self) -> set[int]:
-        """The numbers of the workers that were started."""
+        """The indexes of all workers that the supervisor has started, according to its log."""
         return {int(each) for each in re.findall(r"worker (\d+) started", self.read_log())}
 
     def find_pid(self, number: int) -> int:
-        """Return the pid of a worker, counted from 0, from the supervisor's log."""
+        """Look up a worker's latest pid in the supervisor's log. Workers are numbered from 0."""
         return int(re.findall(rf"worker {number} started, process (\d+)", self.read_log())[-1])
 
     def find_incarnation(self, number: int) -> str:
-        """Return the instance id of a worker's latest start, or "" if it has none yet."""
+        """Look up the current instance id of worker ``number`` in the supervisor's log.
+
+        A worker gets a new instance id each time it starts. Return "" if the worker has not logged
+        an id yet.
+        """
         lines = self.read_latest_log().splitlines()
         found = ""
         for line in lines:
@@ -244,9 +255,10 @@ _UPGRADE_OPTIONS = {"status": "--output=json", "cutover": "--execute", "finish":
 def create_worker_process(
     name: str, app_path: str, directory: Path, environ: Mapping[str, str], processes: int = 1
 ) -> SupervisedWorkers:
-    """Return an ``onceflow worker`` process for ``app_path`` (``MODULE:app``).
+    """Create, but do not start, an ``onceflow worker`` process.
 
-    Its data directory is called ``name``.
+    ``app_path`` names the application as ``MODULE:app``. The process's data directory is
+    ``directory / name``.
     """
     settings = {**_WORKER_SETTINGS, "APP_DATADIR": str(directory / name)}
     command = [*_ONCEFLOW, "worker", app_path, f"--processes={processes}"]
@@ -256,7 +268,7 @@ def create_worker_process(
 def _create_rescale_process(
     count: int, directory: Path, environ: Mapping[str, str], fault: InjectedFault | None
 ) -> DemoProcess:
-    """Return the ``onceflow rescale`` command that increases the partitions to ``count``."""
+    """Create, but do not start, the process that rescales the demo to ``count`` partitions."""
     command = [*_ONCEFLOW]
     if fault is InjectedFault.MISPLACE:
         command[-1] = f"{_PRELOAD}; {_MISPLACE}; {_MAIN}"
@@ -270,15 +282,15 @@ def _create_rescale_process(
 
 @dataclass(frozen=True, slots=True)
 class DemoProcesses:
-    """The processes of a demo run.
+    """The processes of a demo run, which upgrades the application to a new version.
 
     Fields:
-        former: the only worker of the old version.
-        heir: the worker of the new version during the upgrade.
-        workers: the workers of the new version after the upgrade.
-        members: the coordinator nodes.
-        upgrade: the ``onceflow upgrade`` subcommands, by name.
-        rescale: the ``onceflow rescale`` command.
+        former: The only worker of the old version.
+        heir: The worker of the new version during the upgrade.
+        workers: The workers of the new version after the upgrade.
+        members: The coordinator nodes.
+        upgrade: The processes that run ``onceflow upgrade`` subcommands, by subcommand name.
+        rescale: The process that runs ``onceflow rescale``.
     """
 
     former: SupervisedWorkers
@@ -290,14 +302,14 @@ class DemoProcesses:
 
     @property
     def all_processes(self) -> list[DemoProcess]:
-        """All processes."""
+        """All of the demo's processes: workers, coordinator nodes and commands."""
         versions = self.former, self.heir, self.workers
         return [*versions, *self.members, *self.upgrade.values(), self.rescale]
 
 
 @dataclass(frozen=True, slots=True)
 class DemoProcessOptions:
-    """The options for the demo's processes: worker count, partition count and fault.
+    """The demo's worker count, its partition count, and the fault to inject, if any.
 
     The two counts apply to the new version of the application.
     """
@@ -313,7 +325,10 @@ def create_demo_processes(
     directory: Path,
     environ: Mapping[str, str],
 ) -> DemoProcesses:
-    """Return the processes of a run. Only the coordinator nodes are already started."""
+    """Create the worker and command processes of a demo run, without starting them.
+
+    ``members`` holds the coordinator nodes, which are already running.
+    """
     app_path, fault = _APP, options.breakage
     if fault is not None and fault not in {InjectedFault.STALE, InjectedFault.MISPLACE}:
         app_path = "onceflow.demo.fault_injection:app"
@@ -335,7 +350,10 @@ def create_demo_processes(
 
 
 def create_coordinator_nodes(directory: Path) -> tuple[list[DemoProcess], str]:
-    """Return coordinator nodes on free ports, and their client addresses."""
+    """Create the processes of a coordinator cluster on free ports, without starting them.
+
+    Return the processes, and their client addresses as a comma-separated string.
+    """
     ports = find_free_ports(2 * COORDINATOR_NODES)
     peers, clients = ports[:COORDINATOR_NODES], ports[COORDINATOR_NODES:]
     numbers = range(1, COORDINATOR_NODES + 1)

@@ -1,8 +1,8 @@
-"""The expected results of the demo, computed independently of the application.
+"""Computes the demo's expected results, independently of the application.
 
-DuckDB reads the CSV files and groups them in SQL. This file shares no code with the application or
-with the reading of its input (``input_producer.py``), so that a mistake would have to be made twice
-to go unnoticed.
+DuckDB reads the CSV files and aggregates them in SQL. This module shares no code with the
+application or with ``input_producer.py``. So a bug would have to exist in both places to go
+unnoticed.
 """
 
 from __future__ import annotations
@@ -23,15 +23,19 @@ Row = tuple[Any, ...]
 
 @dataclass(frozen=True, slots=True)
 class ExpectedResults:
-    """The results of a correct run.
+    """The results that the demo must produce if it processes every flight exactly once.
+
+    A route is an airport and an airline, such as ``EWR-UA``. Hours are counted from 1970 UTC, and
+    delays are in minutes.
 
     Fields:
-        hourly: (route, hour) -> departures, minutes of delay, longest delay. A route is
-            ``EWR-UA``; an hour counts from 1970 UTC.
-        by_weather: (``EWR-UA fair``, hour) -> departures, minutes of delay, longest delay.
-        never_departed: route -> flights.
-        aircraft: ``UA N14228`` -> flights, miles, cancelled.
-        reports: flight id -> weather, delay or None.
+        hourly: Maps (route, hour) to (departures, total delay, longest delay).
+        by_weather: Maps (route and weather, hour) to (departures, total delay, longest delay). The
+            first part of a key looks like ``EWR-UA fair``.
+        never_departed: Maps each route to its number of flights that never departed.
+        aircraft: Maps an aircraft, such as ``UA N14228``, to (flights, miles, cancelled flights).
+        reports: Maps each flight id to (weather, delay). The delay is None if the flight never
+            departed.
     """
 
     hourly: dict[tuple[str, int], Row] = field(default_factory=dict[tuple[str, int], Row])
@@ -92,10 +96,12 @@ _REPORTS = "SELECT id, weather, delay FROM joined"
 
 
 def compute_expected_results(directory: Path, flights_max: int) -> ExpectedResults:
-    """Compute the results of the first ``flights_max`` flights of the CSV files.
+    """Compute the demo's correct results for the first ``flights_max`` flights.
+
+    ``directory`` contains the CSV files.
 
     Raises:
-        ConfigError: DuckDB is not installed; the message names the command.
+        ConfigError: DuckDB is not installed. The message says how to install it.
     """
     try:
         import duckdb  # noqa: PLC0415 - an extra, needed by this computation alone

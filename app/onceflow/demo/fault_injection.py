@@ -1,10 +1,14 @@
-"""Breaks a run on purpose, because a verification that cannot fail means nothing.
+"""Makes the demo produce wrong results on purpose, to show that its verification notices.
 
-Dropped and duplicated records are what an application produces if its offsets and effects do not
-commit together: ``app`` in this module is the ordinary application with such records. A stale row
-is left by a zombie worker that keeps writing. A new version that emits too early, or forgets which
-windows the old version emitted, produces duplicates. A new version that skips changelog records
-while it copies a carried table has wrong state.
+Each fault imitates a real failure:
+
+- Records are dropped or duplicated, as when offsets and results do not commit together. ``app`` in
+  this module is the demo application with the selected fault.
+- An outdated table entry is written, as by a zombie worker.
+- During an upgrade, the new version emits output too early, or emits windows that the old version
+  already emitted. Both faults produce duplicates.
+- During an upgrade, the new version skips changelog records while it copies a table. Its state is
+  then wrong.
 """
 
 from __future__ import annotations
@@ -28,7 +32,7 @@ FAULT_VARIABLE = "ONCEFLOW_DEMO_BREAK"
 """The environment variable that selects the `InjectedFault` of a worker process."""
 
 _FAULT_INTERVAL = 1_000
-"""The distance, in flights, between two flights that are dropped or duplicated.
+"""One in this many flights is dropped or duplicated when such a fault is injected.
 
 The fault is rare on purpose, because rare errors are the hardest to notice.
 """
@@ -50,11 +54,11 @@ class InjectedFault(StrEnum):
 
 
 _COPIES = {InjectedFault.DROP: 0, InjectedFault.DOUBLE: 2}
-"""The number of times that an affected flight reaches the application, per fault."""
+"""Maps each fault to how many times the application receives an affected flight."""
 
 
 def inject_record_fault_into_agent(agent: Any, fault: InjectedFault) -> None:
-    """Wrap an agent so that some of its input flights are dropped or duplicated."""
+    """Wrap an agent so that one in a thousand of its input flights is dropped or duplicated."""
     copies = _COPIES[fault]
     work = cast("Callable[[Any], AsyncIterator[Any]]", agent.fun)
 
@@ -75,7 +79,7 @@ async def write_stale_rows(config: ClientConfig) -> int:
     """Write outdated values to the ``aircraft`` changelog, as a zombie worker would.
 
     Returns:
-        Number of stale rows.
+        The number of outdated values that were written.
     """
     loop = asyncio.get_running_loop()
     stale = await loop.run_in_executor(None, _find_outdated_rows, config)
@@ -101,7 +105,7 @@ def _find_outdated_rows(config: ClientConfig) -> dict[tuple[Partition, bytes], b
 
 
 def misplace() -> None:
-    """Make a rescale move some rows to the wrong new partition."""
+    """Inject a fault: a rescale moves table entries to the wrong new partitions."""
     rows: Any = import_module(
         "onceflow.operate.rescale.row_migration"
     )  # the same module object that the command uses
@@ -115,7 +119,10 @@ def misplace() -> None:
 
 
 def emit_in_shadow_mode() -> None:
-    """Make a new version emit one report while it is in shadow mode."""
+    """Inject a fault: the new version emits one flight report while it is in shadow mode.
+
+    A version in shadow mode is not active yet, so all of its output should be dropped.
+    """
     shadow_producer: Any = ShadowProducer
     drop, sent = ShadowProducer.produce, list[str]()
 
@@ -130,9 +137,9 @@ def emit_in_shadow_mode() -> None:
 
 
 def forget_emitted_windows() -> None:
-    """Inject a fault: the new version emits the last day's windows a second time.
+    """Inject a fault: after an upgrade, the new version emits one day's windows again.
 
-    The old version has already emitted these windows.
+    These are the last windows that the old version emitted.
     """
     closed: Any = WindowClosingProgress
     right = WindowClosingProgress.watermark_limit_ms
@@ -145,9 +152,9 @@ def forget_emitted_windows() -> None:
 
 
 def skip_copied_records() -> None:
-    """Inject a fault: the new version skips records while it copies the table ``hourly``.
+    """Inject a fault: during an upgrade, the new version copies a table incompletely.
 
-    Only the first records of the copy are skipped.
+    The first changelog records of the table ``hourly`` are skipped.
     """
     copies: Any = import_module("onceflow.engine.tasks.upgrade_table_copier")
     right, skipped = copies._build_sealed_rows, list[Any]()  # noqa: SLF001 - the fault is injected here
@@ -169,7 +176,7 @@ _ENGINE_FAULTS: dict[InjectedFault, Callable[[], None]] = {
 
 
 def __getattr__(name: str) -> Any:
-    """Create the faulty application when a worker first accesses ``app``."""
+    """Create the module attribute ``app`` on first access: the demo app with an injected fault."""
     if name != "app":
         raise AttributeError(name)
     ordinary: Any = import_module("onceflow.demo.app")

@@ -1,8 +1,8 @@
 """Finds a PostgreSQL server, and creates, reads and drops the demo's schema in it.
 
-This module decides whether the hourly statistics go into PostgreSQL. It touches nothing but a
-schema that the run creates under a unique name. It shares no code with the sinks, so that a mistake
-would have to be made twice to go unnoticed.
+This module also decides whether the demo's hourly statistics go to PostgreSQL or to SQLite. Each
+demo run creates a schema with a unique name, and touches nothing outside that schema. The module
+shares no code with the sinks, so a bug would have to exist in both places to go unnoticed.
 """
 
 from __future__ import annotations
@@ -42,22 +42,31 @@ PORT = 5432
 """PostgreSQL's default port, which is part of the socket's file name."""
 
 _DATABASE = "postgres"
-"""The maintenance database, which every server has and which rarely holds user data."""
+"""The database in which the demo creates its schema on the local PostgreSQL server.
+
+Every server has this maintenance database, and it rarely holds user data.
+"""
 
 _PREPARED_MIN = 8
-"""The minimum ``max_prepared_transactions``: enough for running and killed workers."""
+"""The lowest value of PostgreSQL's ``max_prepared_transactions`` that the demo accepts.
+
+The value leaves room for the prepared transactions of both running and killed workers.
+"""
 
 _CONNECT_S = 5
 _STATEMENT_MS = 60_000
 _LOCK_MS = 10_000
-"""The PostgreSQL lock timeout.
+"""The ``lock_timeout`` of the demo's own PostgreSQL connections, in milliseconds.
 
 Only a prepared transaction holds a lock for longer than this.
 """
 
 
 class PostgresServerUnusable(OnceflowError):  # noqa: N818 - as all of our errors
-    """The PostgreSQL server cannot be used. Fall back to SQLite, or report the message."""
+    """The demo cannot use the PostgreSQL server.
+
+    The caller either falls back to SQLite, or shows the message to the user.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +83,7 @@ class DemoPostgresSchema:
 
     @property
     def description(self) -> str:
-        """The server, database and schema for display, without secrets."""
+        """A printable description of the server, database and schema, without secrets."""
         params = conninfo.conninfo_to_dict(self.dsn)
         parts = [
             f"{name}={params[name]}" for name in ("host", "port", "dbname") if params.get(name)
@@ -86,19 +95,19 @@ class DemoPostgresSchema:
         return {POSTGRES_VARIABLE: self.dsn, SCHEMA_VARIABLE: self.schema}
 
     def create(self) -> None:
-        """Create the schema. Blocks.
+        """Create the schema in PostgreSQL. This call blocks.
 
         Raises:
-            Unreachable: the request failed.
+            Unreachable: The request failed.
         """
         with self._connect() as connection:
             connection.execute(sql.SQL("CREATE SCHEMA {}").format(self._schema_identifier))
 
     def read_hourly_rows(self) -> dict[tuple[str, int], Row]:
-        """Return the statistics, keyed by route and hour. Blocks.
+        """Read the demo's hourly delay statistics, keyed by route and hour. This call blocks.
 
         Raises:
-            Unreachable: the server does not respond, or has no such table.
+            Unreachable: The server does not respond, or the statistics table does not exist.
         """
         columns = sql.SQL(", ").join(map(sql.Identifier, HOURLY_COLUMNS))
         query = sql.SQL("SELECT {} FROM {}.{}").format(
@@ -109,15 +118,18 @@ class DemoPostgresSchema:
         return {(route, hour): tuple(counts) for route, hour, *counts in found}
 
     def list_prepared_transactions(self) -> list[str]:
-        """Return the gids of this run's transactions that are still prepared. Blocks."""
+        """Return the ids of the demo's transactions that are still prepared in PostgreSQL.
+
+        This call blocks.
+        """
         with self._connect() as connection:
             return self._query_prepared_gids(connection)
 
     def remove(self, report: Callable[[str], None]) -> None:
-        """Roll back the remaining prepared transactions and drop the schema. Blocks.
+        """Roll back the demo's remaining prepared transactions, and drop the schema.
 
-        No worker may be running. Server errors are reported but not raised, because the run's
-        verdict does not depend on the cleanup.
+        This call blocks. No worker may be running. Server errors are passed to ``report`` instead
+        of being raised, because the demo's result does not depend on the cleanup.
         """
         try:
             with self._connect() as connection:
@@ -132,10 +144,10 @@ class DemoPostgresSchema:
             report(f"dropped the schema {self.schema} in PostgreSQL")
 
     def check_server(self) -> None:
-        """Check that the server is suitable for the demo. Blocks.
+        """Check that the PostgreSQL server is suitable for the demo. This call blocks.
 
         Raises:
-            ServerUnusable: the server is unsuitable; the message gives the reason.
+            PostgresServerUnusable: The server is unsuitable. The message gives the reason.
         """
         try:
             with self._connect() as connection:
@@ -187,7 +199,11 @@ class DemoPostgresSchema:
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """The schema chosen for the statistics (None for SQLite), and a description of the choice."""
+    """The choice between PostgreSQL and SQLite for the demo's statistics.
+
+    ``place`` is the PostgreSQL schema, or None for SQLite. ``why`` describes the choice for the
+    user.
+    """
 
     place: DemoPostgresSchema | None
     why: str
@@ -199,11 +215,12 @@ def choose_statistics_database(setting: str | None) -> Found:
     This function creates nothing in either database.
 
     Args:
-        setting: value of ``ONCEFLOW_DEMO_POSTGRES``: a dsn, ``local``, ``off``, or None to take the
-            server of this host's default socket if it is usable.
+        setting: The value of ``ONCEFLOW_DEMO_POSTGRES``. A connection string selects that server,
+            ``local`` selects the server at this host's default socket, and ``off`` selects SQLite.
+            None selects the local server if it is usable, and SQLite otherwise.
 
     Raises:
-        ConfigError: the requested server cannot be used.
+        ConfigError: The requested server cannot be used.
     """
     if setting == OFF:
         return Found(None, f"SQLite ({POSTGRES_VARIABLE}={OFF})")

@@ -1,13 +1,16 @@
 """Monitors a demo run through its committed offsets, and displays its progress.
 
-Each poll reads the group's committed offsets with their markers. A commit of any worker moves them;
-the marker names the incarnation that committed and its epoch, so the highest epoch of each
-incarnation counts its commits. A kill is survived when every partition with flights has moved past
-its offset at the kill, and the killed incarnation owns no partition any more, because only a
-partition's next owner resolves the sink transactions that it left in doubt.
+Each poll reads the consumer group's committed offsets. An offset's metadata names the worker
+instance that committed it, and numbers that instance's commits. So the highest number seen for an
+instance is its commit count.
 
-``ProgressDisplay`` is a bar on a terminal, and an occasional line otherwise. It writes to standard
-error; only the verdict goes to standard output.
+The application has recovered from a kill when two conditions hold. First, every partition with
+flights has advanced since the kill. Second, the killed instance no longer owns any partition. The
+second condition matters because only a partition's next owner resolves the killed instance's
+in-doubt sink transactions.
+
+``ProgressDisplay`` shows a progress bar on a terminal, and prints an occasional line otherwise. It
+writes to standard error. Only the demo's final result goes to standard output.
 """
 
 from __future__ import annotations
@@ -115,20 +118,21 @@ _READ_RECORDS = 10_000
 _READ_S = 1.0
 
 _RATE_S = 2.0
-"""The interval over which throughput is measured: about twenty commits."""
+"""The length, in seconds, of each throughput measurement. It spans about twenty commits."""
 
 _NO_OFFSET = CommittedOffset(None, None)
 
 
 @dataclass(slots=True)
 class WorkerKillRecord:
-    """One kill of a worker, and the recovery from it.
+    """Describes one kill of a worker in the demo, and how long the recovery took.
 
     Fields:
-        at_s: the monotonic time of the kill.
-        incarnation: the id of the worker instance that was killed.
-        stood: the committed offsets at the time of the kill.
-        recovery_s: the time until all partitions resumed; None while recovering.
+        at_s: The monotonic time of the kill.
+        incarnation: The id of the worker instance that was killed.
+        stood: The committed offsets at the time of the kill.
+        recovery_s: The seconds from the kill until all partitions advanced again, or None during
+            the recovery.
     """
 
     at_s: float
@@ -142,15 +146,15 @@ class ProgressMonitor:
     """Tracks the committed offsets, commits and recoveries of one application version.
 
     Fields:
-        config: the Kafka client configuration.
-        admin: the Kafka admin client.
-        app_id: the application id of the version.
-        committed: the committed offset of each partition.
-        ends: the end offset of each partition.
-        counts: the partition count of each topic.
-        commit_epochs: the highest commit epoch of each incarnation.
-        kills: the worker kills so far.
-        most_per_s: the peak throughput, in flights per second.
+        config: The Kafka client configuration.
+        admin: The Kafka admin client.
+        app_id: The application id of the version.
+        committed: The committed offset of each partition.
+        ends: The end offset of each partition.
+        counts: The partition count of each topic.
+        commit_epochs: Maps each worker instance to the number of its latest commit.
+        kills: The worker kills so far.
+        most_per_s: The peak throughput, in flights per second.
     """
 
     config: ClientConfig
@@ -173,11 +177,11 @@ class ProgressMonitor:
         self._offsets = CommittedOffsetReader(self.config)
 
     def close(self) -> None:
-        """Close the offset readers. Blocks."""
+        """Close the Kafka clients that read the committed offsets. This call blocks."""
         self._offsets.close()
 
     async def poll_offsets(self) -> None:
-        """Read committed and end offsets.
+        """Fetch the committed offsets and end offsets, and update the monitor's statistics.
 
         Raises:
             Unreachable: Kafka does not respond.
@@ -217,22 +221,23 @@ class ProgressMonitor:
 
     @property
     def survived(self) -> int:
-        """Number of kills after which all partitions made progress."""
+        """The number of worker kills after which all partitions made progress again."""
         return sum(kill.recovery_s is not None for kill in self.kills)
 
     def is_done(self, topic: str) -> bool:
-        """Return whether all records of a topic were committed at the last poll."""
+        """Return whether the application had processed all records of a topic at the last poll."""
         return all(
             self._get_committed_offset(each) >= self.ends.get(each, 0)
             for each in self._list_partitions(topic)
         )
 
     def has_read_old_partitions(self, stopped: frozenset[str] = frozenset()) -> bool:
-        """Return whether all flights in the partitions from before the rescale are committed.
+        """Return whether all flights in the original partitions are processed and committed.
 
-        The result is also False unless running workers own all of these partitions. The rescale
-        needs the owners to hand the partitions over when they stop. ``stopped`` lists incarnations
-        that are no longer running.
+        The original partitions are those that existed before the rescale. The result is also False
+        unless each of them is owned by a running worker, because the rescale needs the owners to
+        release the partitions when they stop. ``stopped`` holds the ids of worker instances that
+        are no longer running.
         """
         old = list_partitions(FLIGHTS)
         markers = [self.committed.get(each, _NO_OFFSET).marker for each in old]
@@ -267,9 +272,10 @@ class ProgressMonitor:
         return list_partitions(topic, self.counts.get(topic, PARTITIONS))
 
     def has_unprocessed_records(self) -> bool:
-        """Return whether any flights or repartitioned records are not yet committed. Blocks.
+        """Return whether the input or the repartition topic has records left to process.
 
-        Comparing with the end offsets is not enough: transaction markers occupy offsets too.
+        This call blocks, because it reads the topics from the committed offsets on. Comparing with
+        the end offsets would not be enough, because Kafka's transaction markers occupy offsets too.
         """
         partitions = [
             *self._list_partitions(FLIGHTS),

@@ -1,11 +1,11 @@
-"""Verifies every report, window and total in Kafka and in the sinks after a run.
+"""Compares the demo's results in Kafka and in the sinks with the expected results.
 
-Only committed records count. Topics are read whole, up to the high watermark as a read_uncommitted
-client sees it, so that a transaction left open is noticed. Tables are read from their changelogs:
-the last value of each key.
+Every flight report, window and total is compared. Only committed records count. Each topic is read
+up to its high watermark, so that a transaction that was left open is noticed. A table's contents
+are taken from its changelog: the last value of each key.
 
-The functions that read sinks know where the rows are and share no code with the sinks, so that a
-mistake would have to be made twice to go unnoticed.
+The functions that read the sinks' output share no code with the sinks. So a bug would have to exist
+in both places to go unnoticed.
 """
 
 from __future__ import annotations
@@ -51,7 +51,10 @@ if TYPE_CHECKING:
 K = TypeVar("K")
 
 WindowKey = tuple[str, int, int]
-"""A window's name, start and end; the times are in hours since 1970."""
+"""A window's table key (such as a route), its start and its end.
+
+The times are in hours since 1970.
+"""
 
 
 def read_committed_record_batches(config: ClientConfig, topic: str) -> Iterator[RecordRun]:
@@ -76,7 +79,10 @@ def read_committed_record_batches(config: ClientConfig, topic: str) -> Iterator[
 
 
 def read_sqlite_rows(sinks: Path) -> dict[tuple[str, int], Row]:
-    """Return the statistics in the SQLite file by route and hour."""
+    """Read the demo's hourly delay statistics from SQLite, keyed by route and hour.
+
+    ``sinks`` is the directory that contains the SQLite file.
+    """
     with closing(sqlite3.connect(sinks / STATISTICS)) as file:
         found = file.execute(
             f"SELECT {', '.join(HOURLY_COLUMNS)} FROM {HOURLY_TABLE}"  # noqa: S608 - constants
@@ -85,7 +91,10 @@ def read_sqlite_rows(sinks: Path) -> dict[tuple[str, int], Row]:
 
 
 def read_report_files(sinks: Path) -> Iterator[tuple[int, Row]]:
-    """Yield every report in the report files, including duplicates."""
+    """Yield (flight id, (weather, delay)) for every line in the demo's report files.
+
+    Duplicates are included.
+    """
     for path in sorted((sinks / REPORT_FILES).glob("*.jsonl")):
         for line in path.read_bytes().splitlines():
             row = orjson.loads(line)
@@ -98,19 +107,23 @@ _EXAMPLES_MAX = 8
 _HOUR_S = 3_600
 
 _METADATA_KEY_PREFIX = b"[null,"
-"""The key prefix of the table entry that stores which windows have closed."""
+"""The key prefix of a windowed table's internal entry that says which windows have closed."""
 
 
 @dataclass(slots=True)
 class VerificationResult:
-    """The errors that verification found in a run's results.
+    """The differences between the demo's actual results and its expected results.
+
+    The demo must emit exactly one report for each flight, and one result for each window.
 
     Fields:
-        lost: the number of flights without a report, plus hours that no window covers.
-        doubled: the number of duplicate reports and windows.
-        wrong: the number of incorrect reports and windows, plus missing, extra or incorrect totals.
-        rows: the number of windows and totals compared.
-        examples: descriptions of the first differences.
+        lost: The number of flights without a report, plus the expected hourly results that no
+            window covers.
+        doubled: The number of duplicate reports and windows.
+        wrong: The number of incorrect reports and windows, plus the missing, extra or incorrect
+            totals.
+        rows: The number of windows and totals that were compared.
+        examples: Descriptions of the first differences.
     """
 
     lost: int = 0
@@ -125,7 +138,7 @@ class VerificationResult:
         return not (self.lost or self.doubled or self.wrong)
 
     def add_example(self, example: str) -> None:
-        """Keep a difference for display, up to a limit."""
+        """Save the description of one wrong result for display, unless the list is full."""
         if len(self.examples) < _EXAMPLES_MAX:
             self.examples.append(example)
 
@@ -136,7 +149,10 @@ def verify_results(
     sinks: Path,
     demo_schema: DemoPostgresSchema | None = None,
 ) -> VerificationResult:
-    """Read all results and compare them with the expected ones. Blocks for seconds."""
+    """Read all of the demo's results, and compare them with the expected results.
+
+    This function blocks for several seconds.
+    """
     findings = VerificationResult()
     compare_reports(findings, expected.reports, _read_reports(config))
     hourly = _read_changelog_table(config, "hourly", parse_window_key, parse_delays)
@@ -168,7 +184,11 @@ def compare_reports(
     found: Iterator[tuple[int, Row]],
     destination: str = REPORTS,
 ) -> None:
-    """Compare the reports of one destination, which must have exactly one per flight."""
+    """Check that ``found`` has exactly one correct report for each flight.
+
+    Missing, duplicate and wrong reports are added to ``findings``. ``destination`` names the topic
+    or files that the reports were read from.
+    """
     seen: set[int] = set()
     for number, report in found:
         if number in seen:
@@ -191,7 +211,10 @@ def compare_table_entries(
     expected: Mapping[Any, object],
     found: Mapping[Any, object],
 ) -> None:
-    """Compare a table's entries, including missing and extra ones."""
+    """Compare a table with its expected entries, and add the differences to ``findings``.
+
+    Missing and extra entries count as differences.
+    """
     findings.rows += len(expected)
     for key in expected.keys() | found.keys():
         if expected.get(key) != found.get(key):
@@ -206,9 +229,10 @@ def compare_windows(
     expected: Mapping[tuple[str, int], Row],
     found: Iterable[tuple[WindowKey, Row]],
 ) -> None:
-    """Compare the emitted windows with the expected hourly results.
+    """Compare windows with the expected hourly results, and add differences to ``findings``.
 
-    Windows may have any size. Together they must cover each (name, hour) exactly once.
+    A window may span any number of hours. Together, the windows must cover each expected (key,
+    hour) exactly once.
     """
     findings.rows += len(expected)
     left = dict(expected)
@@ -246,19 +270,26 @@ def report_leftover_prepared_txns(findings: VerificationResult, left: list[str])
 
 
 def parse_window_key(key: bytes) -> WindowKey:
-    """Parse a windowed table's key, ``["EWR-UA",[start,end]]``; its end is inclusive."""
+    """Parse a windowed table's key into (name, start hour, end hour).
+
+    The key looks like ``["EWR-UA",[start,end]]``, with times in seconds and an inclusive end. In
+    the result, the end hour is exclusive.
+    """
     name, (start_s, end_s) = orjson.loads(key)
     return name, int(start_s) // _HOUR_S, int(end_s) // _HOUR_S + 1
 
 
 def parse_delays(value: bytes) -> Row:
-    """Parse a value into (departures, total delay, longest delay), in minutes."""
+    """Parse JSON delay statistics into (departures, total delay, longest delay).
+
+    The delays are in minutes.
+    """
     row = orjson.loads(value)
     return row["departures"], row["minutes"], row["longest"]
 
 
 def parse_aircraft(value: bytes) -> Row:
-    """Parse a value into (flights, miles, cancelled flights)."""
+    """Parse a JSON value of the ``aircraft`` table into (flights, miles, cancelled flights)."""
     row = orjson.loads(value)
     return row["flights"], row["miles"], row["cancelled"]
 
@@ -282,7 +313,8 @@ def _read_changelog_table(
 ) -> dict[K, Any]:
     """Rebuild the final contents of a table from its changelog topic.
 
-    If a key occurs in two partitions, its entry holds both values.
+    A key should occur in only one partition. If it occurs in two, the result holds both values, so
+    that the verification fails.
     """
     rows: dict[tuple[Partition, bytes], bytes] = {}
     for run in read_committed_record_batches(config, changelog_topic_name(name)):

@@ -1,16 +1,20 @@
-"""Runs the demo from start to verdict.
+"""Runs the whole demo, from starting Kafka to verifying the results.
 
-Theory of operation: a local Kafka is started, and the weather is published. The first version of
-the application loads all of it into a GlobalTable before the first flight, as a stream-table join
-requires. The weather is then deleted from its topic, so the second version can only get it by
-carrying that table over. Flights are published, and the application is upgraded on the way
-(`upgrade_and_rescale`). From then on it has two workers, and gets more partitions.
+The demo has these steps:
 
-Meanwhile, workers are killed with SIGKILL and restarted. One kill hits the new version during the
-cutover. Another comes between a sink's prepare and the Kafka commit, and also kills a node of the
-three-node coordinator cluster, which logs in-doubt transactions. When everything is committed, the
-workers stop, and the contents of Kafka, the statistics table and the report files are compared with
-the expected results.
+1. A local Kafka is started, and the weather data is published.
+2. Version 1 of the application loads all weather data into a GlobalTable. A stream-table join needs
+   this data before the first flight arrives.
+3. The weather data is deleted from its topic. Version 2 can now get the data only by copying the
+   table.
+4. Flights are published. Meanwhile the application is upgraded to version 2, and then runs with two
+   workers and gets more partitions (`upgrade_and_rescale`).
+5. When everything is committed, the workers stop. The Kafka topics, the statistics table and the
+   report files are compared with the expected results.
+
+During step 4, workers are killed with SIGKILL and restarted. One kill hits version 2 during the
+cutover. Another kill comes between a sink's prepare and the Kafka commit. That kill also hits one
+of the three coordinator nodes, which log in-doubt transactions.
 """
 
 from __future__ import annotations
@@ -73,16 +77,16 @@ QUICK_FLIGHTS = 27_004
 """The number of flights in a quick run: all flights of January."""
 
 _OLD_VERSION_DIVISOR = 32
-"""Sets the share of flights that is published by the end of the upgrade.
+"""The demo publishes one in this many flights before its upgrade is complete.
 
-The share is the total number of flights divided by this number.
+The remaining flights are published after the upgrade.
 """
 
 _OLD_VERSION_FLIGHTS_MIN = 1_200
-"""The minimum number of flights that are published by the end of the upgrade.
+"""The minimum number of flights that the demo publishes before its upgrade is complete.
 
-The minimum lets the old version close some windows even in a short run. It is capped at half of all
-flights.
+This many flights let the old version close windows even in a short demo run. However, at most half
+of all flights are used.
 """
 
 
@@ -91,12 +95,12 @@ class DemoRunOptions:
     """The options of a demo run.
 
     Fields:
-        flights: the number of flights to take from the start of the file; None for all.
-        kills: the number of worker kills.
-        workers: the number of worker processes.
-        breakage: the fault to inject, if any.
-        seed: the seed of the flights' random delays.
-        partitions: the partition count after the rescale.
+        flights: The number of flights to take from the start of the file, or None for all flights.
+        kills: The number of times that a worker is killed.
+        workers: The number of worker processes.
+        breakage: The fault to inject, or None.
+        seed: The seed of the random delays that put the flights out of order.
+        partitions: The partition count after the rescale.
     """
 
     flights: int | None = None
@@ -117,14 +121,15 @@ class DemoRunResult:
     """The outcome of a demo run.
 
     Fields:
-        findings: the errors that verification found.
-        flights: the number of flights processed.
-        kills: the number of worker kills.
-        survived: the number of kills after which processing resumed.
-        commits: the number of committed transactions.
-        processing_s: the time from the first flight to the last commit.
-        recoveries_s: the recovery time of each kill.
-        tables: the names of the tables that the upgrade "carried" and "rebuilt".
+        findings: The differences from the expected results.
+        flights: The number of flights processed.
+        kills: The number of times that a worker was killed.
+        survived: The number of kills after which processing resumed.
+        commits: The number of committed transactions.
+        processing_s: The time from the first flight to the last commit.
+        recoveries_s: The recovery time after each kill.
+        tables: Maps "carried" to the tables that the upgrade copied, and "rebuilt" to the tables
+            that it recomputed.
     """
 
     findings: VerificationResult
@@ -138,7 +143,7 @@ class DemoRunResult:
 
     @property
     def verified(self) -> bool:
-        """Whether every result is right and every kill was survived."""
+        """Whether all results are correct, and processing resumed after every worker kill."""
         return self.findings.is_clean and self.survived == self.kills
 
     def format_verdict(self) -> str:
@@ -155,9 +160,9 @@ def run_demo(plan: DemoRunOptions) -> DemoRunResult:
     """Run the demo, showing its progress on standard error.
 
     Raises:
-        ConfigError: Java, Maven or the data is missing; the message names the command.
+        ConfigError: Java, Maven or the data is missing. The message says how to install it.
         Unreachable: Kafka or the workers are stalled.
-        ProcessExited: a worker exited without being killed.
+        DemoProcessExited: A worker exited without being killed.
     """
     directory = find_data_directory()
     found = choose_statistics_database(os.environ.get(POSTGRES_VARIABLE))
@@ -209,13 +214,13 @@ def _read_input_and_expected_results(
 
 @dataclass(frozen=True, slots=True)
 class _SinkTargets:
-    """The sinks' destinations: a directory, and a PostgreSQL schema if there is a server."""
+    """Where the demo's sinks write: a directory and, optionally, a PostgreSQL schema."""
 
     directory: Path
     place: DemoPostgresSchema | None
 
     def environ(self) -> dict[str, str]:
-        """Return the environment variables that point the workers at these destinations."""
+        """Return the environment variables that tell workers the sinks' directory and schema."""
         place = {} if self.place is None else self.place.environ()
         return {**place, "ONCEFLOW_DEMO_SINKS": str(self.directory)}
 
@@ -289,10 +294,12 @@ class _DemoRun:
         return outcome
 
     async def _load_weather(self, weather: list[WeatherRow]) -> None:
-        """Create the topics, and load the weather into the GlobalTable before the first flight.
+        """Create the topics, start the first worker, and load the weather into its GlobalTable.
+
+        The weather records are then deleted from their topic.
 
         Raises:
-            ConfigError: the topics already exist on a user-supplied broker.
+            ConfigError: The topics already exist on a broker that the user supplied.
         """
         present = await self._admin.describe_topics([WEATHER, FLIGHTS, REPORTS, WINDOWS])
         if present:
@@ -317,7 +324,11 @@ class _DemoRun:
         self._display.report("deleted the weather from its topic, as retention would")
 
     async def _process_flights(self, flights: list[FlightRow]) -> dict[str, list[str]]:
-        """Publish and process all flights, with kills; return the carried and rebuilt tables."""
+        """Publish and process all flights, while upgrading, rescaling and killing workers.
+
+        Return the names of the tables that the upgrade copied ("carried") and recomputed
+        ("rebuilt").
+        """
         plan, controller = self._plan, self._controller
         self._display.report(f"publishing flights; worker kills planned: {plan.kills}")
         changes = UpgradeAndRescaleDriver(self._config, controller, plan.kills)
@@ -364,7 +375,11 @@ class _DemoRun:
 
 
 def compute_flight_highlights(expected: ExpectedResults, directory: Path) -> dict[str, str]:
-    """Return the year's worst weather, worst airline and furthest-flown aircraft."""
+    """Return three highlights of the flight data for the demo's final summary.
+
+    They are the weather and the airline with the highest mean delay, and the aircraft that flew the
+    most miles.
+    """
     minutes: dict[str, list[int]] = {}
     for weather, delay in expected.reports.values():
         if delay is not None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from onceflow.ids import Partition
 
 OLD_APP_ID = "flights"
-"""The application id, and consumer group id, before the upgrade."""
+"""The demo's application id before the upgrade. It is also the consumer group id."""
 
 APP_ID = "flights-v2"
 """The application id after the upgrade."""
@@ -23,9 +23,15 @@ WINDOWS = "windows"
 """The topic that receives the final result of each ``by-weather`` window."""
 
 POSTGRES_VARIABLE = "ONCEFLOW_DEMO_POSTGRES"
-"""Environment variable that selects the database for the statistics, see ``postgres_schema``."""
+"""The environment variable that selects PostgreSQL or SQLite for the demo's statistics.
+
+See the module ``postgres_schema``.
+"""
 SCHEMA_VARIABLE = "ONCEFLOW_DEMO_SCHEMA"
-"""The environment variable with the workers' PostgreSQL schema; if unset, they use SQLite."""
+"""The environment variable that names the PostgreSQL schema to which the workers write.
+
+If the variable is not set, the workers write to SQLite.
+"""
 
 HOURLY_TABLE = "hourly"
 """The database table of the hourly statistics, in SQLite or PostgreSQL."""
@@ -40,7 +46,7 @@ HOURLY_COLUMNS = {
 
 STATISTICS = "statistics.sqlite"
 REPORT_FILES = "reports"
-"""The subdirectory of the sink directory that receives one JSON line per flight."""
+"""The subdirectory to which the demo's file sink writes one JSON line per flight."""
 
 
 def sink_name_for_schema(schema: str) -> str:

@@ -1,7 +1,8 @@
 """Upgrades and rescales the demo application while flights are being published.
 
-The first version has one worker, and has processed flights when the second one starts. The second
-version copies three tables and rebuilds two, and becomes active while more flights are published.
+Version 1 runs with one worker. Version 2 starts after version 1 has processed its first flights.
+Version 2 copies three tables from version 1, and rebuilds two tables from the input. It then
+becomes active while more flights are published.
 """
 
 from __future__ import annotations
@@ -24,12 +25,12 @@ from onceflow.demo.worker_kill_controller import (
 from onceflow.kafka.configuration import ClientConfig
 
 _DRAINING_LOG_TEXT = '"role":"finishes"'
-"""The old version logs this when the cutover has begun."""
+"""Text that appears in the old version's log once the cutover of an upgrade has begun."""
 
 _CUTOVER_CANCELLED = re.compile("is still active|is active again")
-"""Matches the message of a cutover that was cancelled because the workers were slow.
+"""Matches the message that ``onceflow upgrade cutover`` prints if it cancels the cutover.
 
-``onceflow upgrade cutover`` prints the message, and may then be run again.
+The command cancels the cutover if the workers are too slow. It may then be run again.
 """
 
 _CHECKS_PER_POLL = 10
@@ -42,7 +43,7 @@ _MOVING = "moving the rows of"
 """Text that ``onceflow rescale`` prints when it starts to move a table's state."""
 
 _STILL_MEMBERS = "members are in the group"
-"""Text in the error that ``onceflow rescale`` prints if the group still has members.
+"""Text in the error that ``onceflow rescale`` prints if the consumer group is not empty.
 
 A killed worker stays in the group until its session expires.
 """
@@ -50,10 +51,10 @@ A killed worker stays in the group until its session expires.
 _START_WORKERS = re.compile("start (the workers|a worker)")
 """Matches the message in which ``onceflow rescale`` asks for workers to be started.
 
-The command needs workers for one of three reasons:
+The command needs running workers in any of these cases:
 
 - The old partitions still have unread records.
-- The old partitions have not been handed over.
+- The last workers did not release the old partitions.
 - The coordinator missed the outcome of a sink transaction during a leader election.
 """
 
@@ -70,22 +71,25 @@ workers. The last phase is short too, because the workers forward its records on
 """
 
 _EXIT_NOT_READY = 4
-"""Exit code of ``onceflow rescale`` while a precondition is not met."""
+"""The exit code with which ``onceflow rescale`` reports that a precondition is not met yet."""
 
 _COMMAND_KILLS = 1
 """The number of times that ``onceflow rescale`` is killed while it runs."""
 
 _ATTEMPTS_MAX = 6
-"""The number of times that a cancelled cutover or a refused rescale is attempted."""
+"""The most times that the demo runs the cutover or the rescale command before it fails.
+
+A cutover is repeated if it was cancelled. A rescale is repeated if its preconditions were not met.
+"""
 
 
 class UpgradeAndRescaleDriver:
-    """Upgrades and rescales the application under load.
+    """Upgrades and rescales the demo application while flights are being published.
 
     Args:
-        config: connection to Kafka.
-        controller: the controller of the run.
-        kills: the number of worker kills planned for the run.
+        config: The Kafka client configuration.
+        controller: The object that monitors the demo's progress and kills its workers.
+        kills: The total number of worker kills that the demo plans.
     """
 
     def __init__(self, config: ClientConfig, controller: WorkerKillController, kills: int) -> None:
@@ -94,13 +98,14 @@ class UpgradeAndRescaleDriver:
         self._kills = kills
 
     async def upgrade(self, flights: list[FlightRow]) -> dict[str, list[str]]:
-        """Upgrade to the new version while these flights are being published.
+        """Publish ``flights``, and meanwhile upgrade the application to its new version.
 
         Returns:
-            The names of the tables that were "carried" and "rebuilt", as onceflow reports them.
+            The names of the tables that were copied ("carried") and recomputed ("rebuilt"), as
+            onceflow reports them.
 
         Raises:
-            ProcessExited: a command failed.
+            DemoProcessExited: A command failed.
         """
         controller, processes, report = (
             self._controller,
@@ -139,9 +144,10 @@ class UpgradeAndRescaleDriver:
         await run_in_thread(controller.processes.heir.stop)
 
     async def _read_table_plan(self) -> dict[str, list[str]]:
-        """Return which tables the new version carries over, and which it rebuilds.
+        """Return which tables the new version copies ("carried") and recomputes ("rebuilt").
 
-        Waits until the new version has published this plan.
+        This method repeats ``onceflow upgrade status`` until the new version has published its
+        plan.
         """
         command = self._controller.processes.upgrade["status"]
         tables: dict[str, list[str]] = {}
@@ -190,10 +196,10 @@ class UpgradeAndRescaleDriver:
         return code
 
     async def rescale(self, flights: list[FlightRow], count: int) -> None:
-        """Increase the partition count while flights are being published.
+        """Publish ``flights``, and meanwhile increase the partition count to ``count``.
 
-        One producer uses the new count immediately; another still uses the old count after the rows
-        have moved.
+        One producer switches to the new count immediately. Another producer still uses the old
+        count even after the state has moved to the new partitions.
         """
         controller, config = self._controller, self._config
         early, moving, late = (len(flights) * each // 100 for each in _PHASE_BOUNDARIES_PERCENT)
@@ -224,10 +230,12 @@ class UpgradeAndRescaleDriver:
         await publish_flights(config, flights[late:], stale_partition_count=PARTITIONS)
 
     async def _move_state(self) -> None:
-        """Stop the workers and redistribute the state. Run the workers again if that is required.
+        """Stop the workers, and run ``onceflow rescale`` to move state to the new partitions.
+
+        If the command first needs the workers to run again, start them and retry.
 
         Raises:
-            ProcessExited: the command failed, or was refused too often.
+            DemoProcessExited: The command failed, or needed the workers too many times.
         """
         controller = self._controller
         workers, monitor = controller.processes.workers, controller.monitor
@@ -245,10 +253,12 @@ class UpgradeAndRescaleDriver:
         raise _command_failed_error(controller.processes.rescale, _EXIT_NOT_READY)
 
     async def _run_rescale_command(self, kills: int) -> bool:
-        """Run ``onceflow rescale``, killing it up to ``kills`` times; return whether it completed.
+        """Run ``onceflow rescale``, killing and restarting the command up to ``kills`` times.
+
+        Return True if the command completed, and False if it needs the workers to run first.
 
         Raises:
-            ProcessExited: the command failed without being killed.
+            DemoProcessExited: The command failed without being killed.
         """
         command, kill = self._controller.processes.rescale, 1
         while True:

@@ -17,10 +17,16 @@ from onceflow.errors import Unreachable
 T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.25
-"""The interval between polls of committed offsets; the resolution of recovery times."""
+"""The seconds between two polls of the committed offsets.
+
+Recovery times are measured with this resolution.
+"""
 
 _STALL_TIMEOUT_S = 120.0
-"""Seconds without any commit after which a run is aborted: ten session timeouts."""
+"""The demo is aborted if nothing is committed for this many seconds.
+
+The value is about ten times the consumer session timeout.
+"""
 
 _CRASH_AT_PREPARE = 3
 """The number of prepared sink transactions after which the first worker crashes.
@@ -37,7 +43,8 @@ async def run_in_thread(work: Callable[[], T]) -> T:
 class WorkerKillController:
     """Polls the progress of a demo run, kills workers, and waits for them to recover.
 
-    It holds the processes, a monitor for each of the two versions, and the progress display.
+    The controller holds the demo's processes and its progress display. It also holds one monitor
+    each for the old and the new application version.
     """
 
     def __init__(
@@ -52,13 +59,13 @@ class WorkerKillController:
         self.monitor = monitor
         self.display = display
         self._expected_deaths = 0
-        """The number of workers that were killed or are set to crash."""
+        """The number of workers that the demo has killed, or has configured to crash on purpose."""
         self._last_progress = (-1, 0.0)
         self._polled_monitors = [old_monitor, monitor]
 
     @property
     def commits(self) -> int:
-        """The number of commits observed in both versions."""
+        """The number of commits of the old and the new application version, added together."""
         return self.old_monitor.commits + self.monitor.commits
 
     @property
@@ -70,8 +77,8 @@ class WorkerKillController:
         """Poll the committed offsets until ``reached`` returns True.
 
         Raises:
-            Unreachable: nothing was committed for too long.
-            ProcessExited: a worker exited without being killed.
+            Unreachable: Nothing was committed for too long.
+            DemoProcessExited: A worker exited without being killed.
         """
         await self.poll_progress()
         while not reached():
@@ -90,15 +97,17 @@ class WorkerKillController:
             await self.poll_progress()
 
     async def start_workers(self, kills: int, flights: int) -> None:
-        """Start the workers, and make the first worker crash during a two-phase commit.
+        """Start the workers. If kills are planned, crash the first worker during a commit.
 
-        The crash comes after a sink has prepared and before Kafka commits. A coordinator node is
-        killed too. A short run may never reach the crash point. In that case the worker is killed
+        The crash comes after a sink has prepared its transaction and before Kafka commits. A
+        coordinator node is then killed too, and restarted after the recovery.
+
+        With few flights, the worker may never reach the crash point. In that case, it is killed
         with SIGKILL once ``flights`` flights have been processed.
 
         Args:
-            kills: the number of worker kills planned for the run.
-            flights: the number of processed flights at which to stop waiting for the crash.
+            kills: The total number of worker kills that the demo plans.
+            flights: The number of processed flights at which to stop waiting for the crash.
         """
         workers, member = self.processes.workers, self.processes.members[0]
         if not kills:
@@ -141,9 +150,10 @@ class WorkerKillController:
         )
 
     async def kill_worker(self, number: int) -> int:
-        """Kill a worker, wait until all partitions make progress, and return the worker's number.
+        """Kill a worker, and wait until all partitions make progress again.
 
-        During a rescale the chosen worker may own no partitions; another worker is then killed.
+        During a rescale, worker ``number`` may own no partitions. Another worker is then killed
+        instead. Return the number of the worker that was killed.
         """
         workers = self.processes.workers
 
@@ -168,11 +178,11 @@ class WorkerKillController:
         self.display.report(f"all partitions resumed after {recovery_s:.1f} s")
 
     async def poll_progress(self) -> None:
-        """Read the committed offsets once, and check that the processes are still running.
+        """Read the committed offsets, update the display, and check that all processes run.
 
         Raises:
-            Unreachable: nothing was committed for too long.
-            DemoProcessExited: a process exited without being killed.
+            Unreachable: Nothing was committed for too long.
+            DemoProcessExited: A process exited without being killed.
         """
         processes, monitor = self.processes, self.monitor
         supervisors = processes.former, processes.heir, processes.workers

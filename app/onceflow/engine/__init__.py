@@ -1,1 +1,4 @@
-"""The worker engine: everything between Faust's classes and Kafka, in layered packages."""
+"""The engine that runs inside a worker, and connects Faust's classes to Kafka.
+
+Its subpackages are arranged in layers.
+"""

@@ -1,6 +1,7 @@
-"""The type variables and aliases that the signatures of the public API share.
+"""Defines the type variables and aliases that are used in the public API's signatures.
 
-Every type variable defaults to `Any`, so a program that declares no types is not checked.
+Every type variable defaults to `Any`. So type checkers accept a program that declares no key or
+value types.
 """
 
 from __future__ import annotations
@@ -13,13 +14,13 @@ from typing import Any, Literal, TypeAlias
 from typing_extensions import TypeVar
 
 K = TypeVar("K", default=Any)
-"""The type of keys."""
+"""The type of the keys of a topic or table."""
 
 V = TypeVar("V", default=Any)
-"""The type of values."""
+"""The type of the values of a topic or table."""
 
 V_co = TypeVar("V_co", covariant=True, default=Any)
-"""The type of values that are only read."""
+"""The covariant type of the values of a read-only source, such as a stream."""
 
 Right = TypeVar("Right", default=Any)
 """The type of the values on the right side of a join."""
@@ -31,12 +32,16 @@ Instant: TypeAlias = float | datetime | str
 """A point in time: seconds since the Unix epoch, a `datetime`, or ISO 8601 text."""
 
 DeclaredType: TypeAlias = type[V] | UnionType | None
-"""The argument of ``key_type=`` or ``value_type=``. Type checkers infer nothing from a union."""
+"""The type of the ``key_type=`` and ``value_type=`` arguments.
+
+Type checkers infer the key or value type from a class, but not from a union such as ``int | None``.
+"""
 
 MaybeNone: TypeAlias = Any
-"""Marks a result that is None in some cases, without forcing every caller to check for None.
+"""An annotation for a result that is sometimes None, used as ``X | MaybeNone``.
 
-The stubs of the standard library use the same convention.
+Unlike ``X | None``, it does not force every caller to check for None. The type stubs of the
+standard library use the same convention.
 """
 
 WindowCloseCallback: TypeAlias = Callable[[tuple[K, tuple[float, float]], V], object]

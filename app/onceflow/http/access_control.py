@@ -1,13 +1,15 @@
-"""Protects the status server: allowed addresses, TLS, and a token.
+"""Protects the HTTP status server with address checks, TLS and tokens.
 
-Loopback is open, because users of the machine can read the process anyway. Any other address needs
-TLS and a token, or the setting that allows it without them. The token is accepted as a bearer token
-(Prometheus) or as the password of HTTP's basic scheme under any name (browsers), and is compared in
-constant time. Health probes stay open: orchestrators cannot present a token, and the probes reveal
-nothing but states.
+On a loopback address, the server needs no token, because users of the machine can read the process
+anyway. Any other address needs TLS and a token, unless ``http_exposure=allow`` is set.
 
-A browser on the machine runs other people's websites. So without a token, a loopback server accepts
-only host names that no website can have.
+Prometheus can send the token as a bearer token. Browsers can send it as the basic-auth password,
+with any user name. Tokens are compared in constant time. Health checks need no token, because
+orchestrators cannot present one and the responses reveal only the health state.
+
+A malicious website could reach a loopback server through a local browser (DNS rebinding). A
+loopback server without a token therefore accepts only ``Host`` headers that cannot belong to a
+website.
 """
 
 from __future__ import annotations
@@ -48,7 +50,7 @@ AUTH_REQUIRED = (
     "as the basic-auth password with any user name. The operator of this process configures it "
     "with http_token or http_token_file.\n"
 )
-"""The response body for any other unauthenticated request."""
+"""The body of the 401 response for all paths except interactive queries."""
 
 MISDIRECTED = (
     "Host header rejected. The status server listens on loopback without a token, so it accepts "
@@ -87,7 +89,10 @@ class HttpSecurity:
         exposure: HttpExposure,
         state_token_file: str | None = None,
     ) -> HttpSecurity:
-        """Validate the settings ``http_token`` and so on, and read the token files."""
+        """Create an `HttpSecurity` from the ``http_*`` settings, reading any token files.
+
+        Raise a ConfigError if the settings are invalid.
+        """
         if token and token_file:
             raise ConfigError(
                 "http_token and http_token_file are both set. Nothing was started. Remove one of "
@@ -139,7 +144,10 @@ class HttpSecurity:
         )
 
     def exposes_query_token(self, url: str) -> bool:
-        """Return whether other machines would send the query token to this URL unencrypted."""
+        """Return whether queries to this URL would leak their token over plain HTTP.
+
+        Return False for a loopback URL, or if ``http_exposure=allow`` accepts the risk.
+        """
         parts = urlsplit(url)
         is_clear = parts.scheme == "http" and not is_loopback(parts.hostname or "")
         return bool(self.rows_token) and is_clear and self.exposure is not HttpExposure.ALLOW
@@ -172,11 +180,15 @@ class HttpSecurity:
         return hmac.compare_digest(presented, token.encode())
 
     def is_dns_rebinding_suspected(self, address: str, host: str, path: str = "/") -> bool:
-        """Return whether a request may be a DNS rebinding attack by a website.
+        """Return whether a request may come from a website that uses DNS rebinding.
 
-        A browser lets a website read any response that is served under the website's own host name.
-        The check is skipped if a token is required, because no website knows the token. It is also
-        skipped for non-loopback addresses, where any host name may be legitimate.
+        In this attack, a website points its host name at 127.0.0.1, so that a browser lets it read
+        the responses of a local server. The request's ``Host`` header (``host``) then contains the
+        website's name.
+
+        The check is skipped if the path requires a token, because no website knows the token. It is
+        also skipped if the server's ``address`` is not loopback, because any host name may then be
+        legitimate.
         """
         return (
             is_loopback(address)
@@ -209,10 +221,11 @@ def is_loopback(host: str) -> bool:
 
 
 def is_local_host_header(host: str) -> bool:
-    """Return whether a ``Host`` header names this machine and cannot be a website's name.
+    """Return whether a ``Host`` header is safe from DNS rebinding, as ``localhost`` is.
 
-    IP addresses qualify, because DNS cannot redirect them and no top-level domain is a number.
-    Clients other than browsers may omit the header.
+    This machine's name is safe too. So is any IP address: DNS cannot redirect it, and no website's
+    name ends in a number. An empty header is accepted, because only clients other than browsers
+    omit it.
     """
     name = _PORT.sub("", host).rstrip(".").lower()
     top = name.rpartition(".")[2]
@@ -222,8 +235,9 @@ def is_local_host_header(host: str) -> bool:
 
 
 def _reject_encrypted_key() -> str:
-    """Raise an error for an encrypted private key. Otherwise OpenSSL would prompt for a password,
-    and a service would wait forever.
+    """Raise a ConfigError when OpenSSL asks for the password of an encrypted TLS key.
+
+    Without this callback, OpenSSL would prompt on the terminal, and a service would wait forever.
     """
     raise ConfigError(
         "The private key of the status server (http_tls_key) is encrypted, which is not "

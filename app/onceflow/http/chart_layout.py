@@ -19,7 +19,10 @@ WIDTH, HEIGHT = 600, 60
 
 @dataclass(frozen=True, slots=True)
 class TrendPlot:
-    """A plot as SVG path data within ``WIDTH`` and ``HEIGHT``; the right edge is now."""
+    """A time series chart for the status page, with its line and area as SVG path data.
+
+    The chart is ``WIDTH`` by ``HEIGHT`` in size. Its right edge is the current time.
+    """
 
     line: str
     area: str
@@ -29,7 +32,10 @@ class TrendPlot:
 
 
 def layout_trend_plot(values: Sequence[tuple[float, float]]) -> TrendPlot | None:
-    """Lay out (age in seconds, value) pairs, given oldest first; None if there are none."""
+    """Compute a time series chart from (age in seconds, value) pairs, oldest first.
+
+    Return None if ``values`` is empty.
+    """
     if not values:
         return None
     highest = max(value for _, value in values)
@@ -60,11 +66,15 @@ _CLEARANCE = 6
 _TIP = 2
 _NARROW_COLUMNS = 2
 _SWEEPS = 4
-"""The number of sorting passes that reduce edge crossings."""
+"""How often the nodes of a topology diagram are re-sorted to reduce edge crossings."""
 
 
 class FlowDirection(Enum):
-    """The direction of flow. Values are (box width, box height, layer gap, node gap) in pixels."""
+    """Whether a topology diagram runs from left to right or from top to bottom.
+
+    Each value holds four sizes in pixels: box width, box height, gap between layers, and gap
+    between the boxes of a layer.
+    """
 
     ACROSS = (178, 46, 62, 16)
     DOWN = (164, 46, 34, 12)
@@ -72,7 +82,10 @@ class FlowDirection(Enum):
 
 @dataclass(frozen=True, slots=True)
 class NodeBox:
-    """A node's box: its upper left corner, its size, and texts truncated to fit."""
+    """The rectangle that represents a node in a topology diagram.
+
+    ``x`` and ``y`` locate its upper left corner. ``label`` and ``detail`` are truncated to fit.
+    """
 
     node: DiagramNode
     label: str
@@ -137,7 +150,10 @@ def _get_node_label(node: DiagramNode) -> str:
 
 
 def _truncate_middle(text: str, characters: int) -> str:
-    """Shorten a text in the middle, because an app's names often differ only at the end."""
+    """Shorten a text to ``characters`` by replacing its middle with an ellipsis.
+
+    The end is kept, because the names in an application often differ only there.
+    """
     if len(text) <= characters:
         return text
     tail = (characters - 1) // 2
@@ -145,7 +161,10 @@ def _truncate_middle(text: str, characters: int) -> str:
 
 
 def _assign_layers(topology: TopologyDiagram) -> list[list[DiagramNode]]:
-    """Group the nodes into layers by the longest path from a source node."""
+    """Group the nodes of a diagram into layers, so that edges lead to later layers.
+
+    A node's layer number is the length of the longest path that leads to the node.
+    """
     forward = _drop_cycle_edges(topology)
     depths: dict[str, int] = {}
 
@@ -168,7 +187,7 @@ def _assign_layers(topology: TopologyDiagram) -> list[list[DiagramNode]]:
 
 
 def _drop_cycle_edges(topology: TopologyDiagram) -> list[tuple[str, str]]:
-    """Return the edges without those that close a cycle."""
+    """Return the topology's edges, leaving out back edges so that no cycle remains."""
     targets: dict[str, list[str]] = {node.id: [] for node in topology.nodes}
     for edge in topology.edges:
         targets[edge.source].append(edge.target)
@@ -194,7 +213,10 @@ def _drop_cycle_edges(topology: TopologyDiagram) -> list[tuple[str, str]]:
 
 
 def _reduce_crossings(layers: list[list[DiagramNode]], edges: Iterable[tuple[str, str]]) -> None:
-    """Sort each layer by the mean position of each node's neighbours."""
+    """Reorder the nodes within each layer of a diagram, so that fewer edges cross.
+
+    Each node is sorted by the mean position of its neighbours.
+    """
     near: dict[str, list[str]] = {}
     for source, target in edges:
         near.setdefault(source, []).append(target)
@@ -227,7 +249,11 @@ def _wrap_layers_for_narrow_screen(layers: list[list[DiagramNode]]) -> list[list
 
 
 class _BoxExtent(NamedTuple):
-    """A box's extent along the flow (``start``, ``end``) and across it (``low``, ``high``)."""
+    """The coordinates of a diagram box, independent of the diagram's direction.
+
+    In a left-to-right diagram, ``start`` and ``end`` are x coordinates, and ``low`` and ``high``
+    are y coordinates. In a top-to-bottom diagram, the axes are swapped.
+    """
 
     start: int
     end: int
@@ -251,9 +277,10 @@ def _get_box_extent(box: NodeBox, direction: FlowDirection) -> _BoxExtent:
 def _route_edge(
     source: _BoxExtent, target: _BoxExtent, boxes: Iterable[_BoxExtent]
 ) -> list[tuple[float, float]]:
-    """Route an edge around the boxes; return its start point, then three points per curve.
+    """Return the points of a curved line from ``source`` to ``target`` that avoids ``boxes``.
 
-    Each point is a pair of coordinates: along the flow, and across it.
+    The list holds the start point, followed by three points for each cubic Bézier curve. Points are
+    (x, y) in a left-to-right diagram, and (y, x) in a top-to-bottom diagram.
     """
     if source.end <= target.start:
         passed = [box for box in boxes if source.end <= box.start and box.end <= target.start]
@@ -285,7 +312,11 @@ def _build_curve(start: tuple[float, float], end: tuple[float, float]) -> list[t
 
 
 def _find_edge_path_around_boxes(passed: list[_BoxExtent], start: int, end: int) -> int:
-    """Return the coordinate at which an edge can pass these boxes with the least detour."""
+    """Return the coordinate of a straight line along which an edge can bypass boxes.
+
+    In a left-to-right diagram, the result, ``start`` and ``end`` are y coordinates. The line with
+    the smallest detour between ``start`` and ``end`` is chosen.
+    """
     beside = [at for box in passed for at in (box.low - _CLEARANCE, box.high + _CLEARANCE)]
     free = [
         at

@@ -1,11 +1,11 @@
-"""An HTTP fast path for single-key lookups, at a fraction of the web server's cost.
+"""Serves HTTP lookups of a single table key without aiohttp, which is much cheaper.
 
-A connection starts on the web server's thread. With its first such query it moves to the worker's
-event loop, because two threads that share the GIL wait milliseconds for each other at every socket
-read if one of them is busy. A TLS connection cannot move.
+Every connection starts on the web server's thread. At its first single-key lookup, the connection
+moves to the worker's event loop. Otherwise the HTTP thread would wait milliseconds for the GIL at
+every socket read while the worker is busy. TLS connections cannot move.
 
-As soon as anything else arrives, such as another path, a body or a wrong token, the web server
-takes over the connection and serves that request and all later ones.
+The fast path does not handle other paths, request bodies or wrong tokens. At the first such
+request, the aiohttp web server takes over the connection permanently.
 """
 
 from __future__ import annotations
@@ -60,7 +60,10 @@ _NOT_PLAIN = {b"content-length", b"expect", b"transfer-encoding", b"upgrade"}
 
 
 def encode_http_reply(outcome: QueryOutcome) -> tuple[int, bytes]:
-    """Return the HTTP status and body for an outcome. Error bodies never contain the key."""
+    """Return the HTTP status code and JSON body for a query's result or error.
+
+    Error bodies never contain the queried key.
+    """
     if isinstance(outcome, Unanswered):
         status, document = outcome.status, {"error": str(outcome)}
     else:
@@ -76,7 +79,10 @@ def build_json_response_headers(status: int) -> dict[str, str]:
 
 @lru_cache(maxsize=64)
 def _parse_shared_params(table: str, query: str) -> tuple[Any, ...]:
-    """Parse the query fields that follow the key; cached, since many queries share them."""
+    """Parse a URL query string into the `StateQuery` fields other than table and key.
+
+    The result is cached, because many lookups differ only in their key.
+    """
     pairs = parse_qsl(query, keep_blank_values=True, errors="strict")
     return StateQuery.parse(table, None, dict(pairs))[2:]
 
@@ -94,22 +100,25 @@ def _build_response_head(status: int, now_s: int) -> str:
 
 @dataclass(slots=True, eq=False)
 class FastLookupConnectionManager:
-    """Serves the single-key lookup connections of one event loop, in batches.
+    """Serves the HTTP connections of one event loop that only look up single table keys.
+
+    Requests are handled in batches. The web server's loop and the worker's loop each have a
+    manager.
 
     Attributes:
-        loop: the event loop that serves the connections.
-        submit: submits a query for execution.
-        send_back: returns a finished query to this loop.
-        is_authorized: checks the value of an ``Authorization`` header.
-        web_server: creates the protocol for all other requests; None if the web server runs on
-            another loop.
-        other: the manager on the other event loop. A connection moves to the worker's loop for
+        loop: The event loop that serves the connections.
+        submit: Passes a query to the worker for execution.
+        send_back: Passes an answered query back to this event loop.
+        is_authorized: Checks the value of an ``Authorization`` header.
+        web_server: Creates the aiohttp protocol object that serves requests other than single-key
+            lookups. It is None on the worker's loop.
+        other: The manager on the other event loop. A connection moves to the worker's loop for
             lookups, and to the web server's loop for any other request.
-        open: the connections that are served here, the oldest first.
-        _waiting: the connections with unprocessed data.
-        _served: the connections of the last batch.
-        _is_gathering: whether a batch is being collected.
-        _responses: responses that are not sent yet.
+        open: The connections that this manager serves, oldest first.
+        _waiting: The connections with unprocessed data.
+        _served: The connections that were served in the last batch.
+        _is_gathering: Whether requests are being collected for the next batch.
+        _responses: The responses that are not sent yet.
     """
 
     loop: asyncio.AbstractEventLoop
@@ -151,7 +160,7 @@ class FastLookupConnectionManager:
             self.flush()
 
     def queue_response(self, transport: asyncio.Transport, response: bytes) -> None:
-        """Queue a response, to be sent with the others of this loop iteration."""
+        """Queue an HTTP response. All responses of one event loop iteration are sent together."""
         if not self._responses:
             self.loop.call_soon(self.flush)
         self._responses.append((transport, response))
@@ -164,7 +173,11 @@ class FastLookupConnectionManager:
                 transport.write(response)
 
     def adopt_connection(self, connected: socket.socket, data: bytes) -> None:
-        """Take over a socket and the data already read from it; called on the loop."""
+        """Start serving a socket that another event loop has handed over.
+
+        ``data`` holds the bytes that were already read from the socket. If too many connections are
+        open, the oldest is closed. Call this method on this manager's event loop.
+        """
         if len(self.open) >= HTTP_STATE_CONNECTIONS_MAX:
             next(iter(self.open)).close()
         made = self.loop.connect_accepted_socket(lambda: LookupConnection(self, data), connected)
@@ -174,7 +187,7 @@ class FastLookupConnectionManager:
 
 
 class LookupConnection(StreamCallbacks):
-    """A connection that has carried only single-key lookups so far."""
+    """An HTTP connection that bypasses aiohttp as long as it only looks up single keys."""
 
     def __init__(self, service: FastLookupConnectionManager, data: bytes = b"") -> None:
         """Serve a connection; ``data`` has already been read from it."""
@@ -188,7 +201,7 @@ class LookupConnection(StreamCallbacks):
         self._buffer = data
         """Data that was received but not processed yet."""
         self._headers: bytes | None = None
-        """The headers of the last query: clients repeat them, so they are validated only once."""
+        """The headers of the last request. Identical headers are not validated again."""
         self._is_full = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -214,7 +227,7 @@ class LookupConnection(StreamCallbacks):
         self._transport.resume_reading()
 
     def data_received(self, data: bytes) -> None:
-        """Buffer data until it is this connection's turn."""
+        """Buffer the received bytes, to be processed in an upcoming batch of requests."""
         is_first = self._pending is None and not self._buffer
         self._buffer += data
         if is_first:
@@ -223,7 +236,10 @@ class LookupConnection(StreamCallbacks):
             self._transport.pause_reading()
 
     def _handle_request(self, data: bytes) -> None:
-        """Submit a lookup, move to the worker's loop, or hand the connection to the web server."""
+        """Execute a single-key lookup, or hand any other request to the aiohttp server.
+
+        If possible, a lookup first moves the connection to the worker's event loop.
+        """
         query = self._parse_lookup(data)
         if query is None:
             self._hand_to_web_server(data)
@@ -288,7 +304,7 @@ class LookupConnection(StreamCallbacks):
         web_server.data_received(data)
 
     def _move_to_loop(self, service: FastLookupConnectionManager, data: bytes) -> None:
-        """Move the connection to another service's event loop."""
+        """Hand the socket and its unprocessed ``data`` to the event loop of ``service``."""
         if self._transport.get_write_buffer_size():  # The client is not reading; it can reconnect.
             self._transport.close()
             return

@@ -1,8 +1,8 @@
 """The HTTP format of interactive queries, and the client that sends them to workers.
 
-A worker forwards a query in the same format that clients use. It adds the partitions to read, and
-the id of the worker instance that owns them (the *incarnation*). A query that has this id is never
-forwarded again.
+A worker that does not own the queried partitions forwards the query to their owner. A forwarded
+query has the same format as a client's query. It also lists the partitions to read and the owner's
+instance id (its *incarnation*). A query that has this id is never forwarded again.
 """
 
 from __future__ import annotations
@@ -32,7 +32,10 @@ _BUSY = 503
 
 
 class InputPosition(NamedTuple):
-    """The topic, partition and offset of an input record, as used in ``after=``."""
+    """Identifies an input record by its topic, partition number and offset.
+
+    A query lists such records in ``after=`` to wait until their processing is committed.
+    """
 
     topic: str
     number: int
@@ -52,21 +55,24 @@ class StateQuery(NamedTuple):
     """An interactive query for entries of a table.
 
     Attributes:
-        table: the table's name.
-        key: the key as a string; None requests a page of entries.
-        prefix: the key prefix of a page.
-        read: the consistency level.
-        at_ms: the timestamp at which to read a versioned table.
-        from_ms, to_ms: the time range that windows must overlap; None means unbounded.
-        after: input records that must be committed first.
-        wait_s: the timeout.
-        limit: the maximum number of entries in the response.
-        next: the pagination cursor from the previous response.
-        partitions: the partitions to read; empty means all.
-        owner: the incarnation to which the query was forwarded; "" for a client's query.
-        is_encoded: whether the key is, and values are to be, serialized bytes in hexadecimal.
-        equal_to: a key with its type, serialized and in hexadecimal; entries with equal keys match
-            too.
+        table: The table's name.
+        key: The key to look up, as a string. None requests a page of entries.
+        prefix: Restricts a page to the keys that start with this prefix.
+        read: The consistency level.
+        at_ms: The timestamp at which to read a versioned table.
+        from_ms, to_ms: Restrict the result to windows that overlap this time range. None means
+            unbounded.
+        after: The input records whose processing must be committed before the query is answered.
+        wait_s: The timeout.
+        limit: The maximum number of entries in the response.
+        next: The pagination token from the previous response.
+        partitions: The partitions to read. An empty tuple means all partitions.
+        owner: The id of the worker instance to which the query was forwarded. It is "" in a
+            client's query.
+        is_encoded: Whether the query's key and the response's values are serialized bytes, written
+            in hexadecimal.
+        equal_to: A key and its type, serialized and written in hexadecimal. Entries whose keys are
+            equal to this key also match.
     """
 
     table: str
@@ -87,8 +93,9 @@ class StateQuery(NamedTuple):
 
     @property
     def is_simple_lookup(self) -> bool:
-        """Whether this query reads the current value of one key, without filters. Queries with
-        eventual consistency do not count.
+        """Whether this is a plain lookup of one key's current value.
+
+        It is False for a query that has filters, was forwarded, or asks for eventual consistency.
         """
         is_narrowed = (
             self.at_ms is not None
@@ -116,7 +123,7 @@ class StateQuery(NamedTuple):
         return cls(table, key, **fields)
 
     def to_url_path(self) -> str:
-        """Return the path and query that `parse` reads."""
+        """Return the URL path and query string of the HTTP request for this query."""
         params = {
             "prefix": self.prefix,
             "read": self.read.value,
@@ -175,7 +182,7 @@ _PARAM_PARSERS: dict[str, Callable[[str], dict[str, Any]]] = {
     "equal_to": lambda text: {"equal_to": bytes.fromhex(text).hex()},
     "encoded": lambda text: {"is_encoded": bool(text)},
 }
-"""The parser of each supported URL parameter."""
+"""Maps each URL parameter to a function that converts it to `StateQuery` fields."""
 
 
 class QueryClient:

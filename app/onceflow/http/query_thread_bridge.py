@@ -1,6 +1,7 @@
-"""Hands queries from the HTTP server's event loop to the worker's, and responses back.
+"""Passes queries and responses between the HTTP server's thread and the worker's thread.
 
-Waking a loop costs more than serving a query, so one wake-up serves all waiting queries.
+Each thread has its own event loop. Waking a loop costs more than serving a query, so one wake-up
+serves all waiting queries.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from onceflow.http.query_api import StateQuery
 T = TypeVar("T")
 
 QueryOutcome = dict[str, Any] | Unanswered
-"""A JSON response, or the error that prevented it."""
+"""The result of an interactive query: a JSON document, or an error."""
 
 
 class EventLoopHandoffQueue(Generic[T]):
@@ -49,7 +50,10 @@ class EventLoopHandoffQueue(Generic[T]):
 
 
 class WorkerQueryReceiver(NamedTuple):
-    """A worker's event loop, and the function that accepts queries on it."""
+    """The destination to which the HTTP server passes interactive queries.
+
+    ``take`` accepts a query. It must be called on ``loop``, which is the worker's event loop.
+    """
 
     loop: asyncio.AbstractEventLoop
     take: Callable[[PendingQuery], None]
@@ -65,7 +69,10 @@ class PendingQuery:
     outcome: QueryOutcome = field(default_factory=dict)
 
     def respond(self, outcome: QueryOutcome) -> None:
-        """Send the outcome back to the connection's event loop. Thread-safe."""
+        """Store the query's result, and pass it to the HTTP connection's event loop.
+
+        This method is thread-safe.
+        """
         self.outcome = outcome
         self.send_back(self)
 

@@ -1,13 +1,15 @@
-"""The status server: serves the status page, metrics and health checks of a process.
+"""The HTTP server for a process's status page, metrics and health checks.
 
-It has its own thread and event loop, so that it still responds, and shows the fault, if the main
-loop or a poll is stuck. It only reads from its sources. It must not import the engine, and nothing
-here may wait for Kafka or for another thread.
+The server has its own thread and event loop. It can therefore still respond, and show the fault,
+when the main event loop or the Kafka consumer is stuck. It only reads the data that it reports.
+This module must not import the engine, and must not wait for Kafka or for another thread.
 
 If an explicitly configured address is in use, the process exits with a configuration error. If the
-default address is in use, the next free port is chosen and logged; the same happens for each
-further application in a process. The default is loopback; `access_control` describes what any other
-address needs.
+default address is in use, the server chooses the next free port and logs it. Additional
+applications in the same process also get the next free port.
+
+The default address is loopback. `access_control` describes the protection that any other address
+needs.
 """
 
 from __future__ import annotations
@@ -71,12 +73,15 @@ log = EventLogger(__name__)
 
 DEFAULT_HOST = "127.0.0.1"
 DEFAULT_PORT = 9464
-"""The port that Prometheus allocates to OpenTelemetry exporters; few others use it."""
+"""The default port of the status server.
+
+Prometheus allocates this port to OpenTelemetry exporters, and few other programs use it.
+"""
 
 _PORT_MAX = 65_535
 
 _own_ports: set[int] = set()
-"""Ports on which this process listens: each application in it needs one."""
+"""The ports that this process's status servers use. Each application has its own server."""
 
 _ACCEPT_PASSES = 3
 """How many event loop iterations to wait before closing the server.
@@ -87,8 +92,9 @@ earlier, the connection's socket stays open (CPython 3.11).
 
 
 class ListenAddressOrigin(StrEnum):
-    """Whether a listen address is the default or was configured. Only the default address may fall
-    back to another port.
+    """Says whether the HTTP server's address is the default or was set by the user.
+
+    If another process uses the port, only the default address falls back to another port.
     """
 
     DEFAULT = "default"
@@ -118,7 +124,7 @@ class ListenAddress:
 
 @dataclass(frozen=True, slots=True)
 class _RunningServer:
-    """The loop, thread and server that exist between ``start`` and ``stop``."""
+    """The event loop, thread and asyncio server of a running `HttpServer`."""
 
     loop: asyncio.AbstractEventLoop
     thread: threading.Thread
@@ -149,16 +155,17 @@ class StatusSource(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class HttpDataSources:
-    """The objects from which the server gets its responses."""
+    """The objects that supply the HTTP server with metrics, health, status and table data."""
 
     metrics: MetricsSource
     health: HealthSource
     board: StatusSource
     rows: WorkerQueryReceiver | None = None
-    """Serves interactive queries."""
+    """Passes interactive queries to the worker; None if the process does not serve them."""
     measure: Callable[[], Future[None]] | None = None
-    """Refreshes the metrics and status for a request. Refreshing them continuously would cost too
-    much.
+    """A function that refreshes the metrics and status before a request is answered.
+
+    They are refreshed on demand, because refreshing them continuously would be too expensive.
     """
 
 
@@ -195,7 +202,10 @@ class HttpServer:
 
     @property
     def advertised_url(self) -> str:
-        """The URL without its trailing slash, with the host name in place of a wildcard address."""
+        """The base URL that others use to reach this server, without a trailing slash.
+
+        A wildcard address such as ``0.0.0.0`` is replaced by this machine's host name.
+        """
         host = self._address.host
         url = self.url.rstrip("/")
         if host not in {"0.0.0.0", "::"}:  # noqa: S104 - compared, not used
@@ -365,7 +375,10 @@ class HttpServer:
         )
 
     async def _handle_state_query(self, request: web.Request) -> web.Response:
-        """Serve an interactive query that did not take the fast path."""
+        """Serve an HTTP query for table entries.
+
+        Most single-key lookups never get here, because `LookupConnection` serves them directly.
+        """
         path = request.match_info
         if self._lookups is None:
             return _build_json_response(HTTPStatus.NOT_FOUND, {"error": _QUERIES_DISABLED})
@@ -443,8 +456,8 @@ def _build_json_response(status: HTTPStatus, document: object) -> web.Response:
 def _open_listener(address: ListenAddress) -> _ConnectionLimitingSocket:
     """Open a listening socket on an address.
 
-    If the port is in use, the following ports are tried in two cases: the address is the default,
-    or this process itself uses the port.
+    If the port is in use, the next higher ports may be tried. That happens only if the address is
+    the default, or if another server in this process uses the port.
     """
     is_fixed = address.origin is ListenAddressOrigin.EXPLICIT and address.port not in _own_ports
     may_move = address.port != 0 and not is_fixed

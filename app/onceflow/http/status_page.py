@@ -1,11 +1,11 @@
 """Renders the status of a worker or coordinator node as a self-contained HTML page.
 
-The page begins with a summary (the *verdict*). The summary either says that all is well, or lists
-the problems and their remedies.
+The page begins with a summary, which the templates call the *verdict*. The summary either says that
+all is well, or lists the problems and their remedies.
 
-The styles and the refresh script are inline. The content security policy allows only these two, by
-their digests. The template engine escapes all values. If the script cannot run, the page reloads
-itself.
+The style sheet and the refresh script are inline. The content security policy lists their hashes,
+and allows no other styles or scripts. The template engine escapes all values. If the script cannot
+run, the page reloads itself.
 
 This is the only module that imports jinja2.
 """
@@ -86,7 +86,10 @@ _ROLE_HEADLINES: Final[dict[str | None, str]] = {
     "draining": "Draining: this version finishes its records for the cutover",
     "inactive": "Inactive: this version emits no output, and is kept for a rollback",
 }
-"""The page headlines for a healthy worker that is not the active version of an upgrade."""
+"""Maps each non-active role in a blue/green upgrade to a headline for the status page.
+
+The headline is shown only if the worker has no problems.
+"""
 
 _NO_COMMIT_S = 60.0
 """How long records may wait without a commit before the page reports a problem."""
@@ -277,9 +280,12 @@ _FOLDER = files("onceflow.http") / "templates"
 _NEVER: Final = "not yet"
 _FEW_PER_S: Final = 10
 _ROWS_OPEN: Final = 10
-"""The number of partition rows displayed; the rest are collapsed to suit small screens."""
+"""How many partitions the status page lists before it collapses the rest of the list.
+
+The limit keeps the page usable on small screens.
+"""
 _PHASES: Final = ("process", "seal", "prepare", "offsets", "flush", "commit")
-"""The phases of a commit epoch, in order."""
+"""The phases of a transaction, from processing to commit, as shown on the status page."""
 
 
 def render_status_page(document: WorkerStatusDocument | NodeStatusDocument) -> str:
@@ -374,7 +380,7 @@ def format_count(number: int | None) -> str:
 
 
 def format_rate(per_s: float) -> str:
-    """Format a rate per second; a small one gets a decimal place."""
+    """Format a per-second rate as an integer, or with one decimal place if it is below 10."""
     is_small = 0 < per_s < _FEW_PER_S
     return f"{per_s:.1f}" if is_small else f"{per_s:,.0f}"
 

@@ -1,9 +1,13 @@
 """All communication with Kafka's brokers, through confluent_kafka.
 
-Main modules: ``poll_thread`` (the consumer on its own thread), ``backpressure``, ``records``
-(runs), ``producer`` (transactions), ``idempotent_producer`` (at-least-once sends), ``threads``
-(blocking calls off the event loop), ``admin`` and ``blocking_requests`` (topics and log offsets),
-``offsets`` (committed offsets and commit markers), ``changelog_reader`` (restore and tail),
-``configuration``, ``errors`` (classifies each KafkaError), ``authentication`` and ``oauth_tokens``,
-``partitioner``, ``statistics``. Nothing above this package sees a KafkaException.
+Code outside this package never sees a KafkaException. The main modules are:
+
+- Consuming: ``poll_thread`` runs the consumer, ``backpressure`` limits unprocessed records,
+  ``records`` defines record batches, and ``changelog_reader`` restores and tails topics.
+- Producing: ``producer`` writes transactions, ``idempotent_producer`` sends at least once, and
+  ``partitioner`` maps keys to partitions.
+- Administration: ``admin`` and ``blocking_admin_requests`` handle topics and log offsets.
+  ``offsets`` reads committed offsets and their metadata.
+- Support: ``configuration``, ``errors``, ``authentication``, ``oauth_tokens`` and
+  ``librdkafka_statistics``. ``blocking_call_thread`` keeps blocking calls off the event loop.
 """

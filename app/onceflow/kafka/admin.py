@@ -51,7 +51,7 @@ __all__ = ["KafkaAdmin", "LogStartAndEndOffsets", "TopicDescription"]
 T = TypeVar("T")
 
 _UNKNOWN_PARTITION_CODES = (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_PARTITION)
-"""The errors that a broker and the client report for a partition that was just created."""
+"""The "unknown partition" error codes, which can occur just after a partition is created."""
 
 
 _CACHED_S = 5.0
@@ -60,11 +60,13 @@ _CACHED_S = 5.0
 
 @dataclass(slots=True)
 class MetadataCache:
-    """Metadata shared by the startup checks of a worker; see `prefetch_metadata`.
+    """A short-lived cache of Kafka metadata, which a worker's startup checks share.
+
+    `prefetch_metadata` fills it.
 
     Attributes:
-        expires_s: the monotonic time at which the cache expires.
-        topics: the topic descriptions; None for a topic that does not exist.
+        expires_s: The monotonic time at which the cache expires.
+        topics: Maps each topic name to its description, or to None if the topic does not exist.
     """
 
     expires_s: float = -math.inf
@@ -80,14 +82,16 @@ class MetadataCache:
 
 
 class KafkaAdmin:
-    """Administration of one cluster. All methods may be called from the event loop.
+    """An asyncio admin client for one Kafka cluster. No method blocks the event loop.
 
     Attributes:
-        timeout_s: the timeout of each request, retries included; longer while a worker starts.
-        cache: answers `fetch_cluster_id`, `describe_topics` and `fetch_topic_configs`; empty except
-            after `prefetch_metadata`.
-        client: for blocking requests from other threads.
-        counts: overrides of the partition counts that `describe_topics` returns, by topic.
+        timeout_s: The timeout of each request, including its retries. It is longer while a worker
+            starts.
+        cache: Cached results for `fetch_cluster_id`, `describe_topics` and `fetch_topic_configs`.
+            It is empty until `prefetch_metadata` fills it.
+        client: The underlying blocking client, which other threads may use directly.
+        counts: Maps topic names to partition counts that `describe_topics` returns in place of the
+            real counts.
     """
 
     def __init__(self, config: ClientConfig, timeout_s: float = limits.ADMIN_S_MAX) -> None:
@@ -106,7 +110,7 @@ class KafkaAdmin:
         )
 
     def close(self) -> None:
-        """End the threads and abandon the requests in progress."""
+        """Close the admin client, stop its threads and abandon the requests in progress."""
         self.client.close()
         self._executor.shutdown(wait=False, cancel_futures=True)
 
@@ -146,7 +150,7 @@ class KafkaAdmin:
         )
 
     async def fetch_topic_configs(self, names: Iterable[str]) -> dict[str, dict[str, str]]:
-        """Return the effective configs of existing topics, by topic and config name."""
+        """Map each topic name to the topic's effective configs. The topics must exist."""
         configs, wanted = self.cache.current_or_empty().configs, sorted(set(names))
         if uncached := [name for name in wanted if name not in configs]:
             configs |= await self.run_request(
@@ -229,7 +233,7 @@ class KafkaAdmin:
 
     @staticmethod
     def _are_leaders_serving(client: Any, partitions: list[Partition], left_s: float) -> bool:
-        """Return whether all leaders respond; new partitions may not be known yet."""
+        """Return whether the leaders of these new partitions already answer offset requests."""
         try:
             list_offsets(client, dict.fromkeys(partitions, EARLIEST), max(1.0, left_s))
         except KafkaException as error:
@@ -239,7 +243,10 @@ class KafkaAdmin:
         return True
 
     async def add_partitions(self, counts: Mapping[str, int]) -> None:
-        """Increase topics to at least these partition counts, and wait until all have a leader."""
+        """Add partitions until each topic has at least the count given in ``counts``.
+
+        Then wait until every partition has a leader.
+        """
         await self.run_request(
             f"add partitions to {', '.join(sorted(counts))}",
             lambda client, s: self._add_partitions(client, counts, s),
@@ -342,7 +349,10 @@ class KafkaAdmin:
     async def offsets_for_times(
         self, times_ms: Mapping[Partition, int]
     ) -> dict[Partition, int | None]:
-        """Return the offset of the first record at or after a time; None if there is none."""
+        """Return each partition's first offset whose timestamp is at or after the given time.
+
+        The value is None if the partition has no such record.
+        """
         specs = {p: OffsetSpec.for_timestamp(time_ms) for p, time_ms in times_ms.items()}
         found = await self._list_offsets(specs)
         return {p: offset if offset >= 0 else None for p, offset in found.items()}
@@ -358,9 +368,9 @@ class KafkaAdmin:
         request: Callable[[Any, float], T],
         timeout_s: float | None = None,
     ) -> T:
-        """Run a blocking request function on an admin thread, with retries and a timeout.
+        """Call ``request(client, timeout)`` on an admin thread, with retries and a timeout.
 
-        After `close`, the request is cancelled, like those that were in progress.
+        Raise `asyncio.CancelledError` if this admin client is closed before or during the request.
         """
         if self.client.is_closed:
             raise asyncio.CancelledError
@@ -374,10 +384,10 @@ class KafkaAdmin:
 
 
 async def prefetch_metadata(admin: KafkaAdmin, names: Iterable[str]) -> None:
-    """Fetch the cluster id, these topics and their configs into the cache of ``admin``.
+    """Cache the cluster id, and the descriptions and configs of these topics, in ``admin``.
 
-    This takes one round trip. An item that the ACLs deny is not cached. The code that needs the
-    item later sends its own request, which reports the error.
+    This takes one round trip. Metadata that the ACLs deny is not cached, and raises no error here.
+    The error is raised later, when a caller requests that metadata.
     """
     cache, wanted = MetadataCache(), sorted(set(names))
 
@@ -425,7 +435,10 @@ async def set_topic_configs(admin: KafkaAdmin, wanted: Mapping[str, Mapping[str,
 
 
 ABSENT = "absent"
-"""State of a group that has neither members nor committed offsets."""
+"""The state that is reported for a consumer group that does not exist.
+
+Such a group has neither members nor committed offsets.
+"""
 
 
 class GroupMember(NamedTuple):
@@ -456,10 +469,10 @@ class ConsumerGroupInfo:
 
 
 _NEVER_S = 3600
-"""The longest request timeout that librdkafka accepts, for requests that must not expire.
+"""A one-hour timeout for consumer group requests that librdkafka must not time out.
 
-librdkafka aborts the process if it finds a group coordinator after the request has timed out. That
-can happen after a broker pause (seen with 2.16).
+librdkafka accepts no longer timeout. If a request times out and its group coordinator is found
+afterwards, librdkafka crashes the process. That can happen after a broker pause (seen with 2.16).
 """
 
 

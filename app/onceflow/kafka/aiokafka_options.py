@@ -17,7 +17,7 @@ from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.oauth_tokens import OAuthTokenCache
 
 _UNSUPPORTED: Final = ("ssl.keystore.location", "ssl.engine.location")
-"""Credentials that only librdkafka can load."""
+"""The librdkafka options for TLS credentials that aiokafka cannot load."""
 
 
 def build_aiokafka_options(config: ClientConfig) -> dict[str, Any]:
@@ -93,8 +93,11 @@ def _create_ssl_context(options: Mapping[str, str]) -> ssl.SSLContext:
 
 @contextmanager
 def _open_pem_path(options: Mapping[str, str], prefix: str) -> Generator[str | None]:
-    """Yield the path of a certificate or key. Inline PEM text is passed through a pipe, so it is
-    never written to disk.
+    """Yield a file path from which OpenSSL can read the configured certificate or key.
+
+    ``prefix`` is ``ssl.certificate`` or ``ssl.key``. If the options contain inline PEM text, the
+    path refers to a pipe, so the text is never written to disk. Yield None if nothing is
+    configured.
     """
     pem = options.get(f"{prefix}.pem")
     if pem is None:

@@ -1,8 +1,10 @@
-"""The authentication state that the Kafka clients of a process share.
+"""Tracks whether Kafka credentials have ever worked, to decide if a login is retried.
+
+All Kafka clients of a process share this state.
 
 Kafka uses the same error code for a wrong password, a throttled login and an outage of the identity
 provider. A rejected login therefore counts as a configuration error only if the credentials have
-not worked yet (they are *unproven*).
+never worked.
 
 Once the credentials have worked, every failure is logged and retried. librdkafka reconnects with
 backoff by itself. Requests that wait for the connection fail with `Unreachable`.
@@ -34,9 +36,9 @@ LOG_INTERVAL_S = 30.0
 """The minimum interval between two log lines about the same kind of failure."""
 
 FAILURE_REPORTED_S = 45.0
-"""How long a failed login is still reported as the current problem.
+"""How long after a failed Kafka login authentication is still described as failing.
 
-librdkafka repeats an error only every 30 s.
+The value exceeds 30 s, because librdkafka repeats a persistent error only that often.
 """
 
 _TEMPORARY = re.compile(
@@ -57,14 +59,20 @@ _MISCONFIGURATION_ERRORS = (
     NameError,
     TypeError,
 )
-"""Errors of a token source that indicate a bug or a wrong option rather than an outage."""
+"""The exceptions from an OAuth token fetch that indicate a bug or a wrong option.
+
+Any other exception is treated as a temporary outage.
+"""
 
 
 class AuthenticationState:
-    """The authentication state of one set of credentials for one cluster. Thread-safe.
+    """Tracks whether a set of Kafka credentials has worked, and why logins are failing.
+
+    This class is thread-safe.
 
     Attributes:
-        tokens: the OAuth token cache; None if the clients do not take tokens from onceflow.
+        tokens: The shared OAuth token cache. It is None if OAuth is not used, or if librdkafka
+            fetches the tokens itself.
     """
 
     def __init__(self, options: Mapping[str, Any]) -> None:
@@ -82,7 +90,10 @@ class AuthenticationState:
         self._is_proven = True
 
     def describe_failure(self) -> str:
-        """Return why tokens or logins are failing, without secrets; "" if they are not."""
+        """Return why Kafka logins or OAuth token fetches are failing, or "" if they are not.
+
+        Secrets are removed from the text.
+        """
         error = None if self.tokens is None else self.tokens.failure
         if error is not None:
             return _describe_token_error(error)
@@ -161,10 +172,10 @@ def _describe_token_error(error: BaseException) -> str:
 _SECURITY_OPTIONS = ("https.", "oauth_cb", "sasl.", "security.", "ssl")
 
 _states: dict[object, tuple[AuthenticationState, Mapping[str, Any]]] = {}
-"""The authentication states, by cluster and credentials.
+"""Maps each combination of cluster and credentials to its `AuthenticationState`.
 
-The key contains the ``id()`` of some option values. Each entry therefore also stores the options,
-to keep these objects alive.
+The keys contain the ``id()`` of callback options such as ``oauth_cb``. Each value also holds the
+options, so that these callbacks stay alive and their ids are not reused.
 """
 
 # A child process has none of its parent's threads, which may hold a lock or be fetching a token.
@@ -174,7 +185,10 @@ os.register_at_fork(after_in_child=_states.clear)
 def get_authentication_state(
     bootstrap_servers: str, options: Mapping[str, Any]
 ) -> AuthenticationState:
-    """Return the state that all clients of this process with the same credentials share."""
+    """Return the `AuthenticationState` for these brokers and credentials.
+
+    The state is created on first use, and all clients of this process share it.
+    """
     credentials = frozenset(
         (name, id(value) if callable(value) else str(value))
         for name, value in options.items()

@@ -1,9 +1,10 @@
-"""Counts the records that the event loop has received but not yet processed.
+"""Counts fetched but unprocessed records, so that the consumer knows when to pause.
 
-The counts decide when the poll thread must stop fetching, and when it may resume. Two threads share
-the counters without a lock. Only the poll thread adds to *posted*, and only the event loop adds to
-*finished*. The difference is the number of records in flight. ``PollLimits`` holds the poll
-thread's size limits and timeouts.
+The consumer runs on the poll thread, which counts the records that it hands to the event loop. The
+event loop counts the records that it has finished. The difference is the number of records *in
+flight*. Each counter has a single writer, so no lock is needed.
+
+``PollLimits`` holds the poll thread's size limits and timeouts.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ class BackpressureState(Enum):
 
 
 class _RecordCounter:
-    """One thread's counts of records and bytes, in total and by partition."""
+    """Counts records and their bytes, in total and per partition. One thread updates it."""
 
     def __init__(self) -> None:
         self.records = self.size_bytes = 0
@@ -61,11 +62,17 @@ class InFlightRecordTracker:
         self._posted, self._finished = _RecordCounter(), _RecordCounter()
 
     def count_posted_records(self, partition: Partition, records: int, size_bytes: int) -> None:
-        """Count records handed to the event loop. Poll thread only."""
+        """Add records to the in-flight count when they are handed to the event loop.
+
+        Only the consumer's poll thread may call this method.
+        """
         self._posted.add(partition, records, size_bytes)
 
     def count_finished_records(self, partition: Partition, records: int, size_bytes: int) -> None:
-        """Count records that were processed or dropped. Event loop only."""
+        """Subtract processed or dropped records from the in-flight count.
+
+        Only the event loop may call this method.
+        """
         self._finished.add(partition, records, size_bytes)
 
     @property
@@ -77,16 +84,16 @@ class InFlightRecordTracker:
         return self._posted.size_bytes - self._finished.size_bytes
 
     def get_in_flight(self, partition: Partition) -> tuple[int, int]:
-        """Return the records and bytes of a partition that are in flight."""
+        """Return the count and total bytes of a partition's fetched but unprocessed records."""
         posted, finished = self._posted.get_counts(partition), self._finished.get_counts(partition)
         return posted[0] - finished[0], posted[1] - finished[1]
 
     def is_partition_congested(self, partition: Partition, partitions: int) -> bool:
-        """Return whether a partition has so many records in flight that it should be paused.
+        """Return whether a partition has so many unprocessed records that it should be paused.
 
-        The threshold is the limit divided by twice the number of partitions. When the limit is
-        reached, the partitions above this threshold hold at least half of the records or bytes in
-        flight.
+        Each of the ``partitions`` partitions has an equal share of the record limit and of the byte
+        limit. A partition is congested if it uses more than half of its share. When a limit is
+        reached, the congested partitions therefore account for at least half of that limit.
         """
         records, size_bytes = self.get_in_flight(partition)
         return max(records / self._records_max, size_bytes / self._bytes_max) * partitions > 1 / 2
@@ -106,7 +113,10 @@ class InFlightRecordTracker:
 
 @dataclass(frozen=True, slots=True)
 class PollLimits:
-    """The poll thread's size limits and timeouts; ``limits`` explains the defaults."""
+    """The size limits and timeouts of the thread that polls the Kafka consumer.
+
+    The module `onceflow.limits` explains the defaults.
+    """
 
     run_records_max: int = limits.RUN_RECORDS_MAX
     poll_records_max: int = limits.POLL_RECORDS_MAX

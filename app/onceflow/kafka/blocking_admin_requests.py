@@ -1,12 +1,12 @@
-"""Blocking admin requests with timeouts, and the clients that send them.
+"""Blocking Kafka admin requests with timeouts, and the clients that send them.
 
 During a leader election, a request is retried until it times out. It is not retried if the topic
-does not exist. Failures are raised as librdkafka's own exceptions, which
-`SharedAdminClient.run_request` classifies.
+does not exist. The request functions raise librdkafka's exceptions, and
+`SharedAdminClient.run_request` converts these to onceflow errors.
 
-Always close a client explicitly after its last use. Otherwise the client lives until the garbage
-collector runs. If the collector runs on the client's own thread, librdkafka aborts the process.
-Requests in progress in an unreferenced client may also never complete.
+Always close a client explicitly. Otherwise the garbage collector destroys it later, and librdkafka
+crashes the process if that happens on the client's own thread. Also, the pending requests of an
+unreferenced client may never complete.
 """
 
 from __future__ import annotations
@@ -53,13 +53,14 @@ Between attempts, the request checks whether the client was closed.
 
 
 class InterruptibleAdminClient:
-    """An `AdminClient` whose waiting callers can be interrupted from another thread.
+    """Wraps an `AdminClient` so that another thread can interrupt waits for responses.
 
-    It has all methods of `AdminClient`, without type annotations. Leaving a ``with`` block destroys
-    the client. No other thread may be using the client at that point.
+    The wrapper forwards all methods of `AdminClient`, without type annotations. Leaving a ``with``
+    block destroys the client. No other thread may be using the client at that point.
 
     Attributes:
-        leaders: the id and the partition leaders of each topic, as `describe_topics` last saw them.
+        leaders: Maps each topic name to the topic's id and the broker ids of its partition leaders.
+            `describe_topics` updates it.
     """
 
     def __init__(self, config: dict[str, Any], on_response: Callable[[], object]) -> None:
@@ -96,9 +97,9 @@ class InterruptibleAdminClient:
 
         If ``topic`` is None, all topics are fetched.
 
-        ``describe_cluster()`` is avoided because it requests no topic. librdkafka 2.16 aborts the
-        process if the response to such a request lists no live broker. That happens when the only
-        broker is fenced after a pause.
+        Use this method instead of ``describe_cluster()``, which can crash librdkafka 2.16. The
+        crash occurs when a request without topics gets a response without live brokers. A cluster
+        with a single broker responds that way when the broker is fenced after a pause.
         """
         deadline, step_s = env.monotonic() + timeout_s, _FIRST_STEP_S
         topic_filter = {} if topic is None else {"topic": topic}
@@ -142,13 +143,13 @@ class SharedAdminClient:
     def run_request(
         self, operation: str, request: Callable[[Any, float], T], timeout_s: float
     ) -> T:
-        """Run a request until it succeeds or times out.
+        """Call ``request(client, timeout)``, and retry transient errors for ``timeout_s``.
 
-        Each retry uses a new client, because the old client may hang.
+        Each retry uses a new admin client, because the old client may hang.
 
-        If the client's login was rejected in an earlier call, the client is replaced before the
-        first attempt. The old rejection must not be reported as the cause of a new failure, and
-        librdkafka may not report the same error twice.
+        A client whose login was rejected in an earlier call is replaced before the first attempt.
+        This keeps the old rejection from being blamed for a new failure. It also ensures that a new
+        rejection is noticed, because librdkafka may not report the same error twice.
         """
         deadline = env.monotonic() + timeout_s
         with self.borrow_client() as client:
@@ -192,11 +193,13 @@ class SharedAdminClient:
 
     @contextmanager
     def borrow_client(self) -> Generator[InterruptibleAdminClient]:
-        """Provide the current admin client for the duration of a block. If the client is replaced
-        meanwhile, its last user destroys it.
+        """Provide the current admin client for the duration of a ``with`` block.
+
+        If the client is replaced in the meantime, it is destroyed when its last borrower has
+        finished.
 
         Raises:
-            concurrent.futures.CancelledError: it is closed.
+            concurrent.futures.CancelledError: This `SharedAdminClient` is closed.
         """
         with self._lock:
             client = self._current
@@ -239,19 +242,25 @@ CONSUMER_OFFSETS_TOPIC = "__consumer_offsets"
 """Kafka's own topic of committed offsets."""
 
 _RETRY_S = 0.05
-"""The delay between retries; a leader election normally takes tens of milliseconds."""
+"""The delay before a failed ListOffsets request is retried.
+
+It is short, because a leader election normally takes tens of milliseconds.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class TopicDescription:
-    """A topic as the brokers know it.
+    """The brokers' description of a Kafka topic.
 
     Attributes:
-        topic_id: changes when a topic is deleted and recreated under the same name.
-        replication_factor: number of replicas of partition 0.
-        leaderless: numbers of partitions that nobody leads at the moment.
-        is_writable: whether we may write to it, as far as the brokers say.
-        is_readable: whether the brokers confirm that we may read it, and so commit offsets for it.
+        topic_id: The topic's id. It changes when the topic is deleted and recreated under the same
+            name.
+        replication_factor: The number of replicas of partition 0.
+        leaderless: The numbers of the partitions that currently have no leader.
+        is_writable: Whether the ACLs allow writing to the topic. It is True if the brokers do not
+            report ACLs.
+        is_readable: Whether the brokers confirm the Read ACL, which is also needed to commit
+            offsets for the topic.
     """
 
     name: str
@@ -320,9 +329,10 @@ def list_offsets(
     timeout_s: float,
     isolation: IsolationLevel = IsolationLevel.READ_UNCOMMITTED,
 ) -> dict[Partition, int]:
-    """Send a ListOffsetsQuery request; by default, open transactions count towards the end.
+    """Look up one offset per partition, such as the latest, with a ListOffsets request.
 
-    With read_committed the latest offset is the last stable one, below every open transaction.
+    By default, the latest offset is the high watermark, which includes open transactions. With
+    read_committed isolation, it is the last stable offset.
     """
     [found] = _list_offsets_with_retry(client, [specs], timeout_s, isolation)
     return found
@@ -346,7 +356,7 @@ def _list_offsets_with_retry(
     timeout_s: float,
     isolation: IsolationLevel,
 ) -> list[dict[Partition, int]]:
-    """Send several ListOffsetsQuery requests for the same partitions, retrying if possible."""
+    """Send several ListOffsets requests for the same partitions; retry transient errors."""
     if not requests[0]:
         return [{} for _ in requests]
     deadline = env.monotonic() + timeout_s
@@ -372,15 +382,15 @@ def _send_list_offsets_to_leaders(
     timeout_s: float,
     isolation: IsolationLevel,
 ) -> list[Any]:
-    """Send ListOffsetsQuery requests to the current leaders, and return each request's futures.
+    """Send ListOffsets requests to the current leaders, and return each request's futures.
 
-    librdkafka sends the requests to the leaders in its metadata cache, however old that cache is.
-    With an empty cache and no connection, it may do nothing for three seconds. This function
-    therefore describes the topics, which refreshes the cache.
+    librdkafka takes the leaders from its metadata cache, however old that cache is. With an empty
+    cache and no connection, it may do nothing for three seconds. This function therefore describes
+    the topics, which refreshes the cache.
 
-    If the leaders are already known, the requests are sent without waiting for the refresh. They
-    are sent again if the leaders have changed, because a former leader may still respond with
-    outdated offsets.
+    If the leaders are known from an earlier call, the requests are sent before the refresh. If the
+    refresh then shows new leaders, the requests are sent again, because a former leader may respond
+    with outdated offsets.
     """
 
     def send() -> list[Any]:
@@ -424,7 +434,10 @@ def _collect_list_offsets_results(
 def _is_retriable(
     client: Any, error: KafkaError, specs: Mapping[Partition, OffsetSpec], timeout_s: float
 ) -> bool:
-    """Return whether a retry can help; raise if a topic or partition does not exist."""
+    """Return whether a ListOffsets request that failed with ``error`` is worth retrying.
+
+    Raise a KafkaException if a requested topic or partition does not exist.
+    """
     if error.code() not in _NO_LEADER:
         return get_error_class(error) is Unreachable
     names = sorted({p.topic for p in specs})

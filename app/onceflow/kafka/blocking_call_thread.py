@@ -1,9 +1,11 @@
 """A thread that runs blocking calls, so that the event loop never blocks.
 
-librdkafka's transaction calls block, and ``send_offsets_to_transaction`` ignores its timeout
-(librdkafka #5456); two-phase sinks block as well, each on a thread of its own. A call that does
-not return cannot be ended from outside: the thread is then stuck, and rejects all further calls.
-It ends by itself if the call returns after all.
+It is used for librdkafka's transaction calls and for two-phase-commit sinks. Each sink has its own
+thread.
+
+A call may hang. For example, ``send_offsets_to_transaction`` ignores its timeout (librdkafka
+#5456). A running call cannot be interrupted. After a timeout, the thread therefore counts as stuck
+and rejects all further calls. It exits if the hanging call eventually returns.
 """
 
 from __future__ import annotations
@@ -23,10 +25,10 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _STEP_S = 1.0
-"""The length of the steps in which a call's timeout is counted.
+"""The length of each wait in the countdown of a blocking call's timeout.
 
-If the whole process is suspended, only one step is counted. A healthy call is then not mistaken for
-a stuck call.
+The timeout is counted in such steps instead of being read from the clock. A suspension of the whole
+process then counts as only one step, and does not make a healthy call time out.
 """
 
 
@@ -36,10 +38,10 @@ def _describe_callable(call: Callable[..., object]) -> str:
 
 
 class CallTimedOut(OutcomeUnknown):
-    """Raised if a blocking call times out, or if an earlier call on the same thread did.
+    """Raised if a blocking call times out, or if an earlier call on the same thread timed out.
 
     Attributes:
-        has_begun: False if the call was withdrawn, and so has no effect.
+        has_begun: Whether the call had started to run. If it is False, the call has no effect.
     """
 
     def __init__(self, where: str, *, has_begun: bool) -> None:
@@ -81,11 +83,12 @@ class BlockingCallThread:
     async def run(self, call: Callable[..., T], *args: object, timeout_s: float) -> T:
         """Run ``call(*args)`` on the thread, and return its result or raise its error.
 
-        If the caller is cancelled, a call that has not begun is withdrawn. A running call
-        continues.
+        If the caller is cancelled while the call is still queued, the call never runs. A call that
+        is already running continues.
 
         Raises:
-            CallTimedOut: the call did not return within ``timeout_s``, or an earlier one did not.
+            CallTimedOut: The call did not return within ``timeout_s``, or an earlier call on this
+                thread timed out.
         """
         if self._stuck_in is not None:
             raise CallTimedOut(self._stuck_in, has_begun=False)
@@ -144,10 +147,11 @@ class BlockingCallThread:
 def call_reporting_errors(
     call: Callable[[T], object], argument: T, on_failure: Callable[[BaseException], object]
 ) -> None:
-    """Run a ``call_soon_threadsafe`` callback, and pass any error to ``on_failure``.
+    """Call ``call(argument)``, and pass any exception to ``on_failure``.
 
-    asyncio only logs what a callback raises. A worker that missed an assignment that way would hang
-    silently.
+    This function wraps ``call_soon_threadsafe`` callbacks, because asyncio would only log their
+    exceptions. For example, a worker would hang if its callback for a partition assignment failed
+    unnoticed.
     """
     try:
         call(argument)

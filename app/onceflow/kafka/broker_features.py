@@ -1,8 +1,8 @@
-"""The optional features of brokers, and what an application loses without each of them.
+"""Lists the optional broker features, and what stops working without each feature.
 
-Workers and ``onceflow check`` take their warnings from this table, and a test compares it with the
-manual. The table has every request that onceflow sends besides those of an ordinary transactional
-producer and consumer.
+Workers and ``onceflow check`` take their warnings from this list, and a test compares the list with
+the manual. The list covers every Kafka API that onceflow uses beyond the APIs of an ordinary
+transactional producer and consumer.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 
 class ProtocolRequest(NamedTuple):
-    """A request of Kafka's protocol, with the lowest version that provides a feature."""
+    """A Kafka API, with the minimum version of it that a broker feature requires."""
 
     name: str
     api_key: int
@@ -24,10 +24,10 @@ class BrokerFeature(Enum):
     """A feature that a Kafka-compatible service may lack, or that an ACL may deny.
 
     Attributes:
-        request: the request that provides the feature.
-        operation: the ACL on a topic that the request needs, if nothing else needs that ACL.
-        consequence: what happens without the feature.
-        action: what an operator can do.
+        request: The Kafka API that provides the feature.
+        operation: The topic ACL that onceflow needs only for this feature, or None.
+        consequence: A message that says what happens without the feature.
+        action: A message that says what an operator can do about the missing feature.
     """
 
     TOPIC_IDS = (

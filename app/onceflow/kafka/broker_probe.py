@@ -1,11 +1,10 @@
-"""Describes the brokers and their configs, and tests whether they accept a transaction.
+"""Inspects a Kafka cluster's brokers, topics and ACLs, and runs a test transaction.
 
-A missing ACL is reported in the result instead of raising an error, because an operator needs a
-complete report. Configs that the ACLs hide are None. A topic that the ACLs hide is marked as
-*denied*.
+A missing ACL is reported in the result and raises no error, because an operator needs a complete
+report. Configs that the ACLs hide are None. A topic that the ACLs hide is marked as denied.
 
-The transaction test (the *probe*) commits one real record to a topic that the caller provides. Its
-only other trace is its transactional id, which the brokers expire after
+The test transaction (the *probe*) commits one real record to a topic that the caller provides. It
+also leaves a transactional id behind, which the brokers expire after
 ``transactional.id.expiration.ms``.
 """
 
@@ -68,15 +67,16 @@ class ClusterInspectionResult:
 
 @dataclass(frozen=True, slots=True)
 class TopicInspectionResult:
-    """Describes an existing topic, or records that the ACLs deny describing it.
+    """The partition health and permissions of a topic, as the brokers report them.
 
     Attributes:
-        is_denied: whether we may not describe it; the rest is then empty.
-        replicas_min: the smallest replica count of its partitions.
-        under_replicated: numbers of partitions with replicas that are out of sync or offline.
-        leaderless: numbers of partitions that nobody leads.
-        operations: the operations that the ACLs allow; None if not reported.
-        has_id: false if the brokers report no id for it.
+        is_denied: Whether the ACLs deny describing the topic. If so, only ``name`` is meaningful.
+        replicas_min: The smallest replica count among the topic's partitions.
+        under_replicated: The numbers of the partitions with replicas that are out of sync or
+            offline.
+        leaderless: The numbers of the partitions without a leader.
+        operations: The operations that the ACLs allow; None if the brokers do not report them.
+        has_id: Whether the brokers report a topic id.
     """
 
     name: str
@@ -210,7 +210,11 @@ async def validate_config_change(
     missing: Collection[str],
     config: Mapping[str, str],
 ) -> str | None:
-    """Validate configs for topics without applying them; return the error, or None."""
+    """Ask the brokers whether they would accept ``config`` for topics, changing nothing.
+
+    The request is a config change for the ``existing`` topics, and a creation for the ``missing``
+    topics. Return the brokers' error message, or None if they would accept it.
+    """
     operation = AlterConfigOpType.SET
     entries = [ConfigEntry(n, v, incremental_operation=operation) for n, v in config.items()]
     changes = [ConfigResource(ResourceType.TOPIC, n, incremental_configs=entries) for n in existing]
@@ -239,7 +243,10 @@ _SUPPORT = re.compile(r"ApiKey \S+ \((\d+)\) Versions \d+\.\.(\d+)")
 
 
 _SUPPORT_QUIET_S = 0.3
-"""The time without a new log line after which the list of API versions is complete."""
+"""How long to wait for more log lines while librdkafka logs a broker's API versions.
+
+If no further line arrives in this time, the list of versions counts as complete.
+"""
 
 
 class _ApiVersionLogHandler(logging.Handler):
@@ -256,13 +263,14 @@ class _ApiVersionLogHandler(logging.Handler):
 
 
 def fetch_api_versions(config: ClientConfig, timeout_s: float) -> dict[int, int]:
-    """Return the highest version that a broker supports for each API key. Blocks.
+    """Return the highest version that a broker supports for each API key. This call blocks.
 
-    Brokers do not report their release, and librdkafka exposes the API versions only in its log. So
-    the result is empty if a later librdkafka changes the wording of that log.
+    Brokers do not report their Kafka release, only their API versions (ApiVersions in Kafka's
+    protocol guide). librdkafka exposes these versions only in its debug log, so this function
+    parses the log. The result is empty if a future librdkafka changes the wording.
 
-    Source: the ApiVersions response in Kafka's protocol guide; the log line is that of
-    ``rd_kafka_broker_set_api_versions`` (rdkafka_broker.c, librdkafka 2.16).
+    The log lines come from ``rd_kafka_broker_set_api_versions`` (rdkafka_broker.c, librdkafka
+    2.16).
     """
     handler = _ApiVersionLogHandler()
     logger = logging.getLogger("onceflow.support")
@@ -286,11 +294,11 @@ def fetch_api_versions(config: ClientConfig, timeout_s: float) -> dict[int, int]
 
 
 PROBE_PREFIX = "onceflow-check-"
-"""The name prefix of probe topics."""
+"""The name prefix of the topics in which ``onceflow check`` runs its test transaction."""
 
 
 class TransactionProbeStep(Enum):
-    """Steps of a probe, in their order."""
+    """The steps of the test transaction that checks a Kafka cluster, in order."""
 
     INIT = "init"
     PRODUCE = "produce"
@@ -299,14 +307,15 @@ class TransactionProbeStep(Enum):
 
 @dataclass(frozen=True, slots=True)
 class TransactionProbeResult:
-    """The result of a transaction probe.
+    """The result of the test transaction that checks a Kafka cluster.
 
     Attributes:
-        failed_at: the step that failed; None if all succeeded.
-        took_s: the duration of each step that succeeded.
-        skew_s: how far the broker's clock is ahead of this machine's; None if no record was
+        failed_at: The step that failed; None if all steps succeeded.
+        took_s: The duration of each step that succeeded.
+        skew_s: How far the broker's clock is ahead of this machine's clock; None if no record was
             written.
-        skew_error_s: the maximum error of ``skew_s``: half of the record's round trip.
+        skew_error_s: The maximum error of ``skew_s``, which is half of the test record's round-trip
+            time.
     """
 
     failed_at: TransactionProbeStep | None
@@ -323,14 +332,18 @@ def probe_transaction(
     topic: str | None,
     timeout_s: float,
 ) -> TransactionProbeResult:
-    """Initialise a transactional producer, and commit one record if there is a topic. Blocks.
+    """Test whether the brokers accept a transaction, by committing one record to ``topic``.
+
+    This call blocks.
 
     Args:
-        config: where Kafka is.
-        transactional_id: used by the probe alone: any other producer with this id is fenced.
-        transaction_timeout_ms: the transaction timeout that a worker would request.
-        topic: a topic with broker-set timestamps, to measure clock skew; None only initialises.
-        timeout_s: the timeout of each step.
+        config: The broker addresses and connection options.
+        transactional_id: An id that is reserved for this test. Any other producer with this id is
+            fenced.
+        transaction_timeout_ms: The transaction timeout that a worker would request.
+        topic: A topic with broker-set timestamps, so that clock skew can be measured. If it is
+            None, the test only initializes a transactional producer.
+        timeout_s: The timeout of each step.
     """
     return _TransactionProbe(config, transactional_id, transaction_timeout_ms, timeout_s).run(topic)
 

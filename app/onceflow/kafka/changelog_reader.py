@@ -1,15 +1,14 @@
-"""Reads given partitions from given offsets to the high watermark, and optionally beyond.
-
-A restore has caught up when the consumer's *position* in every partition reaches the high
-watermark. That target is fetched at the start by a read_uncommitted client. The last stable offset
-would be wrong, because an open transaction holds it back. Waiting for a last record would not work
-either, because control records and compaction can leave no record at the end. End-of-partition
-events advance the position past offsets that have no record.
+"""Reads changelogs and other topics up to their end, without joining a consumer group.
 
 Workers use this module on a thread, to restore changelogs and to tail topics (global tables and
-replies). CLI commands use it to read logs to their end, and to find out how long the next record of
-a partition has been waiting. Only committed records count as waiting. Transaction markers and
-aborted records occupy offsets, but do not count.
+replies). CLI commands use it to read whole logs, and to find out how long a partition's next
+committed record has been waiting. That search skips transaction markers and aborted records.
+
+A reader first fetches the high watermarks with a read_uncommitted client. It has caught up when its
+*position* in every partition reaches the high watermark. The last stable offset would be the wrong
+target, because an open transaction keeps it low. Waiting for a record at the last offset would not
+work, because that offset may be a transaction marker or may be compacted away. End-of-partition
+events advance the position past such offsets.
 
 A new client needs six round trips before its first response. Consecutive readers therefore share
 their clients through a `ReaderPool`.
@@ -43,10 +42,13 @@ from onceflow.kafka.records import (
 )
 
 LOG_START = -1
-"""Start position: the log start offset."""
+"""A special start offset that makes a reader begin at the start of the partition."""
 
 LOG_END = -2
-"""Start position: the high watermark, so that only later records are read."""
+"""A special start offset that makes a reader begin at the current end of the partition.
+
+The end is the high watermark, so only new records are read.
+"""
 
 _TOPIC_SCAN_S = 1.0
 """The interval at which librdkafka requests the metadata of topics that are new to a client."""
@@ -56,7 +58,7 @@ _REUSED_SILENCE_S = 2.0
 
 
 class SkipToLogStart(NamedTuple):
-    """Reports that a reader started at the log start, later than the requested offset.
+    """Reports that a reader's start offset was already deleted, so it began at the log start.
 
     This is harmless in a topic whose only cleanup policy is compaction. In any other topic, records
     are missing.
@@ -74,10 +76,10 @@ def _create_consumer(config: ClientConfig, isolation: Isolation = "read_committe
 
 
 class ReaderPool:
-    """A thread-safe factory of read_committed readers that share and reuse their clients.
+    """Creates `ChangelogReader` objects that reuse Kafka clients, to save connection time.
 
-    A consumer belongs to one reader at a time. It is kept for the next reader only between
-    `connect` and `close`.
+    The pool is thread-safe, and its readers use read_committed. Only one reader uses a consumer at
+    a time. Between `connect` and `close`, the pool keeps one idle consumer for the next reader.
     """
 
     def __init__(self, config: ClientConfig, admin: SharedAdminClient) -> None:
@@ -89,7 +91,7 @@ class ReaderPool:
         self._is_connected = self._is_closed = False
 
     def connect(self) -> None:
-        """Create the consumer, which connects in the background."""
+        """Create an idle consumer for the next reader. The consumer connects in the background."""
         self._is_connected = True
         self.release(_create_consumer(self.config))
 
@@ -98,7 +100,10 @@ class ReaderPool:
         positions: Mapping[Partition, int],
         watermarks: Mapping[Partition, LogStartAndEndOffsets] | None = None,
     ) -> ChangelogReader:
-        """Return a reader. Blocks; arguments and errors are those of `ChangelogReader`."""
+        """Return a reader that starts at ``positions`` and uses this pool's clients.
+
+        This call blocks. `ChangelogReader` describes the arguments and errors.
+        """
         return ChangelogReader(self.config, positions, pool=self, watermarks=watermarks)
 
     def acquire(self) -> Consumer | None:
@@ -123,7 +128,10 @@ class ReaderPool:
                     consumer.list_topics(topic, timeout=_TOPIC_SCAN_S)
 
     def release(self, consumer: Consumer) -> None:
-        """Cache an unassigned consumer for the next reader, or close it."""
+        """Keep a consumer for the next reader, or close it if the pool cannot take it.
+
+        The consumer must have no assigned partitions.
+        """
         with self._lock:
             if self._is_connected and not self._is_closed and self._idle is None:
                 self._idle = consumer
@@ -140,7 +148,10 @@ class ReaderPool:
 
 @contextmanager
 def open_reader_pool(config: ClientConfig) -> Generator[ReaderPool]:
-    """Provide a pool with clients of its own, for a command that reads several partitions."""
+    """Provide a `ReaderPool` with new Kafka clients, and close them after the ``with`` block.
+
+    CLI commands use it to read several partitions one after another.
+    """
     with (
         closing(SharedAdminClient(config, ConnectionMonitor())) as admin,
         closing(ReaderPool(config, admin)) as pool,
@@ -152,29 +163,30 @@ def open_reader_pool(config: ClientConfig) -> Generator[ReaderPool]:
 class ChangelogReader:
     """A blocking reader of a fixed set of partitions. Use it from one thread at a time.
 
-    The first `poll` acquires a consumer, which may be reused from the pool. A reused consumer may
-    have dead connections or outdated metadata. It is therefore replaced at its first error, or when
-    it makes no progress. The new consumer continues at the same positions, and only the new
-    consumer's errors are raised.
+    The first `poll` creates a consumer, or takes an idle consumer from the pool. A pooled consumer
+    may have dead connections or outdated metadata. If it fails or makes no progress, the reader
+    silently replaces it with a new consumer at the same positions.
 
-    A consumer is also replaced after a `ConfigError`, because librdkafka reports a missing ACL only
-    once. A caller that retries would otherwise mistake a permanent denial for an idle partition.
+    The consumer is also replaced after a `ConfigError`, because librdkafka reports a missing ACL
+    only once. On a retry, the old consumer would make a denied partition look idle.
 
     Args:
-        config: shared settings.
-        positions: where to start each partition: an offset, ``LOG_START`` or ``LOG_END``.
-        isolation: whether records of open and aborted transactions are left out.
-        pool: provides the clients of a read_committed reader. By default the reader creates them.
-        watermarks: the partitions' log offsets, if the caller has just fetched them.
+        config: The broker addresses and connection options.
+        positions: Maps each partition to its start: an offset, ``LOG_START`` or ``LOG_END``.
+        isolation: The consumer's ``isolation.level``.
+        pool: Provides reusable clients to a read_committed reader. By default the reader creates
+            its clients.
+        watermarks: The partitions' start and end offsets, if the caller has just fetched them.
 
     Attributes:
-        high_watermarks: the end offsets at the start, including open transactions.
-        jumps: start positions that were below the log start.
+        high_watermarks: Each partition's end offset when the reader was created, including open
+            transactions.
+        jumps: The partitions whose requested start offset was below the log start offset.
 
     Raises:
-        DataAtRisk: a position is beyond the high watermark, so the topic was recreated or
+        DataAtRisk: A start offset is beyond the high watermark, so the topic was recreated or
             truncated.
-        Unreachable: the brokers did not answer in time.
+        Unreachable: The brokers did not answer in time.
     """
 
     def __init__(
@@ -316,10 +328,11 @@ class ChangelogReader:
     def _is_spurious_offset_reset(
         self, error: KafkaError, partition: Partition, offset: int | None
     ) -> bool:
-        """Return whether an offset reset error refers to a position that was not requested.
+        """Return whether an offset reset error is a librdkafka glitch that a retry can fix.
 
-        After a broken connection librdkafka 2.16 may forget where a partition was assigned to start
-        and complain of a missing committed offset.
+        After a broken connection, librdkafka 2.16 may forget a partition's start offset and report
+        a missing committed offset. Such an error carries an offset that differs from the reader's
+        position.
         """
         return (
             error.code() == KafkaError._AUTO_OFFSET_RESET
@@ -339,7 +352,10 @@ class ChangelogReader:
         )
 
     def close(self) -> None:
-        """Return the consumer to the pool after a complete, clean read; otherwise close it."""
+        """Finish reading, and close the consumer or return it to the pool.
+
+        The consumer is returned only if it reached the end of all partitions without errors.
+        """
         consumer, self._consumer = self._consumer, None
         if consumer is None:
             return
@@ -351,7 +367,10 @@ class ChangelogReader:
 
 
 class LogReadStalled(Unreachable):
-    """Raised if a read receives no record for ``LOG_IDLE_TIMEOUT_S`` before the end of the log."""
+    """Raised if reading a partition stops making progress before the partition's end.
+
+    The timeout is ``LOG_IDLE_TIMEOUT_S``.
+    """
 
 
 def poll_until_end(
@@ -415,7 +434,7 @@ def read_to_end(
 
 
 def drop_records_from_offset(runs: Sequence[RecordRun], end: int) -> list[RecordRun]:
-    """Return the records of ``runs`` with offsets below ``end``."""
+    """Return the record batches without the records at or after the offset ``end``."""
     found: list[RecordRun] = []
     for run in runs:
         count = bisect_left(run.offsets, end)
@@ -435,7 +454,10 @@ def drop_records_from_offset(runs: Sequence[RecordRun], end: int) -> list[Record
 
 
 _FETCH_BYTES = 65_536
-"""The fetch size per partition; small, because only the first record is needed."""
+"""The fetch size per partition when looking up the timestamp of the next record.
+
+It is small, because only the first record is needed.
+"""
 
 _CHUNK = 500
 
@@ -443,17 +465,20 @@ _NO_RECORD_CODES = {
     KafkaError._PARTITION_EOF,
     KafkaError._AUTO_OFFSET_RESET,
 }
-"""The error codes that mean no record follows a position. An offset reset occurs if a worker has
-since processed and deleted the records, as it does in repartition topics.
+"""The consumer error codes that mean there is no record to read at the requested offset.
+
+One code marks the end of the partition. The other code, an offset reset, means that the records
+were deleted. Workers delete processed records from repartition topics.
 """
 
 
 def fetch_next_timestamps(
     config: ClientConfig, positions: Mapping[Partition, int], timeout_s: float
 ) -> dict[Partition, int | None]:
-    """Return the timestamp in ms of the first committed record from each position. Blocks.
+    """Return the timestamp in ms of the next committed record in each partition.
 
-    The value is None for a partition without such a record. Partitions that time out are left out.
+    Each partition is read from its offset in ``positions``. The value is None if no committed
+    record follows. Partitions that time out are left out. This call blocks.
     """
     if not positions:
         return {}

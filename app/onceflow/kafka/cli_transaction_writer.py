@@ -1,13 +1,15 @@
-"""Writes Kafka transactions for CLI commands.
+"""Writes Kafka transactions for CLI commands, which may be killed and run again.
 
-A command may be killed at any moment and run again. ``CliTransactionWriter`` therefore first takes
-over the command's transactional id, which ends any transaction of an earlier run.
-``read_committed`` consumers then see the full effect of earlier runs. If two commands run
-concurrently, the later command fences the earlier command.
+A command uses ``CliTransactionWriter`` in three steps:
 
-When the producer becomes unusable, the id must be taken over again. Another command may have used
-the id in the meantime, so the caller must first read the results of earlier runs again. For this
-reason, ``write`` never takes over the id by itself.
+1. It takes over its transactional id. This ends any transaction that an earlier invocation left
+   open, and fences an invocation that is still running.
+2. It reads what earlier invocations have committed.
+3. It writes its transactions.
+
+If the producer becomes unusable, the command must start again at step 1, because another invocation
+may have written in the meantime. ``write`` therefore never takes over the id by itself, which would
+skip step 2.
 """
 
 from __future__ import annotations
@@ -34,18 +36,18 @@ from onceflow.kafka.records import Headers
 from onceflow.limits import COMMIT_S_MAX, FENCE_S_MAX, FLUSH_S_MAX
 
 _TIMEOUT_MS = 60_000
-"""The transaction timeout of CLI commands.
+"""The Kafka transaction timeout of CLI commands.
 
-It is longer than a flush and a commit together. A killed command blocks readers this long, unless
-the command is run again.
+It is longer than the timeouts of a flush and a commit together. If a command is killed, its open
+transaction blocks read_committed consumers for this long, or until the command is run again.
 """
 
 _QUEUE_FULL_WAIT_S = 0.1
 
 _BATCH_BYTES = 10_000
-"""The producer batch size of CLI commands.
+"""The producer ``batch.size`` of CLI commands.
 
-It is small enough for any topic, so commands need not fetch topic configs.
+It is below the message size limit of any topic, so commands need not fetch topic configs.
 """
 
 
@@ -76,7 +78,10 @@ class OutgoingPartitionBatch(NamedTuple):
 
 
 class CliTransactionWriter:
-    """Writes transactions for a CLI command, under its own transactional id; a context manager."""
+    """A context manager that writes Kafka transactions for a CLI command.
+
+    Call `take_over` before `write`, to acquire the command's transactional id.
+    """
 
     def __init__(
         self,
@@ -98,13 +103,15 @@ class CliTransactionWriter:
         self._destroy_producer()
 
     def close(self) -> None:
-        """Release the transactional id; idempotent."""
+        """Discard the writer's Kafka producer. Calling this method again has no effect."""
         self._destroy_producer()
 
     @property
     def holds_transactional_id(self) -> bool:
-        """Whether this writer holds its transactional id. If not, call `take_over` and read the
-        output of earlier runs again.
+        """Whether this writer has taken over its transactional id and is ready to write.
+
+        If it is False, call `take_over`. Then reread what earlier invocations of the command have
+        committed.
         """
         return self._producer is not None
 
@@ -121,11 +128,12 @@ class CliTransactionWriter:
     ) -> None:
         """Write and commit records in one transaction.
 
-        Requires ``holds_transactional_id``. ``first`` is called once the transaction has begun;
-        nothing is written if it raises.
+        ``holds_transactional_id`` must be true. The optional callback ``first`` receives the
+        producer after the transaction begins and before the records are written. Nothing is written
+        if the callback raises.
 
         Raises:
-            Unreachable, SerializationError, ConfigError, TransactionAborted: nothing was committed.
+            Unreachable, SerializationError, ConfigError, TransactionAborted: Nothing was committed.
         """
         try:
             ended = self._run_transaction(records, first)
@@ -166,10 +174,10 @@ class CliTransactionWriter:
         return ended
 
     def produce_and_get_offsets(self, records: Iterable[OutgoingRecord]) -> list[int]:
-        """Add records to the open transaction, and return their offsets once delivered.
+        """Add records to the open transaction, wait for delivery, and return their offsets.
 
-        Call this only while `write` is iterating over its records. If a delivery fails, `write`
-        fails.
+        A transaction is open only during `write`, so call this method from the generator that is
+        passed to `write`. If a delivery fails, `write` raises the error.
         """
         offsets: list[int] = []
 

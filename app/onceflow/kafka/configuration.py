@@ -141,16 +141,17 @@ class ClientConfig:
     """The broker addresses and connection options that all Kafka clients share.
 
     Attributes:
-        bootstrap_servers: ``host:port`` with commas between several.
-        options: librdkafka's settings as the user gave them, checked at construction.
-        client_id: shown in the brokers' logs and quotas.
-        group: the application's id. Readers use it too, although they neither join the group nor
-            fetch its offsets: librdkafka looks up the group's coordinator anyway, so any other name
-            would need its own ACL.
-        logger: receives librdkafka's own log lines.
+        bootstrap_servers: A comma-separated list of ``host:port`` addresses.
+        options: The user's librdkafka options. They are validated when this object is created.
+        client_id: The ``client.id``, which appears in the brokers' logs and quotas.
+        group: The application id, which is the name of the consumer group. Manually assigned
+            consumers also use this name. They never join the group, but librdkafka still looks up
+            its coordinator, so another name would need another ACL.
+        logger: Receives librdkafka's log lines.
 
     Raises:
-        ConfigError: an option would break exactly-once; the message names it and the reason.
+        ConfigError: An option would break exactly-once processing. The message gives the option and
+            the reason.
     """
 
     bootstrap_servers: str
@@ -180,7 +181,7 @@ class ClientConfig:
 
     @property
     def authentication(self) -> AuthenticationState:
-        """The token cache and login state of this process for these brokers and credentials."""
+        """The login state and OAuth token cache that clients with these credentials share."""
         return get_authentication_state(self.bootstrap_servers, self.options)
 
     def __repr__(self) -> str:
@@ -190,9 +191,9 @@ class ClientConfig:
 
 @cache
 def _warn_of_unused_tls_options(option: str) -> None:
-    """Warn once that TLS options are set, but the connection is plaintext.
+    """Warn once that an ``ssl.*`` option is ignored because ``security.protocol`` is not set.
 
-    No secret is exposed, because SASL is off too.
+    The connection is then plaintext. It exposes no credentials, because SASL is also disabled.
     """
     log.warning(
         LogEvent.TLS_NOT_USED,
@@ -203,12 +204,12 @@ def _warn_of_unused_tls_options(option: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class ClientHooks:
-    """Callbacks of a client; they run on the thread that polls it.
+    """The callbacks of a Kafka client. They run on the thread that polls the client.
 
     Attributes:
-        on_error: librdkafka's error callback (connections lost, brokers down, fatal errors).
-        on_statistics: receives the statistics document every ``statistics_interval_ms``.
-        statistics_interval_ms: 0 switches statistics off.
+        on_error: Receives librdkafka's client errors, such as lost connections and fatal errors.
+        on_statistics: Receives librdkafka's statistics as a JSON string.
+        statistics_interval_ms: How often ``on_statistics`` is called. 0 disables statistics.
     """
 
     on_error: Callable[[Any], None] | None = None
@@ -229,17 +230,19 @@ def build_consumer_config(
     max_poll_interval_ms: int = 300_000,
     hooks: ClientHooks = NO_HOOKS,
 ) -> Settings:
-    """Return the settings of the consumer that owns the input partitions.
+    """Return the librdkafka settings of the group consumer that reads the input topics.
 
     Args:
-        config: the settings that all clients share.
-        group: the application's id.
-        worker_id: makes the member static (``group.instance.id``): a restart within the session
-            timeout keeps its partitions.
-        protocol: classic, or KIP-848, whose session timeout is set on the broker.
-        session_timeout_ms: how long a dead worker keeps its partitions; classic only.
-        max_poll_interval_ms: the longest time between two polls; at least the session timeout.
-        hooks: callbacks.
+        config: The settings that all clients share.
+        group: The consumer group's name, which is the application id.
+        worker_id: The ``group.instance.id`` for static membership. A worker then keeps its
+            partitions if it restarts within the session timeout.
+        protocol: The group protocol, classic or KIP-848.
+        session_timeout_ms: How long a dead worker keeps its partitions. KIP-848 ignores this value
+            and uses the broker's setting.
+        max_poll_interval_ms: The longest time between two polls. It must be at least the session
+            timeout.
+        hooks: The client's callbacks.
     """
     settings: Settings = {
         # Brokers respond as soon as a record arrives. Ten fetches a second cost an idle worker with
@@ -341,7 +344,11 @@ def build_admin_config(config: ClientConfig, *, hooks: ClientHooks = NO_HOOKS) -
 def _build_common_config(
     config: ClientConfig, hooks: ClientHooks, without: frozenset[str]
 ) -> Settings:
-    """Return the applicable user options, with the broker address and the callbacks."""
+    """Return the librdkafka settings that every kind of Kafka client starts from.
+
+    They contain the broker addresses, the callbacks, and the user's options except those listed in
+    ``without``.
+    """
     settings: Settings = {k: v for k, v in config.options.items() if k not in without}
     settings["bootstrap.servers"] = config.bootstrap_servers
     # By default a client whose connections all broke forgets its brokers and begins with the

@@ -9,13 +9,15 @@ package sees a ``KafkaError``. The checks run in this order:
 4. The error code.
 5. librdkafka's flag ``retriable``.
 
-An error that matches no rule is conservatively treated as an unknown outcome.
+An error that matches no rule becomes `OutcomeUnknown`, which is the safe choice.
 
-librdkafka silently retries requests until they time out. Only its error callback learns why no
-broker responds. ``ConnectionMonitor`` is that callback, and adds these errors to timeout messages.
-The monitor receives a rejected login only if `authentication` considers the credentials wrong. A
-request that fails together with its connection says nothing about the credentials, and can be
-retried.
+librdkafka silently retries requests until they time out, and reports the cause only to its error
+callback. ``ConnectionMonitor`` is that callback. It remembers the cause, so that timeout messages
+can include it.
+
+A request that fails with its connection's authentication error can be retried. Only the
+`authentication` module decides that credentials are wrong, and only then does the monitor receive a
+rejected login.
 """
 
 from __future__ import annotations
@@ -119,8 +121,10 @@ _POSSIBLY_TRANSIENT: frozenset[int] = frozenset(
 """Configuration errors that a correctly configured cluster may also report for a short time."""
 
 _END_FAILED = re.compile("EndTxn|Failed to end transaction")
-"""Matches librdkafka's messages for a failed EndTxn request. librdkafka reports most of these
-errors as abortable. But an earlier attempt may already have committed the transaction.
+"""Matches librdkafka's error messages for a failed commit or abort (an EndTxn request).
+
+librdkafka marks most of these errors as abortable. The outcome is in fact unknown, because an
+earlier attempt of the request may have committed the transaction.
 """
 
 _FENCED: frozenset[int] = frozenset(
@@ -223,7 +227,7 @@ _MEANING_OF_CODE: dict[int, str] = {
         "number of brokers. If it is not set, the brokers' default applies"
     ),
 }
-"""Extra explanations for error codes that need more specific advice than their class."""
+"""Maps Kafka error codes to advice that replaces the generic advice in error messages."""
 
 
 _HINT: dict[int, str] = {
@@ -259,14 +263,14 @@ _CONSUMER_FATAL: dict[str, int] = {
         _K.INVALID_GROUP_ID,
     )
 }
-"""The fatal consumer errors, keyed by librdkafka's message text."""
+"""Maps librdkafka's message text for each fatal consumer error to its error code."""
 
 
 def _unwrap_fatal_error(error: KafkaError) -> KafkaError:
-    """Return the error behind a consumer's bare ``_FATAL``.
+    """Replace a consumer's generic ``_FATAL`` error with the specific error that caused it.
 
-    The binding delivers it among the records without its original code, so only librdkafka's
-    message identifies it. Producer errors keep their codes.
+    confluent-kafka drops the original code of a fatal consumer error, so the code is recovered from
+    the message text. Other errors, including producer errors, are returned unchanged.
     """
     if error.code() == _K._FATAL:
         for text, code in _CONSUMER_FATAL.items():
@@ -281,7 +285,7 @@ def is_instance_id_unreleased(error: KafkaError) -> bool:
 
 
 def is_instance_id_fenced(error: KafkaError) -> bool:
-    """Return whether an error says that another group member took over this worker id."""
+    """Return whether an error says that another consumer took this ``group.instance.id``."""
     return _unwrap_fatal_error(error).code() == _K.FENCED_INSTANCE_ID
 
 
@@ -304,7 +308,11 @@ def get_error_class(error: KafkaError) -> type[OnceflowError]:
 
 
 def classify_error(error: KafkaError, operation: str = "") -> OnceflowError:
-    """Convert a librdkafka error into the onceflow error whose class determines the reaction."""
+    """Convert a librdkafka error into an onceflow exception, and return the exception.
+
+    The exception's class determines how the worker reacts. Its message starts with ``operation``,
+    and says what to do.
+    """
     error = _unwrap_fatal_error(error)
     kind = get_error_class(error)
     meaning = _MEANING_OF_CODE.get(error.code(), _MEANING[kind])
@@ -326,15 +334,15 @@ def translate_kafka_errors(operation: str) -> Generator[None]:
 
 @contextmanager
 def unwrap_kafka_error_from_system_error() -> Generator[None]:
-    """Re-raise the KafkaException that confluent-kafka has hidden behind a SystemError.
+    """If a SystemError was caused by a KafkaException, raise the KafkaException instead.
 
-    While serving callbacks, the binding may set a fatal error as the current Python exception and
-    then continue. The next log callback fails with a ``SystemError``, whose cause is the fatal
-    error. This was seen with confluent-kafka 2.16, after Kafka had aborted the transaction of a
-    stalled process.
+    confluent-kafka may set a fatal error as the current Python exception, and then continue to run
+    callbacks. The next log callback fails with a ``SystemError``, whose cause is the fatal error.
+    This was seen with confluent-kafka 2.16, after Kafka had aborted the transaction of a stalled
+    process.
 
-    Also use this in callbacks that call the client. Before Python 3.12, an error from such a call
-    surfaces as ``SystemError: ... is not a BaseException subclass``.
+    Also use this context manager in callbacks that call the Kafka client. Before Python 3.12, an
+    error from such a call surfaces as ``SystemError: ... is not a BaseException subclass``.
     """
     try:
         yield
@@ -402,19 +410,20 @@ def check_local_broker_listens(bootstrap_servers: str) -> None:
 
 
 class DisconnectTrackingLogger:
-    """A client's logger, which also tracks the connections that the client has lost.
+    """A logger for a Kafka client that also counts the client's lost broker connections.
 
     librdkafka calls the error callback only when all brokers are down. The loss of a single
     connection appears only in its log.
 
     Args:
-        settings: the client's settings. They are changed so that it logs disconnects to this
-            object, whichever level the user has chosen.
+        settings: The client's settings. They are modified in place, so that this object receives
+            disconnect messages at any configured log level.
 
     Attributes:
-        disconnects: the number of lost connections. librdkafka suppresses more than two identical
-            lines within half a minute, so callers must react to the first.
-        last_disconnect_s: when the last connection was lost (monotonic clock).
+        disconnects: The number of lost connections. The count may be too low, because librdkafka
+            logs at most two identical lines per half minute. Callers must therefore react to the
+            first disconnect.
+        last_disconnect_s: The monotonic time at which the last connection was lost.
     """
 
     def __init__(self, settings: dict[str, Any]) -> None:
@@ -442,13 +451,14 @@ class DisconnectTrackingLogger:
 
 
 class UntrustedDeliveryAckDetector(DisconnectTrackingLogger):
-    """Watches a producer's log for delivery acknowledgements that cannot be trusted.
+    """Watches a producer's log for signs that rejected records were reported as delivered.
 
-    A broker may reject the first request for a partition that it does not know yet, and accept the
-    second request. The client then reports the records of both requests as delivered.
+    A broker may reject the first produce request for a partition that it does not know yet, and
+    accept the second request. librdkafka then reports the records of both requests as delivered.
 
     Attributes:
-        doubt: the error that prevents the commit, because the open transaction may lack records.
+        doubt: The error that must prevent the commit, because the open transaction may lack
+            records. It is None if no such sign was seen.
     """
 
     def __init__(self, settings: dict[str, Any]) -> None:
@@ -476,12 +486,13 @@ _LEVELS = (*[logging.CRITICAL] * 3, logging.ERROR, logging.WARNING, *[logging.IN
 
 
 class ConnectionMonitor:
-    """A client's error callback, which remembers the errors for later messages.
+    """A Kafka client's error callback. It remembers the last error, to explain later timeouts.
 
     Attributes:
-        count: errors reported so far; only the thread that polls the client changes it.
-        last: the latest error, except for the "all brokers down" that follows a rejected login.
-        last_s: when the latest one was reported (monotonic clock).
+        count: The number of errors so far. Only the thread that polls the client changes it.
+        last: The latest error. A rejected login is not overwritten by the "all brokers down" error
+            that follows it.
+        last_s: The monotonic time at which the latest error was reported.
     """
 
     def __init__(self, forward: Callable[[KafkaError], object] | None = None) -> None:
@@ -507,7 +518,7 @@ class ConnectionMonitor:
         return self.last is not None and is_rejected_login(self.last)
 
     def get_auth_error(self, operation: str) -> OnceflowError | None:
-        """Return the error for rejected credentials; None if a retry may succeed."""
+        """Return a ConfigError if the client's last error is a rejected login; otherwise None."""
         if self.last is None or not self._is_login_rejected:
             return None
         if _CERTIFICATE_REFUSED.search(self.last.str()):

@@ -1,11 +1,10 @@
-"""Partition assignments, and workarounds for gaps in the KIP-848 group protocol.
+"""Partition assignments, and workarounds for problems with the KIP-848 group protocol.
 
-There are three gaps:
+There are three problems:
 
 - The client invokes no callback for an empty assignment.
-- After a worker is killed, the group rejects its instance id until the old session ends.
-- Before Kafka 4.3, the group rejects commits from members whose partitions a rebalance did not
-  change.
+- After a worker is killed, the group rejects its ``group.instance.id`` until the old session ends.
+- Before Kafka 4.3, a member that keeps all its partitions in a rebalance has its commits rejected.
 """
 
 from __future__ import annotations
@@ -28,30 +27,36 @@ them first.
 """
 
 JOIN_AGAIN_S = 2.0
-"""The delay before a worker rejoins after the group rejected its instance id. The old session lasts
-45 s by default.
+"""The delay between attempts to rejoin a consumer group that rejected the instance id.
+
+The group rejects a ``group.instance.id`` until the session of its previous holder ends. A session
+lasts 45 s by default.
 """
 
 _DESCRIBE_LOG_DIRS = 35
 _SINCE_4_3 = 5
 """The DescribeLogDirs API version that identifies Kafka 4.3 or later.
 
-Brokers do not report their release, and the group APIs have the same versions as in 4.2.2.
+Brokers do not report their release. The versions of the group APIs cannot identify it, because they
+are the same in 4.2.2 and 4.3.
 """
 
 _MEMBERSHIP = slice(7, 11)
 
 
 class PartitionAssignment(NamedTuple):
-    """This member's partitions, with the group metadata of exactly this assignment.
+    """The partitions that the consumer group has assigned to this worker in a rebalance.
 
     Attributes:
-        number: increases with every assignment of this poll thread.
-        added: the newly assigned partitions; they deliver records only after ``start_at``.
-        group_metadata: for ``send_offsets``. It is captured once, because *fresh* metadata would
-            allow a commit for partitions that were revoked in the meantime.
-        member_id: the id that the group assigned to this member.
-        subscribed: the member's subscription at the time of this assignment.
+        number: A counter that increases with every assignment that this worker's poll thread
+            receives.
+        added: The newly assigned partitions. They deliver no records until ``PollThread.start_at``
+            is called.
+        group_metadata: The consumer group metadata at the time of the assignment, for
+            ``send_offsets``. Newer metadata must not be used, because it would allow commits for
+            partitions that were revoked since then.
+        member_id: The id that the group assigned to this member.
+        subscribed: The topics that the member was subscribed to at the time of the assignment.
     """
 
     number: int
@@ -77,10 +82,10 @@ class EmptyAssignmentDetector:
         """Return whether the member has joined, but has had no partitions for `IDLE_S`.
 
         Args:
-            group_metadata: as ``consumer_group_metadata`` gives it. The member epoch follows its
-                first seven bytes, and is positive once the member has joined (source:
-                ``rd_kafka_consumer_group_metadata_write``, librdkafka 2.16).
-            now_s: the time, in seconds.
+            group_metadata: The bytes from ``consumer_group_metadata()``. They contain the member
+                epoch at index 7, which is positive once the member has joined. The format comes
+                from ``rd_kafka_consumer_group_metadata_write`` in librdkafka 2.16.
+            now_s: The current time, in seconds.
         """
         if int.from_bytes(cast("bytes", group_metadata)[_MEMBERSHIP], "little", signed=True) <= 0:
             self._since_s = None
@@ -89,7 +94,10 @@ class EmptyAssignmentDetector:
         return self._since_s is not None and now_s - self._since_s >= IDLE_S
 
     def reset(self) -> None:
-        """Stop waiting, because partitions arrived or the empty assignment was reported."""
+        """Reset the timer that measures how long the member has been without partitions.
+
+        Call this method when partitions arrive, or after reporting an empty assignment.
+        """
         self._since_s = None
 
 

@@ -1,20 +1,23 @@
-"""Finds and completes transactions that Kafka has decided but left hanging (KAFKA-20734).
+"""Finds and completes transactions that a Kafka bug has left hanging (KAFKA-20734).
 
-A coordinator logs its decision and then writes a transaction marker into each partition. It skips a
-partition that has no leader at that moment, and considers the transaction complete. The records
-there stay invisible until the same producer ends another transaction in the partition, and then
-share that transaction's outcome.
+A transaction coordinator logs its decision to commit or abort, and then writes a transaction marker
+into each partition. Because of the bug, it skips a partition that has no leader at that moment. The
+records in that partition stay invisible. If the same producer later ends another transaction there,
+the old records get the outcome of that later transaction.
 
-Each step of the search costs more than the one before it, and examines only that step's findings:
+The search has four steps, from cheapest to most expensive. Each step examines only the results of
+the previous step.
 
-1. The partition's leader epoch has changed, so it may have been without a leader.
-2. Its last stable offset does not advance. These two steps need no additional ACL.
-3. One of our producers holds it back, although the partition is not part of that producer's current
-   transaction. This proves that a transaction hangs.
-4. The newest records of one partition of ``__transaction_state`` give the decision. No admin
-   request does, because the coordinator remembers only the last transaction of an id.
+1. Find the partitions whose leader epoch has changed. They may have been without a leader.
+2. Keep the partitions whose last stable offset does not advance. Steps 1 and 2 need no additional
+   ACL.
+3. Find this application's producers with an open transaction in such a partition. If the
+   coordinator does not list the partition in the producer's current transaction, the open
+   transaction is hanging.
+4. Read the decision from the newest records of one partition of ``__transaction_state``. No admin
+   request returns it, because the coordinator remembers only the last transaction of each id.
 
-The repair writes the missing marker. That is a single atomic request, which fences no producer.
+The repair writes the missing marker in a single atomic request. It does not fence any producer.
 """
 
 from __future__ import annotations
@@ -55,17 +58,24 @@ The keys are the state codes used in Kafka's transaction log.
 """
 
 _BLOCKED_S: Final = 1.0
-"""How long a last stable offset may lag before its partition counts as blocked."""
+"""How long to wait for a partition's last stable offset to reach the end of the log.
+
+A partition that takes longer may have a hanging transaction.
+"""
 
 _POLL_S: Final = 0.05
 """The pause between two requests for last stable offsets."""
 
 _FIRST_TAIL_RECORDS: Final = 64
-"""The number of records searched first at the end of the log; quadrupled on each retry."""
+"""How many of the newest ``__transaction_state`` records are searched at first.
+
+The search looks for the outcome of a hanging transaction. Each retry searches four times as many
+records.
+"""
 
 
 class BlockedPartition(NamedTuple):
-    """A partition in which a transaction has stayed open since a leader change."""
+    """Details of a partition that may have a hanging transaction after a leader change."""
 
     broker: ListenerAddress
     leader_epoch: int
@@ -85,14 +95,18 @@ class BlockedPartitionsReport(NamedTuple):
 async def find_blocked_partitions(
     admin: KafkaAdmin, group: str, topics: Collection[str], cleared: dict[Partition, int]
 ) -> BlockedPartitionsReport:
-    """Return the partitions in which a transaction may hang.
+    """Return the partitions that may have a hanging transaction.
+
+    In such a partition, the leader has changed and the last stable offset stays behind the end.
 
     Args:
         admin: Sends the requests.
-        group: Of ``__consumer_offsets``, only the partition of this group is examined.
+        group: The consumer group. In ``__consumer_offsets``, only the partition of this group is
+            examined.
         topics: The topics to examine.
-        cleared: For each partition, the last leader epoch in which nothing was hanging; 0 if it is
-            missing. Partitions that are still in that epoch are skipped. It is updated.
+        cleared: Maps each partition to the last leader epoch in which it was found healthy; the
+            default is 0. A partition is skipped while its leader epoch is unchanged. This function
+            updates the dict.
     """
     described, denied = await admin.run_request(
         "describe topics", partial(_describe_topics, sorted(topics))
@@ -127,7 +141,10 @@ async def find_blocked_partitions(
 
 
 async def has_transaction_log(admin: KafkaAdmin) -> bool:
-    """Return whether the brokers may have ``__transaction_state``; Redpanda does not."""
+    """Return whether the cluster has the topic ``__transaction_state``, which Redpanda lacks.
+
+    Also return True if the ACLs hide the topic.
+    """
     return any(
         await admin.run_request("describe topics", partial(_describe_topics, [TRANSACTION_LOG]))
     )
@@ -174,7 +191,11 @@ def _get_broker_address(broker: Any) -> ListenerAddress:
 
 
 def coordinator_partition_for(name: str, partition_count: int) -> int:
-    """Return the partition of an internal topic that holds a transactional id or a group."""
+    """Return the internal topic partition that stores a group or a transactional id.
+
+    Kafka hashes ``name`` to a partition of ``__consumer_offsets`` or ``__transaction_state``. This
+    function uses the same hash.
+    """
     found = 0
     for each in memoryview(name.encode("utf-16-le")).cast("H"):
         found = (31 * found + each) & 0xFFFFFFFF
@@ -183,7 +204,11 @@ def coordinator_partition_for(name: str, partition_count: int) -> int:
 
 
 class HangingTxnRepairLimits(NamedTuple):
-    """The limits of one repair: its duration, and the log bytes read per transactional id."""
+    """The limits of one attempt to repair hanging transactions.
+
+    ``time_s`` limits the duration. ``log_bytes`` limits the bytes of ``__transaction_state`` that
+    are read per transactional id.
+    """
 
     time_s: float
     log_bytes: int
@@ -191,13 +216,14 @@ class HangingTxnRepairLimits(NamedTuple):
 
 @dataclass
 class HangingTxnRepair:
-    """One attempt to complete hanging transactions.
+    """One attempt to complete hanging Kafka transactions by writing their missing markers.
 
     Attributes:
-        ids: Matches the transactional ids whose transactions may be completed.
-        hanging: The partitions in which a transaction was found to hang.
-        ended: The repaired partitions, with whether the transaction was committed.
-        failures: Why partitions were not examined or not repaired.
+        ids: A pattern for the transactional ids whose transactions this repair may complete.
+        hanging: The partitions in which a hanging transaction was found.
+        ended: Maps each repaired partition to True if its transaction was committed, or False if it
+            was aborted.
+        failures: The errors that prevented partitions from being examined or repaired.
     """
 
     admin: KafkaAdmin
@@ -252,8 +278,11 @@ class HangingTxnRepair:
     ) -> dict[ProducerWithOpenTxn, str]:
         """Find this application's producers that may have a hanging transaction.
 
-        A partition's leader reports an open transaction for such a producer. But according to the
-        coordinator, the producer's current transaction does not include that partition.
+        A producer qualifies if two brokers disagree about it. A partition's leader says that the
+        producer has an open transaction in the partition. The transaction coordinator says that the
+        producer's current transaction does not include the partition.
+
+        The result maps each such producer to its transactional id.
         """
         producers: list[ProducerWithOpenTxn] = []
         for partition, broker in leaders.items():
@@ -289,7 +318,11 @@ class HangingTxnRepair:
     async def _read_commit_decisions(
         self, name: str, producers: Collection[ProducerWithOpenTxn]
     ) -> dict[ProducerWithOpenTxn, bool]:
-        """Return, per partition, whether the transactional id's last transaction committed."""
+        """Look up in ``__transaction_state`` whether hanging transactions were committed.
+
+        ``name`` is the transactional id. The result maps each producer to True for a commit, or
+        False for an abort. A producer is left out if its decision is not found.
+        """
         described, _ = await self.admin.run_request(
             "describe topics", partial(_describe_topics, [TRANSACTION_LOG])
         )
@@ -321,8 +354,10 @@ class HangingTxnRepair:
         producers: Collection[ProducerWithOpenTxn],
         left_bytes: int,
     ) -> tuple[dict[ProducerWithOpenTxn, int], int]:
-        """Read Kafka's transaction log from ``start`` to its end. Return each producer's last
-        state, and how many more bytes may be read.
+        """Read a ``__transaction_state`` partition from the offset ``start`` to its end.
+
+        Return the last logged transaction state of each producer, and what remains of the read
+        budget ``left_bytes``. If the budget runs out, no states are returned.
         """
         states: dict[ProducerWithOpenTxn, int] = {}
         wanted = name.encode()

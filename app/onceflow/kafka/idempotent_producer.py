@@ -1,9 +1,8 @@
 """An idempotent, non-transactional producer for at-least-once sends.
 
-This producer serves sends outside a transaction: those with ``delivery="at_least_once"``, and those
-from processes that are only clients. Its records are visible immediately, and an abort does not
-remove them. If the process crashes between sending a record and recording the send, the record is
-sent again.
+It is used for sends with ``delivery="at_least_once"``, and by client processes that run no worker.
+Its records are visible immediately, and aborting a transaction does not remove them. If the process
+crashes after a send but before its progress is saved, the record is sent again.
 """
 
 from __future__ import annotations
@@ -71,9 +70,9 @@ _Reports = deque[tuple[asyncio.Future[DeliveryReport], DeliveryReport | Exceptio
 
 
 class NonTransactionalProducer:
-    """A non-transactional producer, with a thread that waits for delivery reports.
+    """A non-transactional Kafka producer, with a thread that polls for delivery reports.
 
-    Any event loop may use it, because some web servers have one for each request.
+    Several event loops may share it, because some web servers create a loop for each request.
     """
 
     def __init__(self, config: ClientConfig) -> None:
@@ -87,7 +86,7 @@ class NonTransactionalProducer:
 
     @property
     def queued(self) -> int:
-        """The number of records and requests that are waiting for the brokers."""
+        """The number of records and requests that the brokers have not acknowledged yet."""
         return len(self._producer)
 
     def send(

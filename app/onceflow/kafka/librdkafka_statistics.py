@@ -11,24 +11,25 @@ from msgspec.json import Decoder
 from onceflow.ids import Partition
 
 RESPONSE_AGE_S_MAX = 3.0
-"""The maximum age of a broker's last response for a partition to count as fully read.
+"""How recently a broker must have responded for its reported end offsets to be trusted.
 
-Clients fetch at least twice a second, and report statistics every one or two seconds.
+If the last response is older, the broker's partitions do not count as fully read. Clients fetch at
+least twice a second, and report statistics every one or two seconds.
 """
 
 
 class PartitionLagStats(NamedTuple):
-    """A consumer's lag in one partition; negative values mean unknown.
+    """A consumer's lag in one partition. Negative values mean unknown.
 
     Attributes:
-        offset_lag: from the next offset to deliver to the last stable offset; control records that
-            were passed do not count. librdkafka's own ``consumer_lag`` stays -1: it is calculated
-            from offsets that the consumer commits or stores, and we commit ours in transactions.
-        last_stable_offset: end of the log for committed readers.
-        is_at_end: whether nothing is left to fetch, neither a record nor an open transaction,
-            according to an answer of the last seconds.
-        has_fetched: whether records are fetched that were not delivered yet.
-        answered_s: the monotonic time of the broker's last response, which these values date from.
+        offset_lag: The last stable offset minus the consumer's position. Control records that the
+            consumer has passed do not count. librdkafka's ``consumer_lag`` cannot be used: it stays
+            -1 because onceflow commits offsets in transactions, not through the consumer.
+        last_stable_offset: The end of the log for read_committed consumers.
+        is_at_end: Whether a recent broker response showed no unread records and no open
+            transaction.
+        has_fetched: Whether the client has prefetched records that it has not delivered yet.
+        answered_s: The monotonic time of the broker response that these values are based on.
     """
 
     offset_lag: int
@@ -68,7 +69,10 @@ class _StatsDocument(Struct):
 
 
 _decode = Decoder(_StatsDocument).decode
-"""Decodes only the needed fields of the statistics, out of about 40 per partition."""
+"""Decodes librdkafka's statistics JSON, keeping only the fields needed for consumer lag.
+
+The full document has about 40 fields per partition.
+"""
 
 
 def parse_consumer_stats(document: str | bytes) -> dict[Partition, PartitionLagStats]:

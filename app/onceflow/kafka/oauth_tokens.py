@@ -1,9 +1,11 @@
-"""OAuth tokens: their sources, and the cache from which all clients of a process take them.
+"""Fetches OAuth tokens for Kafka, and caches them for all clients of a process.
 
-librdkafka would call a token callback once per client, on the thread that also completes the
-client's admin requests, and confluent-kafka discards the callback's exceptions. Clients therefore
-call only `OAuthTokenCache.provide_token_to_client`, which never blocks or fails. The cache fetches
-on its own threads.
+Passing the user's token callback directly to the clients would cause three problems. Every client
+would fetch its own token. A slow fetch would block the thread that completes the client's admin
+requests. And confluent-kafka would discard the callback's exceptions.
+
+The cache therefore fetches tokens on its own threads. Clients call only
+`OAuthTokenCache.provide_token_to_client`, which never blocks or fails.
 """
 
 from __future__ import annotations
@@ -34,22 +36,30 @@ A token that arrives later is still used.
 """
 
 RETRY_S = 1.0
-"""The initial backoff after a failed fetch; also the minimum time between fetches."""
+"""The initial backoff after a failed OAuth token fetch.
+
+It is also the minimum time between two fetches.
+"""
 
 RETRY_S_MAX = 10.0
 """The maximum backoff after a failed fetch, as in librdkafka."""
 
 HUNG_RETRY_S_MAX = 300.0
-"""The maximum backoff after a fetch that hangs; each such fetch occupies a thread."""
+"""The maximum time between OAuth token fetches while earlier fetches are hanging.
+
+It is long, because each hanging fetch occupies a thread.
+"""
 
 LEASE_S_MIN = 3.0
-"""The shortest token lifetime that is reported to a client. librdkafka rejects a token that expires
-before it is stored.
+"""The minimum remaining lifetime that the OAuth token cache reports to a Kafka client.
+
+With a shorter lifetime, the token could expire before librdkafka stores it, and would be rejected.
 """
 
 LEASE_S_MAX = 30.0
-"""The longest token lifetime that is reported to a client. It limits how long a client keeps a
-replaced token.
+"""The maximum remaining lifetime that the OAuth token cache reports to a Kafka client.
+
+Clients therefore ask again at least this often, and soon pick up a refreshed token.
 """
 
 _PRINTABLE = re.compile(r"[\x20-\x7e\t\r\n]*")
@@ -70,21 +80,25 @@ class OAuthToken(msgspec.Struct, frozen=True, array_like=True):
 
 
 _NO_TOKEN = OAuthToken("unavailable", 0.0)
-"""A placeholder until the first token arrives; a client cannot be created without one."""
+"""A dummy OAuth token, used until the first real token has been fetched.
+
+A Kafka client cannot be created without a token.
+"""
 
 
 class OAuthTokenCache:
-    """The current token of one source. Thread-safe.
+    """A thread-safe cache for one OAuth token, which it refreshes in the background.
 
-    The token is refreshed when half of its lifetime has passed. It is kept until a new one arrives,
-    even after its expiry: the brokers decide whether it is valid.
+    The token is refreshed when half of its lifetime has passed. An expired token is kept until a
+    new token arrives, because the brokers decide whether it is still valid.
 
     Args:
-        fetch: returns a token in the form of ``oauth_cb``, or a coroutine that does.
-        on_failure: receives the error of each failed fetch, on any thread.
+        fetch: Returns a token in the tuple format of confluent-kafka's ``oauth_cb``. It may be an
+            async function.
+        on_failure: Receives the error of each failed fetch, on any thread.
 
     Attributes:
-        failure: the error of the last fetch; None if it succeeded.
+        failure: The error of the last fetch; None if that fetch succeeded.
     """
 
     def __init__(
@@ -211,10 +225,11 @@ _OPTIONAL = frozenset({"scope", "extensions", "grant.type"})
 
 
 def get_token_source(options: Mapping[str, Any]) -> Callable[[], object] | None:
-    """Return the function that fetches tokens for these librdkafka options.
+    """Return the function that fetches OAuth tokens for these librdkafka options, or None.
 
-    Return None without OAuth, and for OIDC variants other than a client id with a secret. For those
-    variants, librdkafka fetches the tokens itself, once per client.
+    onceflow fetches tokens if the options contain ``oauth_cb``, or an OIDC client id with a secret.
+    With any other OIDC setup, the result is None, and each librdkafka client fetches its own
+    tokens. The result is also None without OAuth.
     """
     if "oauth_cb" in options:
         return lambda: options["oauth_cb"](options.get("sasl.oauthbearer.config"))

@@ -1,43 +1,47 @@
-"""Reads committed offsets with their metadata, and commits offsets for a reset.
+"""Reads a consumer group's committed offsets, and commits offsets for a reset.
 
-onceflow stores a *commit marker* in the metadata of each committed offset. The offset and its
-marker can be read at three levels:
+The metadata of each committed offset holds a *commit marker*, which identifies the transaction that
+committed the offset. Offsets and markers can be read at three consistency levels:
 
-- A *latest* read returns the last committed value, even while a transaction with a newer value is
-  open.
-- A *stable* read responds only when no transaction is open. Recovery needs this after fencing.
-  Exactly-once depends on it: a missing commit proves something only after the producer is fenced.
+- A *latest* read returns the last committed value, even if an open transaction has a newer value.
+- A *stable* read waits until no transaction is open. Recovery fences the old producer and then
+  needs a stable read. Exactly-once depends on this order: until the producer is fenced, a missing
+  commit may still arrive.
 - A *proven* read is stable, and also includes every commit that ended before the read began.
 
-A stable read alone can miss commits. During a network partition, a group coordinator may have been
-replaced without knowing it, and may keep serving stale data. Such a coordinator cannot commit,
-because its replicas follow another broker. A proven read therefore commits a test offset (a
-*probe*) for an unused partition; see `CoordinatorProbePartition`. It accepts a response only if the
-response contains that probe, or a later probe of another reader.
+A stable read alone can miss commits. During a network partition, a replaced group coordinator may
+keep serving stale offsets. It cannot accept commits, because its replicas follow another broker. A
+proven read therefore commits a test offset (a *probe*) for an unused partition; see
+`CoordinatorProbePartition`. A response is trusted only if it contains that probe, or a later probe
+of another reader.
 
-Rules for this module:
+Compatibility with earlier onceflow versions:
 
-- Earlier versions read the group's offsets for all topics except Kafka's internal topics. They exit
-  if any metadata is not a commit marker. A probe's metadata is therefore a valid commit marker that
-  proves nothing.
-- An offset for the group's own offset backup topic is always a probe, never an input position. It
-  is reported as missing, whatever its metadata. Version c43723ae commits 16 hex digits there.
+- Earlier versions read the group's offsets for all non-internal topics, and exit if any metadata is
+  not a commit marker. A probe's metadata is therefore a valid marker that refers to no transaction.
+- A committed offset for the application's offset backup topic is always a probe, so it is reported
+  as missing. Its metadata is ignored, because version c43723ae commits 16 hex digits there.
+
+Clients:
+
 - Offsets are fetched by consumers that never subscribe, and so never join the group. An admin
-  client would crash: librdkafka 2.16 dereferences a null pointer whenever a broker responds that it
-  is not the group's coordinator. ``rd_kafka_handle_OffsetFetch`` (rdkafka_request.c) then passes an
-  operation to the client's consumer group, which an admin client does not have.
-- A consumer's isolation level decides whether its reads are stable, so each level has its own
-  consumer.
-- librdkafka silently retries a stable read while a transaction is open. Only a latest read shows
-  whether the coordinator responds at all.
-- A broker that has just become the coordinator may omit the very last commit, until its followers
-  have all of its records. A worker that takes over partitions reads only after the group's
-  assignment. The former coordinator wrote that assignment after all commits of former owners, so
-  these commits are never missing. A proven read waits, because its probe is missing too.
+  client would crash in librdkafka 2.16 when a broker responds that it is not the coordinator.
+  ``rd_kafka_handle_OffsetFetch`` (rdkafka_request.c) then uses the client's consumer group, which
+  is a null pointer in an admin client.
+- Latest and stable reads use separate consumers, because the isolation level selects the kind of
+  read.
 - A consumer is closed by its last user, because closing it during a read would crash.
-- A reset commits offsets without being a member of the group. Kafka allows that only while the
-  group is empty. Otherwise it rejects an ``OffsetCommit`` without member id and generation. A reset
-  is therefore safe against a worker that starts at the same time.
+
+Broker behaviour:
+
+- librdkafka silently retries a stable read while a transaction is open. Only a latest read can
+  distinguish that from an unreachable coordinator.
+- A new coordinator may omit the very last commit until its followers have caught up. This does not
+  affect a worker that takes over partitions. The worker reads after its assignment, and the
+  assignment was logged after all commits of former owners. A proven read simply waits, because its
+  probe is also missing.
+- A reset commits offsets without a member id and generation. Kafka accepts such an ``OffsetCommit``
+  only while the group is empty, so a reset is safe even if a worker starts at the same time.
 """
 
 from __future__ import annotations
@@ -80,7 +84,10 @@ class OffsetReadConsistency(Enum):
 
     LATEST = "latest"
     STABLE = "stable"
-    """Wait until no open transaction can change the result, but trust the responding broker."""
+    """Wait until no open transaction can change the committed offsets.
+
+    The result can be stale if the responding broker is no longer the group coordinator.
+    """
     PROVEN = "proven"
     """Like STABLE, but guaranteed to include every commit that ended before the read began."""
 
@@ -92,15 +99,17 @@ _ISOLATION: dict[OffsetReadConsistency, Isolation] = {
 
 
 class CoordinatorProbePartition(NamedTuple):
-    """The partition used to test that the group coordinator is not stale.
+    """The partition used to test that a broker is still the group coordinator.
 
-    A test offset (the *probe*) is committed for this partition and then read back.
+    A test offset (the *probe*) is committed for this partition and then read back. A broker that
+    has been replaced as coordinator cannot accept the commit.
 
     Attributes:
-        partition: a partition whose committed offset nobody uses.
-        offset: the offset to commit with the probe.
-        commit_probe: starts a commit as a group member, from any thread. With None, the probe is
-            committed as a non-member, which Kafka allows only while the group is empty.
+        partition: A partition whose committed offset has no other use.
+        offset: The offset value to commit.
+        commit_probe: A thread-safe function that starts the commit as a group member. If it is
+            None, the probe is committed as a non-member, which Kafka allows only while the group is
+            empty.
     """
 
     partition: Partition
@@ -109,31 +118,37 @@ class CoordinatorProbePartition(NamedTuple):
 
 
 INTERNAL_WITNESS = CoordinatorProbePartition(Partition(CONSUMER_OFFSETS_TOPIC, 0))
-"""The preferred partition for the test commits that detect a stale group coordinator.
+"""The default partition for the test commits that detect a stale group coordinator.
 
-Its topic always exists, and no onceflow release mistakes that topic for input.
+It is partition 0 of ``__consumer_offsets``. That topic always exists, and no onceflow release
+mistakes it for an input topic.
 """
 
 _REPLACE_S_MAX = 1.0
-"""The timeout for overwriting a probe (test offset) that has invalid metadata.
+"""How long to wait for the commit that overwrites an invalid test offset.
 
-The worker delays taking over partitions while it waits.
+Test offsets are committed to check the group coordinator; see `replace_invalid_probe`. The wait
+delays the worker's takeover of its partitions.
 """
 
 
 class OffsetAndMetadata(NamedTuple):
-    """A committed offset (the next record to read; None if absent) and its metadata."""
+    """A partition's committed offset and the metadata string that was committed with it.
+
+    ``offset`` is the next record to read, or None if nothing was committed.
+    """
 
     offset: int | None
     metadata: str
 
 
 class OffsetsPending(OnceflowError):  # noqa: N818 - named as the protocol names the state
-    """Raised if an open transaction blocks a read of committed offsets. Fence the transaction's
-    owner, or wait.
+    """Raised if an open transaction blocks a read of committed offsets.
+
+    Fence the transaction's producer, or wait for the transaction to end.
 
     Attributes:
-        partitions: the requested partitions; the broker does not say which of them is held back.
+        partitions: All requested partitions. The broker does not say which partition is blocked.
     """
 
     def __init__(self, group: str, partitions: frozenset[Partition], waited_s: float) -> None:
@@ -155,13 +170,19 @@ class CommittedOffsetReader:
         self._readers: dict[tuple[str, OffsetReadConsistency], _OffsetConsumer] = {}
 
     def connect(self, group: str) -> None:
-        """Create the consumers of a group, which look for its coordinator in the background."""
+        """Create the consumers that will read a group's offsets, ahead of the first read.
+
+        They look up the group coordinator in the background.
+        """
         for stability in _ISOLATION:
             with self._borrow_consumer((group, stability)):
                 pass
 
     def close(self) -> None:
-        """Close the consumers; idempotent. Reads in progress finish, then close their consumers."""
+        """Close the reader's Kafka consumers. Calling this method again has no effect.
+
+        A consumer that is in use is closed when its read finishes.
+        """
         with self._lock:
             readers = list(self._readers.items())
         for key, reader in readers:
@@ -208,10 +229,13 @@ class CommittedOffsetReader:
     async def replace_invalid_probe(
         self, group: str, witness: CoordinatorProbePartition, timeout_s: float
     ) -> None:
-        """Overwrite a probe (test offset) whose metadata would make an earlier release exit.
+        """Overwrite the group's test offset if its metadata would make older workers exit.
 
-        This is best effort, so call it regularly. Kafka rejects the commit during a rebalance, and
-        a worker of version c43723ae may write such metadata again.
+        A test offset (a *probe*) is committed to check the group coordinator. Earlier onceflow
+        releases exit if its metadata is not in the format that they expect.
+
+        Call this method regularly, because it is best effort. Kafka rejects the commit during a
+        rebalance, and a worker of version c43723ae may write invalid metadata again.
         """
         await asyncio.to_thread(self._replace_invalid_probe, group, witness, timeout_s)
 
@@ -244,7 +268,11 @@ class CommittedOffsetReader:
         timeout_s: float,
         silence_s: float = 0.0,
     ) -> dict[Partition, OffsetAndMetadata]:
-        """Read latest or stable offsets as Kafka stores them, including probe offsets."""
+        """Read committed offsets at the LATEST or STABLE consistency level.
+
+        The result is unfiltered, so it can include the test offsets that check the group
+        coordinator.
+        """
         request = _OffsetRequest(group, partitions, env.monotonic())
         end_s = request.started_s + timeout_s
         silence_end_s = request.started_s + max(timeout_s, silence_s)
@@ -305,7 +333,10 @@ class CommittedOffsetReader:
     def _fetch_with_retry(
         self, request: _OffsetRequest, stable: OffsetReadConsistency, end_s: float
     ) -> dict[Partition, OffsetAndMetadata]:
-        """Retry until there is a response or ``end_s`` has passed: a single request may be lost."""
+        """Fetch committed offsets, retrying until the monotonic time ``end_s``.
+
+        Retries are needed because a single request may be lost.
+        """
         key = (request.group, stable)
         attempt_s = limits.OFFSETS_ATTEMPT_S
         with self._borrow_consumer(key) as reader:
@@ -360,7 +391,7 @@ class CommittedOffsetReader:
 
 
 class _OffsetRequest(NamedTuple):
-    """A request for offsets, and the time when it was made (monotonic)."""
+    """A request for a group's committed offsets, with its start time on the monotonic clock."""
 
     group: str
     partitions: frozenset[Partition]
@@ -368,8 +399,10 @@ class _OffsetRequest(NamedTuple):
 
 
 class _GroupCoordinatorProbe:
-    """Checks that the broker which answers an offset read is still the group coordinator. It
-    creates probe offsets to commit, and looks for them in the responses.
+    """Checks that the broker that returns committed offsets is still the group coordinator.
+
+    It creates a test offset (a *probe*) for the caller to commit, and then looks for the probe in
+    the broker's responses. A replaced coordinator cannot accept the commit.
     """
 
     def __init__(self, witness: CoordinatorProbePartition) -> None:
@@ -379,7 +412,10 @@ class _GroupCoordinatorProbe:
         self._first: tuple[str, _OffsetConsumer, int] | None = None
 
     def is_new_probe_due(self) -> bool:
-        """Return whether to commit a new test offset: none was sent yet, or it seems lost."""
+        """Return whether a new test offset should be committed to check the coordinator.
+
+        That is the case at the start, and when the previous test offset has not appeared in time.
+        """
         return env.monotonic() >= self._again_s
 
     def create_probe(self) -> TopicPartition:
@@ -393,14 +429,15 @@ class _GroupCoordinatorProbe:
         return TopicPartition(*self.witness.partition, self.witness.offset, self.probe)
 
     def is_confirmed_by_response(self, metadata: str, reader: _OffsetConsumer) -> bool:
-        """Return whether a response shows that its broker is still the group coordinator.
+        """Return whether a fetched test offset proves that the broker is still the coordinator.
 
-        The response must contain a test offset (a *probe*) that was committed during this read.
-        Normally that is our own probe.
+        Only the current coordinator can accept a commit. So the test offset's ``metadata`` is proof
+        if it was committed during this read. That is known in two cases:
 
-        Another reader may have overwritten our probe. That reader's probe also counts, if it was
-        absent from the first response. In that case both responses must come from the same client,
-        with no error in between. After an error, the client might have switched brokers.
+        - The metadata is the value that this object created.
+        - The metadata has changed since the first response, so another process has committed its
+          own test offset. Both responses must come from the same client with no error in between,
+          because a client may switch brokers after an error.
         """
         if metadata == self.probe:
             return True
@@ -414,7 +451,7 @@ class _GroupCoordinatorProbe:
 
 
 class _OffsetConsumer:
-    """A consumer that never joins its group."""
+    """A Kafka consumer that accesses a group's committed offsets without joining the group."""
 
     def __init__(self, config: ClientConfig, group: str, stable: OffsetReadConsistency) -> None:
         self.connection = ConnectionMonitor()
@@ -429,7 +466,11 @@ class _OffsetConsumer:
     def fetch_once(
         self, partitions: frozenset[Partition], timeout_s: float
     ) -> dict[Partition, OffsetAndMetadata]:
-        """Send one request; raise librdkafka's error, or the first error of a partition."""
+        """Fetch the committed offsets of these partitions in one request, without retries.
+
+        Raise a KafkaException if the request fails, or if the response has an error for any
+        partition.
+        """
         rows = [TopicPartition(p.topic, p.number) for p in sorted(partitions)]
         try:
             response = self._consumer.committed(rows, timeout=timeout_s)

@@ -93,7 +93,10 @@ from onceflow.kafka.records import RecordRun, build_record_runs, split_by_partit
 from onceflow.observe.logs import with_current_log_keys
 
 _NO_RECORDS_TIME = 2**62
-"""A timestamp later than that of any record. Brokers can look it up cheaply."""
+"""A far-future timestamp for the dummy offset lookup that wakes librdkafka's fetcher.
+
+No record is that recent, so brokers can answer the lookup cheaply.
+"""
 
 
 def to_topic_partitions(partitions: Iterable[Partition]) -> list[TopicPartition]:
@@ -136,43 +139,53 @@ def resume_and_wake_fetcher(consumer: Consumer, partitions: Iterable[Partition])
 
 
 _JOIN_S_MAX = 3.0
-"""How long a stopping member waits for a pending join, so that it can leave the group."""
+"""How long a stopping consumer waits for its group join to finish before it unsubscribes.
+
+A consumer that unsubscribes during a join would remain a member of the group.
+"""
 
 _LATE_S_MAX = 60.0
-"""How long after losing a connection or session a member may rejoin if it is fenced.
+"""How long after a lost connection or session a fenced static member may still rejoin.
 
-This is the client's request timeout: until then, the member's own delayed request may fence it. A
-member that is fenced later shares its instance id with another process, and exits.
+In this period, a delayed request of the member itself may have caused the fencing. The period
+equals the client's request timeout. Fencing at any other time means that another process uses the
+same ``group.instance.id``, so the worker exits.
 """
 
 
 class PollThread:
-    """Owns the consumer. Created and used on the event loop; see the module's theory.
+    """Runs the Kafka consumer on its own thread, and passes its records to the event loop.
 
-    All callbacks are called on the event loop, in the order of their events.
+    Create and use this object on the event loop. The ``on_*`` callbacks run on the event loop, in
+    the order of their events. The module docstring explains the design.
 
     Args:
-        config: result of ``build_consumer_config``.
-        loop: the event loop.
-        on_runs: gets the runs of each poll.
-        on_assigned: gets each assignment; its added partitions wait for ``start_at``.
-        on_revoked: coroutine function; the partitions are released when it ends, or after
-            ``PollLimits.revoke_s``.
-        on_lost: the same for partitions that are gone already; waited for ``PollLimits.lost_s``.
-        on_failure: gets a classified error, or any error that ended the thread.
-        bounds: the size limits and timeouts.
+        config: The consumer settings from ``build_consumer_config``.
+        loop: The event loop.
+        on_runs: Receives the record batches of each poll.
+        on_assigned: Receives each assignment. New partitions stay paused until ``start_at`` is
+            called.
+        on_revoked: An async function that handles revoked partitions. The partitions are released
+            when it returns, or after ``PollLimits.revoke_s``.
+        on_lost: An async function that handles lost partitions. The thread waits for it for at most
+            ``PollLimits.lost_s``.
+        on_failure: Receives Kafka errors as onceflow exceptions, and any error that ends the
+            thread.
+        bounds: The size limits and timeouts.
 
     Attributes:
-        on_overdue: set before ``start``; called when partitions are released although
-            ``on_revoked`` or ``on_lost`` did not end in time, or could not even begin because the
-            loop was busy. Called before the next ``on_assigned``.
-        is_outdated: set before ``start``; called on the thread with the first assignment; returns
-            whether it reflects the subscription of this static member's previous process.
-        assignment: the present one; None before the first, and between a revocation and the next.
-        flight: the records that are handed over and not finished; for metrics.
-        connection: the errors of the client's connections; for health.
-        flow: state of the back-pressure; for metrics.
-        held_back: the partitions that are not read because so much of them is in flight.
+        on_overdue: Receives the partitions that were released because ``on_revoked`` or ``on_lost``
+            timed out, possibly before it even started. It is called before the next
+            ``on_assigned``. Set it before ``start``.
+        is_outdated: Receives the first assignment, on the poll thread. It returns whether the
+            assignment is left over from this static member's previous process. Set it before
+            ``start``.
+        assignment: The current assignment. It is None before the first assignment and during a
+            rebalance.
+        flight: Counts the records that are delivered but not yet processed, for metrics.
+        connection: Tracks the client's connection errors, for health checks.
+        flow: The backpressure state, for metrics.
+        held_back: The partitions that are paused because they have too many unprocessed records.
     """
 
     def __init__(
@@ -254,15 +267,18 @@ class PollThread:
         await self._commands.submit(subscribe_on_poll_thread, "subscribe").wait()
 
     def start_at(self, offsets: Mapping[Partition, int]) -> Coroutine[object, object, int]:
-        """Start delivering the records of these assigned partitions at exactly these offsets.
+        """Seek assigned partitions to these offsets, and start delivering their records.
 
-        The new fetch generation is current from this call on, in the order of calls. Awaiting the
-        result waits until the thread has applied the positions, which may take as long as a
-        revocation: so code that handles a revocation must not await it. Partitions revoked in the
-        meantime are skipped; their revocation callback follows.
+        Records that were polled earlier from these partitions become stale immediately; see
+        `is_current`. Partitions that are revoked before the seek are skipped, and their revocation
+        callback follows.
+
+        Await the result to wait until the poll thread has done the seek. A revocation handler must
+        not await it, because the poll thread is waiting for that handler.
 
         Returns:
-            The fetch generation of all runs that these partitions deliver from then on.
+            The *fetch generation*: a number that tags all record batches that are read after this
+            seek.
         """
         generation = next(self._generations)
         for partition, offset in offsets.items():
@@ -319,24 +335,30 @@ class PollThread:
         return self._generation.get(run.partition) == run.fetch
 
     def mark_finished(self, partition: Partition, records: int, size_bytes: int) -> None:
-        """Report a `RecordRun` as processed or dropped. Call it exactly once for each."""
+        """Report a record batch as processed or dropped, which relieves backpressure.
+
+        Call this method exactly once for each delivered `RecordRun`.
+        """
         self.flight.count_finished_records(partition, records, size_bytes)
         if self.flow is not BackpressureState.OPEN and self.flight.is_below_resume_threshold():
             self._commands.wake.set()
 
     def post_after_records(self, call: Callable[..., object], argument: object) -> None:
-        """Schedule a call on the event loop, after all records consumed so far.
+        """Schedule ``call(argument)`` on the event loop, after all records polled so far.
 
-        This is for client callbacks, which run while records are being consumed.
+        librdkafka callbacks run in the middle of a poll. They use this method so that their call
+        does not overtake the records of that poll.
         """
         self._commands.submit(lambda _: self._post_to_loop(call, argument), "post")
 
     def commit_probe(self, probe: TopicPartition) -> None:
-        """Start committing a test offset that checks the group coordinator. Thread-safe.
+        """Start committing a test offset, which checks that the group coordinator is current.
+
+        This method is thread-safe, and the commit may fail silently.
 
         The poll thread sends the commit, because a call from another thread would block during a
-        poll. For a while afterwards it uses short polls, so that the next probe need not wait. The
-        commit may fail silently.
+        poll. The thread then uses short poll timeouts for a while, so that another test commit is
+        sent promptly.
         """
         self._last_probe_s = env.monotonic()
 
@@ -349,9 +371,10 @@ class PollThread:
         self._commands.submit(commit_on_poll_thread, "commit an offset outside a transaction")
 
     async def leave_group(self) -> None:
-        """Leave the group so that it rebalances immediately; ``on_revoked`` is called first.
+        """Leave the consumer group, so that it rebalances immediately.
 
-        Closing alone does so only for a dynamic member.
+        ``on_revoked`` is called first. Only a static member needs this method, because a dynamic
+        member leaves the group when it is closed.
         """
         await self._commands.submit(self._leave_group, "leave").wait()
 
@@ -436,9 +459,10 @@ class PollThread:
             consumer.consume(1, 0.005)
 
     def _is_stale_assignment(self, assigned: frozenset[Partition]) -> bool:
-        """Return whether this static member got the assignment of its previous process.
+        """Return whether an assignment is left over from before this static member restarted.
 
-        In that case the group ignores the new subscription, and would never assign the new topics.
+        Kafka can give a restarted static member its old partitions and ignore its new subscription.
+        Newly subscribed topics would then never be assigned.
         """
         is_outdated, self.is_outdated = self.is_outdated, None
         if not self._is_static_member:
@@ -448,10 +472,11 @@ class PollThread:
         return is_outdated is not None and is_outdated(assigned)
 
     def _has_lost_all_brokers(self, consumer: Consumer) -> bool:
-        """Whether the client has forgotten all brokers, and will never look for them again.
+        """Return whether the consumer is stuck because librdkafka has no brokers left to try.
 
-        This happens when a broker reports that no broker is alive. A broker does so after being
-        paused for longer than its session (librdkafka issue 5301, seen with 2.16).
+        A broker that was paused for longer than its session may report that no broker is alive.
+        librdkafka then forgets all brokers and never looks for them again (librdkafka issue 5301,
+        seen with 2.16).
         """
         if self.assignment is not None or not self._subscribed:
             self._waits_since = self._last_iteration_s
@@ -466,7 +491,10 @@ class PollThread:
         return False
 
     def _rejoin_with_new_client(self, old_consumer: Consumer) -> Consumer:
-        """Replace a client that failed, or whose instance id was rejected, and join again."""
+        """Close the Kafka consumer, and return a new consumer that joins the group again.
+
+        This is needed after a client error, or after the group rejected the ``group.instance.id``.
+        """
         self._needs_new_client = False
         topics, self._subscribed = self._subscribed, []  # so that it takes nothing any more
         if self._owned:  # a fenced client reports no loss when it is closed
@@ -533,7 +561,7 @@ class PollThread:
         )
 
     def _find_congested_partitions(self, partitions: Iterable[Partition]) -> frozenset[Partition]:
-        """Return the partitions that have more than their share of the records in flight."""
+        """Return the partitions that have too many fetched but unprocessed records."""
         count = len(self._position)
         return frozenset(
             each for each in partitions if self.flight.is_partition_congested(each, count)
@@ -542,7 +570,7 @@ class PollThread:
     def _pause_congested_partitions(
         self, consumer: Consumer, partitions: Iterable[Partition]
     ) -> None:
-        """Pause the given partitions that have more than their share in flight."""
+        """Pause each of these partitions if it has too many fetched but unprocessed records."""
         crowding = self._find_congested_partitions(partitions) - self.held_back
         if crowding:
             consumer.pause(to_topic_partitions(crowding))
@@ -596,11 +624,15 @@ class PollThread:
                 self._pause_congested_partitions(consumer, batch.groups)
 
     def _seek_back_to_position(self, consumer: Consumer, partition: Partition, offset: int) -> None:
-        """Seek back to the delivery position after librdkafka has moved to the log start.
+        """Seek to the next expected offset, after librdkafka delivered ``offset`` instead.
 
-        A seek does not cancel the log start query that the assignment began. Its response is
-        discarded as outdated, the query is repeated half a second later, and the second response
-        moves the partition (librdkafka issues 2256 and 5345). No query is pending after that.
+        librdkafka can jump to the log start even after a seek (librdkafka issues 2256 and 5345):
+
+        1. Assigning the partition starts a query for the log start offset.
+        2. The seek makes librdkafka discard the response, but does not cancel the query.
+        3. The query is repeated half a second later, and its response moves the partition.
+
+        No query is pending after that, so a second seek takes effect.
         """
         position, _ = self._position[partition]
         self._unread.discard(partition)

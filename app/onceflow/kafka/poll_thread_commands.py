@@ -1,4 +1,7 @@
-"""A queue of commands through which the event loop makes the poll thread act on the consumer."""
+"""A queue through which the event loop asks the consumer's thread to run operations.
+
+Only that thread (the *poll thread*) may call the Kafka consumer, for example to seek or pause.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from onceflow.kafka.errors import classify_error
 
 
 class PollCommand(NamedTuple):
-    """An action on the consumer, and the future with its result."""
+    """A function for the poll thread to call with the consumer, and a future for its outcome."""
 
     act: Callable[[Consumer], None]
     operation: str
@@ -30,7 +33,7 @@ class PollCommand(NamedTuple):
 
 
 class PollCommandQueue:
-    """The commands that wait for the poll thread."""
+    """A queue of operations on the Kafka consumer, which the consumer's thread runs in order."""
 
     def __init__(self) -> None:
         self.wake = env.event()

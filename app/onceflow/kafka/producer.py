@@ -1,20 +1,23 @@
-"""The transactional producer, and the outcomes of its transactions.
+"""The transactional Kafka producer, and the outcomes of its commits and aborts.
 
-Interprets librdkafka's responses to commit and abort, and decides when a producer is unusable.
-The module follows these rules:
+Threads: ``begin``, ``produce`` and ``poll`` do not block, and run on the event loop. The blocking
+methods run on a separate transaction thread. librdkafka's calls are safe from both threads.
 
-- Every call has a timeout, but ``send_offsets`` ignores its own (librdkafka #5456): it is called on
-  a ``BlockingCallThread``, which is abandoned with the producer if the call does not return.
-- librdkafka uses the first transaction protocol and sends EndTxn again by itself; a late
-  duplicate completes the *next* transaction half-way (librdkafka #5423). A producer whose commit
-  or abort had an unknown outcome, was slow or was disturbed is therefore unusable, even if the call
-  succeeded: destroy it, fence its id, read the marker, and only then begin again.
-- That also keeps a late Produce or AddPartitionsToTxn of an aborted transaction out of the next
-  one. An abort waits for the responses to all requests. So a request can only be late if its
-  connection was lost, or if the abort did not end in time. Both make the producer unusable, and
-  brokers reject requests with the replaced producer's epoch.
-- ``begin``, ``produce`` and ``poll`` belong to the event loop and do not block; the others block
-  and belong to the transaction thread. librdkafka's own calls are safe from both.
+Timeouts: Every blocking call has a timeout, but librdkafka ignores the timeout of ``send_offsets``
+(librdkafka #5456). That call therefore runs on a ``BlockingCallThread``. If it hangs, the thread
+and the producer are abandoned.
+
+Unusable producers: librdkafka uses version 1 of the transaction protocol, and retries EndTxn
+requests by itself. A delayed duplicate can end the *next* transaction half-way (librdkafka #5423).
+A producer is therefore unusable if its commit or abort had an unknown outcome, was slow, or
+coincided with a connection error. This holds even if the call succeeded. Before the next
+transaction, the caller must destroy the producer, fence its id, and read the metadata of the
+committed offsets (the commit marker).
+
+The same rule keeps a delayed Produce or AddPartitionsToTxn request of an aborted transaction out of
+the next transaction. An abort waits for all responses, so a request can be delayed only after a
+lost connection or a slow abort. In either case the producer is replaced, and brokers reject
+requests with its old producer epoch.
 """
 
 from __future__ import annotations
@@ -98,12 +101,14 @@ class TxnEndOutcome(Enum):
 
 @dataclass(frozen=True, slots=True)
 class TxnEndResult:
-    """Outcome of a commit or an abort.
+    """The result of trying to commit or abort a Kafka transaction.
 
     Attributes:
-        outcome: what is known.
-        is_producer_unusable: the producer must not begin again; destroy it, fence, read the marker.
-        error: classified, for everything but COMMITTED and ABORTED.
+        outcome: The state of the transaction, as far as it is known.
+        is_producer_unusable: Whether the producer must not begin another transaction. If so,
+            destroy it, fence its id, and read the metadata of the committed offsets (the commit
+            marker).
+        error: The cause of the failure. It is None if the outcome is COMMITTED or ABORTED.
     """
 
     outcome: TxnEndOutcome
@@ -117,7 +122,11 @@ _OFFSETS_POLL_S = 0.002
 
 
 class TransactionalProducer:
-    """A producer for one transactional id. The module docstring says which thread calls what."""
+    """A Kafka producer that writes transactions under one transactional id.
+
+    ``begin``, ``produce`` and ``poll`` are for the event loop. Blocking methods, such as ``flush``
+    and ``commit_transaction``, must run on another thread. The module docstring has the details.
+    """
 
     def __init__(
         self,
@@ -142,13 +151,14 @@ class TransactionalProducer:
         refused_bytes = int(settings.get("message.max.bytes", _SMALL_BYTES * 2))
         self._small_bytes = min(_SMALL_BYTES, refused_bytes - _OVERHEAD_BYTES)
         self._buffered: list[tuple[Any, ...]] = []
-        """Small records that were not yet passed to the client. Each is a tuple of arguments for
-        its ``produce``.
+        """Small records that wait to be passed to librdkafka together.
+
+        Each record is a tuple of arguments for ``Producer.produce``.
         """
 
     @property
     def queued(self) -> int:
-        """The number of records and requests that are waiting for the brokers."""
+        """The number of records and requests that the brokers have not acknowledged yet."""
         return len(self._client) + len(self._buffered)
 
     # Event loop.
@@ -177,22 +187,26 @@ class TransactionalProducer:
         headers: Headers | None = None,
         on_delivery: Callable[[KafkaError | None, Message], None] | None = None,
     ) -> None:
-        """Add one record to the transaction; it is sent in the background.
+        """Add one record to the transaction. The record is sent in the background.
 
-        Small records are buffered and passed to the client together, at a third of the cost.
+        Small records are buffered and passed to librdkafka together, which takes a third of the
+        time.
 
         Args:
-            topic: must exist; nothing creates it.
-            value: None is a tombstone.
-            key: None lets the producer choose the partition.
-            partition: None takes the key's, as Java's producer does.
-            timestamp_ms: milliseconds since 1970 UTC; None is the present time.
-            headers: names and values.
-            on_delivery: called on whichever thread serves reports; must be quick and thread-safe.
+            topic: The topic, which must already exist.
+            value: The record's value. None makes the record a tombstone.
+            key: The record's key. With None, the producer chooses the partition.
+            partition: The partition number. With None, the key is hashed as in Kafka's Java
+                producer.
+            timestamp_ms: The Unix time in milliseconds. None means the current time.
+            headers: The record's header names and values.
+            on_delivery: Receives the delivery report, on any thread that polls. It must be quick
+                and thread-safe.
 
         Raises:
-            SerializationError: the record is too large; its own ``on_error`` decides.
-            TransactionAborted, Fenced, OutcomeUnknown: the transaction cannot commit any more.
+            SerializationError: The record is too large. The agent's ``on_error`` policy decides
+                what happens.
+            TransactionAborted, Fenced, OutcomeUnknown: The transaction can no longer commit.
         """
         if self._fatal is not None:
             raise classify_error(self._fatal, f"produce to {topic}")
@@ -217,13 +231,13 @@ class TransactionalProducer:
         )
 
     def savepoint(self) -> Callable[[], bool]:
-        """Return a function that discards all records added after this call.
+        """Return a function that undoes the ``produce`` calls made after this point.
 
-        That function returns False if any of them has already been passed to the client, which
-        cannot withdraw records.
+        Only records that are still in this object's buffer can be undone. The function returns
+        False if the buffer was passed to librdkafka in the meantime.
 
         Raises:
-            TransactionAborted, Fenced, OutcomeUnknown: the transaction cannot commit any more.
+            TransactionAborted, Fenced, OutcomeUnknown: The transaction can no longer commit.
         """
         if len(self._buffered) > _BUFFERED_MAX // 2:
             self._enqueue_buffered("its topics")
@@ -272,22 +286,26 @@ class TransactionalProducer:
         values: Sequence[bytes | None],
         timestamps_ms: Sequence[int] | None = None,
     ) -> int:
-        """Add many records without headers, in order; much cheaper per record.
+        """Add many records to the transaction in order, much faster than `produce` would.
+
+        The records cannot have headers.
 
         Args:
-            topic: must exist; nothing creates it.
-            partition: None lets the keys choose it.
-            keys: the record keys.
-            values: the record values.
-            timestamps_ms: the record timestamps; a negative one, or None, means the current time.
+            topic: The topic, which must already exist.
+            partition: The partition number. With None, each record's key determines its partition.
+            keys: The record keys.
+            values: The record values.
+            timestamps_ms: The record timestamps. None or a negative timestamp means the current
+                time.
 
         Returns:
-            How many were added, from the start. Fewer than given means that the queue is full:
-            serve ``poll``, wait, and call again with the rest.
+            The number of records that were added. If the producer's queue fills up, only the first
+            records are added. In that case, call ``poll``, wait, and call this method again with
+            the remaining records.
 
         Raises:
-            SerializationError: a record is too large; those before it are in the transaction.
-            TransactionAborted, Fenced, OutcomeUnknown: the transaction cannot commit any more.
+            SerializationError: A record is too large. The records before it are in the transaction.
+            TransactionAborted, Fenced, OutcomeUnknown: The transaction can no longer commit.
         """
         if not self._enqueue_buffered(topic):
             return 0
@@ -386,17 +404,21 @@ class TransactionalProducer:
     def send_offsets(
         self, offsets: Sequence[tuple[Partition, int, str]], group_metadata: object
     ) -> None:
-        """Put input offsets and their metadata (the marker) into the transaction.
+        """Add the consumer's input offsets and their metadata to the transaction.
 
-        Blocks, possibly for ever: call it through ``BlockingCallThread.run``.
+        This call may block forever, so run it through ``BlockingCallThread.run``.
 
         Args:
-            offsets: for *every* claimed partition the next offset to read, and its metadata.
-            group_metadata: of the assignment the epoch began under, never fresher.
+            offsets: A (partition, next offset to read, metadata) tuple for *every* partition that
+                the worker has taken over. The metadata is the commit marker, which identifies the
+                transaction.
+            group_metadata: The consumer group metadata of the assignment under which the
+                transaction began. Never pass newer metadata.
 
         Raises:
-            TransactionAborted: the membership is stale; abort and replay.
-            Fenced, OutcomeUnknown, Unreachable: see the documentation of each error.
+            TransactionAborted: The group membership is out of date. Abort the transaction and
+                reprocess its input.
+            Fenced, OutcomeUnknown, Unreachable: See the documentation of each error.
         """
         invariant(
             offsets,
@@ -461,7 +483,10 @@ class TransactionalProducer:
         return outcomes[0]
 
     def commit_transaction(self, timeout_s: float) -> TxnEndResult:
-        """Commit the transaction after a flush; Kafka's errors are returned, not raised."""
+        """Commit the transaction. Call `flush` first.
+
+        Kafka errors are returned in the result instead of being raised.
+        """
         with self._polling:  # a callback may be running in another thread
             doubt = self._log_monitor.doubt
         if doubt is not None:
@@ -477,13 +502,13 @@ class TransactionalProducer:
     def abort_transaction(self, timeout_s: float) -> TxnEndResult:
         """Abort the transaction, so that none of its records ever become visible.
 
-        Queued records are flushed first, as long as the flush makes quick progress. There are two
-        reasons:
+        Records in librdkafka's queue are flushed first, as long as the flush makes quick progress.
+        There are two reasons:
 
         - Aborting before the broker knows of the transaction is a fatal error (librdkafka #4849).
-        - Dropping queued records leaves a gap in the sequence numbers. The client fixes the gap
-          with a new producer epoch, at the cost of the next transaction. In a test of 150 aborts
-          right after producing, two then hung for 10 s.
+        - Dropping queued records leaves a gap in the producer's sequence numbers. librdkafka then
+          needs a new producer epoch, which disrupts the next transaction. In a test without the
+          flush, 2 of 150 aborts led to a 10 s hang.
         """
         self._buffered.clear()
         self._flush_while_progressing(min(limits.ABORT_FLUSH_S, timeout_s))
@@ -496,7 +521,11 @@ class TransactionalProducer:
         return replace(result, is_producer_unusable=True) if is_refused else result
 
     def diagnose_failure(self) -> OnceflowError:
-        """Wait for the delivery reports, and return why the open transaction rejects records."""
+        """Return the error that has put the open transaction into a failed state.
+
+        Call this method when the transaction no longer accepts records. It first waits briefly for
+        delivery reports, which may reveal the cause.
+        """
         self._flush_while_progressing(limits.ABORT_STEP_S)
         return self._get_abort_reason() or TransactionAborted(
             "the transaction accepts no more records, and the Kafka client reports no reason. It "
@@ -614,21 +643,24 @@ A flush passes any remaining records.
 """
 
 _SMALL_BYTES: Final = 16_000
-"""The combined size of key and value below which a record is buffered."""
+"""The size limit for records that are buffered and passed to librdkafka together.
+
+The size counts the key and the value. Larger records are passed on immediately.
+"""
 
 _OVERHEAD_BYTES: Final = 100
-"""The maximum overhead that the client adds to a record before checking its size.
+"""The maximum bytes that librdkafka adds to a record when it checks ``message.max.bytes``.
 
-A record that is this close to ``message.max.bytes`` is not buffered. An oversized record therefore
-raises its error in its own send call.
+A record within this margin of the limit bypasses the producer's buffer. If the record is too large,
+the error is then raised by its own send call, and not by a later call.
 """
 
 
 def fence_transactional_id(config: ClientConfig, transactional_id: str, timeout_s: float) -> None:
-    """Fence earlier producers with this id, and end their open transaction. Blocks.
+    """Fence earlier producers with this transactional id, and end their open transaction.
 
-    After it returns, no earlier producer of the id can commit, and the committed offsets are final
-    for them.
+    This call blocks. After it returns, these producers can no longer commit, so they cannot change
+    the committed offsets.
     """
     producer = TransactionalProducer(config, transactional_id)
     try:

@@ -1,12 +1,12 @@
-"""Defines `RecordRun`: consecutive records of one partition, stored as columns.
+"""Converts polled Kafka messages into column-oriented batches (`RecordRun`).
 
-A run is built once, is never changed afterwards, and is read by the event loop. This module must
-not import confluent_kafka, so that pure code and tests can build runs directly.
+A batch holds consecutive records of one partition. It is built once, is never changed afterwards,
+and is read by the event loop. This module must not import confluent_kafka, so that pure code and
+tests can build batches directly.
 
-``build_record_runs`` is the hot path of the poll thread: about 0.4 us per record, all of it in C
-loops over methods of ``confluent_kafka.Message`` (``map`` of an unbound method is the cheapest way
-to read one field of many messages). No Python statement runs per record unless a message is an
-error.
+``build_record_runs`` is the hot path of the poll thread, at about 0.4 us per record. It reads each
+field with ``map`` and an unbound method of ``confluent_kafka.Message``, which is the cheapest way
+to loop in C. No Python statement runs per record unless a message is an error.
 """
 
 from __future__ import annotations
@@ -28,23 +28,25 @@ _ALL_TIMED: Final[Mapping[int, Exception]] = MappingProxyType({})
 
 @dataclass(slots=True, eq=False, repr=False)
 class RecordRun:
-    """Consecutive records of one partition, as non-empty columns of equal length.
+    """A non-empty batch of consecutive records of one partition, with one list per field.
 
-    Offsets grow strictly but need not be contiguous: control records of transactions and compacted
-    records take offsets too (confluent-kafka-python #1706).
+    All lists have the same length. Offsets increase but may have gaps, because transaction markers
+    and compacted records also take offsets (confluent-kafka-python #1706).
 
     Attributes:
-        keys: raw keys; None where the record has none.
-        values: raw values; None is a tombstone.
-        kafka_timestamps: create or append time as the topic has it, in milliseconds since 1970 UTC.
-            Kafka's retention, seeks by time and the time lag use these.
-        headers: per record its headers or None; the column is None when no record has any.
-        size_bytes: bytes of keys, values and headers; counts for back-pressure.
-        fetch: the fetch generation of the partition in which the run was read. A run with another
-            generation than the present one was read before a seek and must be dropped.
-        event_times: in milliseconds since 1970 UTC; windows and joins use these. The same list as
-            ``kafka_timestamps``, unless the times are in the values or headers of the records.
-        untimed: the error of each record without an event time, by offset; may cover other runs.
+        keys: the raw keys; None for a record without a key.
+        values: the raw values; None is a tombstone.
+        kafka_timestamps: each record's create time or log append time, in Unix milliseconds.
+            Kafka's retention, seeks by time and the time lag use these timestamps.
+        headers: each record's headers, or None for a record without headers. The whole attribute is
+            None if no record has headers.
+        size_bytes: the total size of the keys, values and headers, which is used for backpressure.
+        fetch: the partition's fetch generation when the batch was read. A seek changes the
+            generation, and a batch of an older generation must be dropped.
+        event_times: each record's event time in Unix milliseconds, for windows and joins. This is
+            the list ``kafka_timestamps``, unless event times are extracted from values or headers.
+        untimed: maps the offset of each record without an event time to its error. It may also
+            contain offsets of other batches.
     """
 
     partition: Partition
@@ -61,7 +63,7 @@ class RecordRun:
     number: int = field(init=False)
 
     def __post_init__(self) -> None:
-        """Unpack the partition into topic and number, which are read for every record."""
+        """Set the derived fields: topic name, partition number and default event times."""
         self.topic, self.number = self.partition
         self.event_times, self.untimed = self.kafka_timestamps, _ALL_TIMED
 
@@ -74,7 +76,7 @@ class RecordRun:
 
 
 UNREADABLE_NAME = "\ufffd"
-"""The replacement for a header name that is not UTF-8; Kafka does not enforce that."""
+"""The placeholder for a header name that is not valid UTF-8. Kafka allows such names."""
 
 _offset = cast("Callable[[Message], int]", Message.offset)
 _key = cast("Callable[[Message], bytes | None]", Message.key)
@@ -138,10 +140,11 @@ def total_size_bytes(
 
 
 def _read_non_utf8_headers(message: Message) -> Headers | None:
-    """Return a message's headers even if the client raises on a name that is not UTF-8.
+    """Return a message's headers, with `UNREADABLE_NAME` for each non-UTF-8 name.
 
-    On a second call the client returns tuples with a null pointer in place of such a name. Reading
-    it would crash the process, so only the value is extracted.
+    For such a name, confluent_kafka raises on the first call of ``headers()``. A second call
+    succeeds, but returns a null pointer as the name. Reading that pointer would crash the process,
+    so only the header's value is read.
     """
     try:
         found = _headers(message)

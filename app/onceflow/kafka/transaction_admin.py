@@ -51,8 +51,9 @@ class ProducerWithOpenTxn(NamedTuple):
 
 
 class CurrentTransactionInfo(NamedTuple):
-    """The current transaction of a transactional id. ``partitions`` is empty once the transaction
-    is complete.
+    """A transactional id and the partitions in its current transaction.
+
+    ``partitions`` is empty once the transaction is complete.
     """
 
     transactional_id: str
@@ -160,8 +161,10 @@ _API_VERSIONS: Final = Schema(
 
 
 class TransactionAdmin:
-    """Sends transaction admin requests over lazily opened broker connections. Use it from one task
-    at a time, and close it.
+    """A client for Kafka's admin requests that inspect and end transactions.
+
+    It connects to each broker on first use. Use it from one asyncio task at a time, and close it
+    afterwards.
     """
 
     def __init__(self, config: ClientConfig) -> None:
@@ -179,7 +182,7 @@ class TransactionAdmin:
     async def fetch_open_producers(
         self, partition: Partition, broker: ListenerAddress
     ) -> list[ProducerWithOpenTxn]:
-        """Fetch the producers with an open transaction in a partition from its leader."""
+        """Ask a partition's leader which producers have an open transaction there."""
         _, topics, _ = await self._send_request(
             broker, _DESCRIBE_PRODUCERS, _encode_topics_field(partition)
         )
@@ -201,7 +204,11 @@ class TransactionAdmin:
     async def fetch_transactions(
         self, broker: ListenerAddress, producer_ids: Collection[int], ids: re.Pattern[str]
     ) -> dict[int, CurrentTransactionInfo]:
-        """Return a coordinator's transactions whose ids match ``ids``, by producer id."""
+        """Ask a broker for the current transaction of each given producer id.
+
+        The result maps producer ids to transactions. It includes only the transactional ids that
+        this broker coordinates and that match the pattern ``ids``.
+        """
         _, error, _, listed, _ = await self._send_request(
             broker, _LIST_TRANSACTIONS, [], [*producer_ids]
         )
@@ -296,7 +303,10 @@ _LOG_FORMATS: Final = {
     ),
     b"\0\1": Schema(*_LOGGED, ("topics", _TOPICS)),
 }
-"""The schema of a transaction log record's leading fields, by its two-byte version."""
+"""Maps each two-byte format version of ``__transaction_state`` values to a schema.
+
+A schema covers only the leading fields of the value.
+"""
 
 
 def parse_txn_log_record(value: bytes) -> TransactionLogRecord:

@@ -1,8 +1,8 @@
 """Runs Apache Kafka (KRaft mode) in child processes, for tests, the demo and the CLI.
 
-Decides where Java and Kafka's jars come from, which ports and directories a cluster uses, how its
-brokers start and stop, and when the cluster counts as ready. It sends the brokers a few requests
-that aiokafka's protocol classes encode, and starts no Kafka client.
+The package finds Java and Kafka's jars, chooses ports and directories, and starts and stops the
+brokers. It checks readiness with a few raw requests, which aiokafka's protocol classes encode. It
+starts no Kafka client.
 
 Must never import: ``onceflow.engine``, ``confluent_kafka``.
 """

@@ -1,7 +1,7 @@
-"""A local broker: its directory, its process, and the signals sent to it.
+"""Starts, pauses and stops the process of one local Kafka broker.
 
-A broker process is identified by its pid file *and* its command line, so that a pid that the
-system has reused for another process is never signalled.
+Before a signal is sent, the pid from the broker's pid file is checked against the process's command
+line. So an unrelated process that has reused the pid is never signalled.
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ class BrokerLaunchOptions:
     Fields:
         heap_mb: the maximum Java heap size.
         tie: whether the broker exits together with this process.
-        purge: a directory that the guard process removes if this process is killed, or None.
+        purge: a directory to delete if this process is killed, or None. A watchdog process deletes
+            it.
     """
 
     java: Path

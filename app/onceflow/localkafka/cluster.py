@@ -1,13 +1,14 @@
-"""A local Kafka cluster of one or three brokers, tied to a ``with`` block or detached.
+"""Starts and stops a local Kafka cluster of one or three brokers.
 
-The cluster's directory holds its layout (ports, cluster id) and one folder per broker. A start
-chooses the layout, writes the configurations, formats empty data directories, starts the processes
-through ``child_process.py``, and waits until transactions work. Another process may take a chosen
-port before Kafka binds it. Then new ports are chosen, unless the port was explicit.
+A cluster either runs for the duration of a ``with`` block, or outlives the command that started it
+(``start_detached``). Its directory stores the ports, the cluster id and one folder per broker.
 
-``start_detached`` lets a cluster outlive the command that started it. The cache holds one file per
-client port. The file names the directory of the last cluster that was started on that port. So
-``--port`` is enough to find a cluster again.
+A start chooses the ports, writes the configurations and formats empty data directories. It then
+starts the brokers through ``process_guard.py``, and waits until transactions work. If another
+process takes an automatically chosen port first, the start is retried with new ports.
+
+For each client port, a file in the cache names the directory of the last cluster that used the
+port. So ``--port`` is enough to find a cluster again.
 """
 
 from __future__ import annotations
@@ -171,7 +172,10 @@ class LocalKafka:
         self._unlock_and_clean_up_directory()
 
     def release(self) -> None:
-        """Unlock a detached cluster and leave it running. This object becomes unusable."""
+        """Release the cluster directory's lock, and leave the brokers running.
+
+        This is meant for a cluster that outlives this process. This object is unusable afterwards.
+        """
         if self._lock is not None:
             self._lock.close()
             self._lock = None
@@ -198,9 +202,10 @@ class LocalKafka:
         stop_brokers([self._get_broker(broker)], timeout_s)
 
     def start_broker(self, broker: int = 1, *others: int) -> None:
-        """Restart brokers on their ports and data, and wait until they have joined the cluster.
+        """Start stopped brokers again, and wait until they have joined the cluster.
 
-        A broker can join only while a majority is running, so pass all brokers after a full outage.
+        The brokers keep their ports and data. A broker can join only while a majority is running,
+        so pass all brokers after a full outage.
         """
         stopped = [
             each for each in map(self._get_broker, (broker, *others)) if each.read_pid() is None
@@ -517,10 +522,10 @@ def status(directory: Path | None = None, *, port: int = 0) -> ClusterStatus:
 
 
 def choose_default_port(cluster_dir: Path, brokers: int) -> int:
-    """Choose the port of a cluster for which no port was requested.
+    """Return 9092 for a new cluster if that port is free; otherwise return 0.
 
-    A new cluster gets 9092 if that port is free. Otherwise the result is 0, which lets the cluster
-    reuse its earlier ports or pick free ones.
+    This is used when no port was requested. The value 0 makes the cluster reuse its earlier ports
+    or pick free ports.
     """
     if load_cluster_layout(cluster_dir) is not None:
         return 0

@@ -1,12 +1,12 @@
-"""A local cluster's stored layout, and the configuration and ports of each broker.
+"""Chooses and stores a local Kafka cluster's ports, and generates its broker settings.
 
-The number of brokers in a cluster directory never changes. The ports are reused as long as they are
-free, so that clients find the cluster again after a restart. Every setting in ``server.properties``
-that differs from Kafka's default has a comment here that explains why.
+The number of brokers in a cluster directory never changes. Ports are reused while they are free, so
+that clients find the cluster again after a restart. A comment explains each setting in
+``server.properties`` that differs from Kafka's default.
 
 Ports are chosen below the system's ephemeral range. Within that range, any outgoing connection
-could take the port of a broker that is briefly down. Even a local client of that broker could be
-assigned the broker's port, and would then connect to itself.
+could take the port of a broker that is briefly down. A client of that broker could even get the
+port and connect to itself.
 """
 
 from __future__ import annotations
@@ -182,12 +182,13 @@ _LAYOUT_FILE = "cluster.json"
 
 @dataclass(frozen=True, slots=True)
 class ClusterLayout:
-    """The id and the brokers of a local cluster, as stored in its directory.
+    """The cluster id and broker ports of a local cluster, as stored in its directory.
 
     Fields:
-        has_default_retention: whether topics retain records for seven days, as in production. A
-            directory whose file lacks this field was created with unlimited retention. It keeps
-            that setting, because Kafka would otherwise delete its older records.
+        has_default_retention: whether topics keep records for Kafka's default of seven days. It is
+            False if the stored file lacks this field, because such a cluster was created with
+            unlimited retention. That cluster keeps unlimited retention, so that Kafka does not
+            delete its old records.
     """
 
     cluster_id: str

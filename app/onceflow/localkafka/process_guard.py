@@ -1,16 +1,20 @@
-"""The guard process: starts a command that either exits with its parent or outlives it.
+"""A watchdog script that runs a command and can kill it when the parent process dies.
 
-This file runs as a script, with only the standard library:
+The script uses only the standard library, and has two modes:
 
-    child_process.py tied PARENT PIDFILE PURGE COMMAND...      exits with PARENT or the command
-    child_process.py detached PARENT PIDFILE PURGE COMMAND...  starts the command and exits
+    process_guard.py tied PARENT PIDFILE PURGE COMMAND...      kills COMMAND if PARENT exits
+    process_guard.py detached PARENT PIDFILE PURGE COMMAND...  starts COMMAND and exits
 
-PURGE is a directory to remove if PARENT exits before the command, or ``-`` for none.
+PURGE is a directory to remove if PARENT exits before the command, or ``-`` for none. In tied mode,
+the watchdog exits together with the command.
 
-A separate process is needed for two reasons. A parent that is killed by SIGKILL cannot clean up.
-And Linux's parent-death signal is tied to the *thread* that forked, which may exit long before its
-process. The guard has only one thread, so the signal works: if the guard is killed, the kernel
-kills the command. If the guard's parent is killed, the guard sees its parent pid change.
+A separate process is needed because a parent that is killed by SIGKILL cannot clean up. Linux's
+parent-death signal alone is not enough: it fires when the *thread* that forked exits, which may be
+long before the process exits.
+
+The watchdog detects its parent's death by polling its parent pid. If the watchdog itself is killed,
+the parent-death signal kills the command. That is reliable because the watchdog has only one
+thread.
 """
 
 from __future__ import annotations
@@ -26,13 +30,13 @@ from enum import Enum
 from pathlib import Path
 
 _POLL_INTERVAL_S = 0.2
-"""How often the guard process checks whether its parent is still running.
+"""How often the watchdog process checks whether its parent is still running.
 
-The guarded command may outlive the parent by this long.
+The command that the watchdog started may outlive the parent by this long.
 """
 
 _CMDLINE_POLL_S = 0.01
-"""Interval between checks of whether a new process has a command line in /proc."""
+"""Polling interval while waiting for a new process's command line to appear in /proc."""
 
 _PR_SET_PDEATHSIG = 1
 """The ``prctl`` option that sets the parent-death signal, from Linux's <sys/prctl.h>."""
@@ -73,7 +77,12 @@ def _spawn_command(
 
 
 def main(arguments: list[str]) -> int:
-    """Run the command as the module docstring describes, and return the exit code."""
+    """Start the given command, write its pid file, and return the watchdog's exit code.
+
+    ``arguments`` is ``MODE PARENT PIDFILE PURGE COMMAND...``. In ``detached`` mode, this process
+    exits immediately. In ``tied`` mode, it waits for the command. If the process PARENT exits
+    first, it kills the command and removes the directory PURGE.
+    """
     mode, parent, pid_file, purge_dir, *command = arguments
     child = _spawn_command(command, Path(pid_file), ProcessLifetime(mode))
     if mode == ProcessLifetime.DETACHED.value:
@@ -93,10 +102,11 @@ def main(arguments: list[str]) -> int:
 def build_guard_command(
     command: list[str], pid_file: Path, lifetime: ProcessLifetime, purge_dir: Path | None = None
 ) -> list[str]:
-    """Return the command line that runs ``command`` under a guard whose parent is this process.
+    """Return a command line that runs ``command`` through the watchdog script.
 
-    Start the guard in its own session, so that a terminal's Ctrl-C reaches only the parent, which
-    then shuts the command down gracefully.
+    The current process is the parent that the watchdog monitors. Start the watchdog in a new
+    session, so that a terminal's Ctrl-C reaches only the parent. The parent can then shut the
+    command down gracefully.
     """
     program = [sys.executable, "-I", "-S", __file__]
     return [

@@ -1,12 +1,14 @@
-"""Decides when a cluster is ready: when a transactional producer and a consumer could start.
+"""Checks whether a local Kafka cluster is ready for transactions and consumer groups.
 
-A listening port says little about Kafka in KRaft mode: the broker may still be fenced, and the
-topics behind groups and transactions are created at their first use. So a cluster is ready when
-every broker lists all brokers, a group and a transaction coordinator are found, and a producer id
-is issued.
+An open port is not enough in KRaft mode. The broker may still be fenced, and Kafka creates its
+internal topics only on first use. So the cluster is ready when three conditions hold:
 
-aiokafka's protocol classes encode the requests, which go over a plain socket so that no event loop
-is needed. They are imported on first use, because every worker's supervisor imports this package.
+- Every broker lists all brokers as live.
+- A group coordinator and a transaction coordinator can be found.
+- The cluster issues a producer id.
+
+The requests use a plain socket, so no event loop is needed. aiokafka's protocol classes encode
+them. Those classes are imported lazily, because every worker's supervisor imports this package.
 """
 
 # pyright: reportMissingTypeStubs=false

@@ -1,9 +1,10 @@
 """A coordinator node's Prometheus metrics, health checks and status page data.
 
-The node's event loop publishes its values several times a second, and the HTTP thread renders the
-latest ones. So no other thread reads the node itself, and stale values reveal a stalled loop.
-Values are replaced, never modified, as in ``status_snapshot``. The fields of ``NodeStatusDocument``
-are an interface (``/status.json``).
+The node's event loop publishes a status report several times a second. The HTTP thread reads only
+the latest report, never the node itself. An old report therefore reveals a stalled event loop.
+
+Reports are immutable, as in ``status_snapshot``. The fields of ``NodeStatusDocument`` are a public
+interface (``/status.json``).
 """
 
 from __future__ import annotations
@@ -77,11 +78,11 @@ class NodeIdentity:
 
 @dataclass(frozen=True, slots=True)
 class WriteLatencyHistogram:
-    """A histogram of the time that log writes take.
+    """A histogram of how long a coordinator node's log writes take.
 
     Fields:
-        counts: the writes in each bucket of ``MEMBER_APPEND_DURATION``, not cumulative, followed by
-            those above the last bucket.
+        counts: the number of writes in each bucket of ``MEMBER_APPEND_DURATION``, not cumulative.
+            An extra last item counts the writes that exceed the highest bucket.
         total_s: the sum of all durations.
     """
 
@@ -91,14 +92,15 @@ class WriteLatencyHistogram:
 
 @dataclass(frozen=True, slots=True)
 class NodeStatusDetails:
-    """A node's details for the status page; indexes refer to its Raft log.
+    """The details of a coordinator node that its status page shows.
 
     Fields:
-        first_index, last_index: the entries that its log still has.
-        sessions: the open client sessions.
-        clients: the open client connections.
-        in_doubt: unfinished two-phase epochs in the transaction log, the oldest first.
-        heuristic, contradicted: outcomes that an operator must investigate.
+        first_index, last_index: the range of entries that the node's Raft log still contains.
+        sessions: the number of open client sessions.
+        clients: the number of open client connections.
+        in_doubt: the unfinished two-phase commits in the transaction log, oldest first.
+        heuristic, contradicted: the numbers of two-phase commits with a heuristic or contradictory
+            outcome. An operator must investigate these commits.
     """
 
     id: int
@@ -216,7 +218,10 @@ class NodeMonitor:
         return generate_latest(self._registry)
 
     def check_liveness(self) -> HealthVerdict:
-        """Return whether the node's event loop runs; if not, restart the process."""
+        """Return whether the node's event loop is still publishing status reports.
+
+        If the check fails, the process should be restarted.
+        """
         return self._build_health_verdict(
             [NodeHealthReason.LOOP_STALLED] if self._is_stalled else []
         )

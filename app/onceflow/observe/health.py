@@ -1,10 +1,11 @@
-"""Computes this worker's liveness and readiness, each with its reasons.
+"""Computes a worker's liveness and readiness checks, with the reasons for a failure.
 
-Live means that the poll thread and the event loop have sent a heartbeat within their timeouts. It
-never depends on Kafka, because restarting workers does not fix a broker. Ready means that every
-assigned task is running; a restoring worker is live but not ready.
+A worker is live if its poll thread and its event loop have sent recent heartbeats. Liveness never
+depends on Kafka, because restarting a worker does not fix a broker. A worker is ready if all of its
+assigned tasks are running. So a worker that is restoring state is live but not ready.
 
-The engine reports from its threads, and the HTTP thread reads. Must not import any Kafka code.
+The engine's threads write the health data, and the HTTP thread reads it. This module must not
+import any Kafka code.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ ROLE_NAMES: Final = {
     UpgradeStage.READY: "ready",
     UpgradeStage.INACTIVE: "inactive",
 }
-"""The roles of a version in a blue/green upgrade, as health checks and metrics name them."""
+"""Maps each blue/green upgrade stage to the role name in health checks and metrics."""
 
 
 class HeartbeatSource(StrEnum):
@@ -171,11 +172,14 @@ def format_task_name(task: TaskId) -> str:
 
 
 class WorkerHealth:
-    """The worker's health; every method may be called from any thread.
+    """Collects a worker's health data and answers its liveness and readiness checks.
+
+    Every method is thread-safe.
 
     Attributes:
-        authentication_failure: returns why logins to Kafka are failing; "" if they are not. That is
-            only a warning, because open connections and a cached token may still work.
+        authentication_failure: a function that returns why authentication to Kafka is failing, or
+            "". A failure is only a warning, because open connections and a cached token may still
+            work.
     """
 
     def __init__(
@@ -185,7 +189,7 @@ class WorkerHealth:
         loop_timeout_s: float = LOOP_TIMEOUT_S,
         clock: Callable[[], float] | None = None,
     ) -> None:
-        """Set each last heartbeat to now, so that no liveness timeout expires early."""
+        """Start the liveness timeouts now, as if every heartbeat had just arrived."""
         self._clock = clock = clock or env.monotonic
         self._timeouts_s = {
             HeartbeatSource.POLL: poll_timeout_s,
@@ -290,11 +294,10 @@ class WorkerHealth:
         )
 
     def check_readiness(self) -> HealthVerdict:
-        """Return whether the worker is ready.
+        """Return whether the worker is ready: all its tasks are running, and none is stalled.
 
-        The worker is ready if every assigned task is running, and no task with pending work is
-        stalled. A worker without tasks is ready. A worker whose application version is not active
-        is also ready.
+        Only a task with pending work can count as stalled. A worker without tasks is ready. During
+        a blue/green upgrade, a worker of the inactive version can also be ready.
         """
         return self._build_readiness_verdict(self._get_unready_reasons)
 
@@ -348,7 +351,10 @@ class WorkerHealth:
         }
 
     def _get_fatal_reasons(self) -> list[dict[str, str]]:
-        """Return the fatal error as a reason, if there is one; the caller holds the lock."""
+        """Return a list with the fatal error as a health check failure, or an empty list.
+
+        The caller must hold the lock.
+        """
         fatal = self._facts.fatal
         return (
             []

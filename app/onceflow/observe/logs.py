@@ -88,7 +88,7 @@ _ROUTINE: Final = frozenset(
         LogEvent.WORKER_STOPPED,
     }
 )
-"""The events of every normal start and stop, which the console hides by default."""
+"""Routine log events, such as startup and shutdown, that the console hides by default."""
 
 _CONSOLE_HIDDEN_KEYS: Final = frozenset(
     {
@@ -133,9 +133,9 @@ def should_show_on_console(record: logging.LogRecord) -> bool:
 
 
 class RepeatedOutageLogFilter(logging.Filter):
-    """Passes each report of an unreachable broker at most once in `_REPEAT_S`.
+    """Suppresses repeats of a "broker unreachable" log message for `_REPEAT_S` seconds.
 
-    Every retry and every new client would otherwise report it again.
+    Without the filter, every retry and every new client would log the message again.
     """
 
     def __init__(self) -> None:
@@ -201,7 +201,7 @@ def _format_console_value(value: object) -> str:
 
 
 def strip_library_frames(error: str) -> str:
-    """Return the text of an error without the frames of Python, libraries and this package."""
+    """Remove the standard library, third-party and onceflow frames from a traceback."""
     lines, is_own = list[str](), True
     for line in error.rstrip().split("\n"):
         if line.startswith('  File "'):
@@ -218,10 +218,10 @@ def strip_library_frames(error: str) -> str:
 
 
 _QUIET_LIBRARIES = ("aiohttp.access", "asyncio", "aiokafka")
-"""Libraries that log routine work at INFO or below; their warnings stay."""
+"""Loggers that are limited to warnings and errors, because they log routine work."""
 
 _process_keys: dict[str, str] = {}
-"""The log keys that are added to every line of the process by default.
+"""The fields, such as ``app`` and ``worker_id``, that every log line gets by default.
 
 They are stored globally because threads do not inherit context variables.
 """
@@ -237,21 +237,22 @@ _screen: TextIO | None = None
 
 
 _context_keys: ContextVar[dict[str, object]] = ContextVar("log_keys")
-"""The log keys of the current context."""
+"""The fields, such as ``task``, that are added to log lines in the current context."""
 
 
 class EventLogger:
-    """Logs the events of a module; pass ``__name__``.
+    """A structured logger that logs `LogEvent` members with keyword fields.
 
-    Everything that varies goes into keys; ``exc_info`` adds an exception with its traceback. It
-    writes to the standard library's logger of that name, so that it needs no set-up of its own.
+    Create it with ``EventLogger(__name__)``. Pass all variable data as keyword arguments;
+    ``exc_info`` adds an exception with its traceback. The logger writes to the standard library
+    logger of the same name, so it needs no setup.
     """
 
     def __init__(self, name: str) -> None:
         self._logger = logging.getLogger(name)
 
     def debug(self, event: LogEvent, /, **keys: object) -> None:
-        """Log an event that only helps to find a fault."""
+        """Log an event at DEBUG level, for troubleshooting."""
         self._log(logging.DEBUG, event, keys)
 
     def info(self, event: LogEvent, /, **keys: object) -> None:
@@ -282,12 +283,11 @@ def get_librdkafka_logger() -> logging.Logger:
 
 
 def bind_process_log_keys(*, app: str, worker_id: str, incarnation: str) -> None:
-    """Add the application, worker id and worker instance id to all log lines.
+    """Add the application, worker id and worker instance id to the log lines of all threads.
 
-    The keys apply to all threads. If a process runs several applications, a line gets the keys of
-    the application in whose context it is logged. A line outside such a context gets ``-``. So call
-    this function whenever an application starts to run in a context that another application has
-    used.
+    If a process runs several applications, a line gets the values that were bound in its context
+    (``contextvars``). A line outside any such context gets ``-``. So call this function again
+    whenever another application starts to run in the same context.
     """
     keys = {"app": app, "worker_id": worker_id, "incarnation": incarnation}
     _context_keys.set({**_context_keys.get({}), **keys})
@@ -301,7 +301,7 @@ def replace_logged_incarnation_id(previous: str, incarnation: str) -> None:
 
 
 def with_current_log_keys(main: Callable[[], None]) -> Callable[[], None]:
-    """Wrap a thread's ``main`` function so that it inherits the current log keys."""
+    """Wrap a thread's ``main`` function so that it inherits the caller's log context fields."""
     keys = _context_keys.get({})
 
     def run_with_log_keys() -> None:
@@ -340,9 +340,9 @@ def configure_logging(
     log_format: LogFormat = LogFormat.AUTO,
     stream: TextIO | None = None,
 ) -> None:
-    """Set up logging of the process; a second call replaces the first.
+    """Configure logging for the whole process. A second call replaces the configuration.
 
-    ``level`` is the minimum level that is logged. Without a ``stream`` lines go to standard output.
+    ``level`` is the minimum level that is logged. ``stream`` defaults to standard output.
     """
     target = sys.stdout if stream is None else stream
     logging.config.dictConfig(

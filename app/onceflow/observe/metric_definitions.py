@@ -1,6 +1,6 @@
-"""The definitions of all metrics of workers and coordinator nodes.
+"""The definitions of all Prometheus metrics of workers and coordinator nodes.
 
-The catalogue's tests check these rules:
+Tests check these rules:
 
 - Every name starts with ``onceflow_``.
 - A name ends in its unit, which is a base unit (``_seconds``, ``_bytes``, ``_ratio``).
@@ -10,9 +10,8 @@ The catalogue's tests check these rules:
 Dashboards and alerts may use only the metrics defined here. The metrics of librdkafka are defined
 in ``rdkafka_metrics.py``, because onceflow does not choose their names.
 
-A coordinator node keeps its counters in a plain dict, without a metrics library. Each counter is
-defined here with the prefix ``onceflow_meta_``. So are the labelled metrics for the node's
-identity, role and disk latency.
+The metrics of a coordinator node have the prefix ``onceflow_meta_``. They cover the node's
+identity, role and disk latency, and the counters that the node keeps in a plain dict.
 
 Naming: https://prometheus.io/docs/practices/naming/
 """
@@ -33,7 +32,7 @@ class MetricKind(StrEnum):
 
 
 class TransactionOutcome(StrEnum):
-    """The outcome of a commit epoch."""
+    """How a worker's Kafka transaction ended; used as a metric label."""
 
     COMMITTED = "committed"
     ABORTED = "aborted"
@@ -44,7 +43,10 @@ class RebalanceKind(StrEnum):
     """The effect of a rebalance on this worker."""
 
     ASSIGNED = "assigned"
-    """Partitions were assigned. The rebalance duration is measured until processing starts."""
+    """The rebalance assigned partitions to this worker.
+
+    For this kind of rebalance, the duration metric includes the time until processing starts.
+    """
     REVOKED = "revoked"
     LOST = "lost"
 
@@ -64,15 +66,17 @@ class PreparedTransactionResolution(StrEnum):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class MetricSpec:
-    """The definition of one metric; compared by identity, so that lookups are cheap.
+    """The definition of one Prometheus metric.
+
+    Instances are compared by identity, so that they are cheap as dict keys.
 
     Attributes:
-        name: full name, as scraped; it ends in the metric's base unit.
+        name: the full metric name, which ends in the metric's base unit.
         meaning: the help text: what the metric measures, and what to compare it with.
-        labels: names of its labels, in the order in which values are given.
-        buckets: upper bounds of a histogram, in the metric's unit.
-        kind: its Prometheus type.
-        unit: the unit of its values; empty for plain counts.
+        labels: the label names. Label values must be passed in this order.
+        buckets: the upper bounds of a histogram's buckets, in the metric's unit.
+        kind: the Prometheus metric type.
+        unit: the unit of the metric's values; empty for plain counts.
     """
 
     name: str
@@ -151,7 +155,7 @@ TASKS = define_metric(
     "onceflow_tasks{role,state}", "Number of tasks assigned to this worker, by role and state."
 )
 ACTIVE_ROLE = "active"
-"""Role of a task that owns its partitions."""
+"""The ``role`` label value in ``onceflow_tasks`` for a task that owns its partitions."""
 RECORDS_CONSUMED = define_metric(
     "onceflow_records_consumed_total{topic,partition}",
     "Records passed to agents, including records reprocessed after an aborted transaction.",
@@ -423,7 +427,7 @@ COORDINATOR_LOST = define_metric(
 CATALOGUE: tuple[MetricSpec, ...] = tuple(
     each for each in list(globals().values()) if isinstance(each, MetricSpec)
 )
-"""Every ``onceflow_`` metric of a worker; only these can be updated."""
+"""All ``onceflow_`` metrics of a worker. `WorkerMetrics.update` accepts no others."""
 
 AUDIT_DIFFERENCES = define_metric(
     "onceflow_audit_differences{app}",
@@ -509,7 +513,7 @@ _MEANINGS = {
 MEMBER_NUMBERS = tuple(
     define_metric(NODE_METRIC_PREFIX + name, meaning) for name, meaning in _MEANINGS.items()
 )
-"""The metrics for a coordinator node's own counters and for its transaction log."""
+"""The unlabelled counters and gauges of a coordinator node and its transaction log."""
 
 MEMBER_CATALOGUE = (MEMBER_INFO, MEMBER_ROLE, MEMBER_APPEND_DURATION, *MEMBER_NUMBERS)
-"""Every metric of a coordinator node; only these are exported."""
+"""All metrics that a coordinator node exports."""

@@ -1,18 +1,17 @@
 """A worker's Prometheus metrics, updated once per batch, commit or rebalance.
 
-Record a measurement with a call such as ``metrics.update(catalogue.DEAD_LETTERS, 1, topic)``. A
-call costs less than a microsecond, but is not meant to be made per record. Any thread may call it,
-even while the HTTP thread serves a scrape. A process has one metrics object.
+Record a measurement with a call such as ``metrics.update(metric_definitions.DEAD_LETTERS, 1,
+topic)``. A call costs less than a microsecond, but is not meant to be made per record. It is
+thread-safe, even during a scrape. A process has one metrics object.
 
-``prometheus_client`` resolves labels under a lock and keeps every combination of labels forever.
-This module resolves each combination once and caches it. Above a limit, all further combinations
-share one series named ``other``. So an application with a topic per customer cannot exhaust the
-memory of a worker or of the Prometheus server.
+``prometheus_client`` takes a lock for each label lookup, so this module caches the lookups. It also
+limits the number of label combinations per metric, because the library keeps them forever. Further
+combinations share one series labelled ``other``. So an application with a topic per customer cannot
+exhaust the memory of a worker or of Prometheus.
 
-Each worker has its own registry instead of the client library's global registry. This keeps the
-metrics of two workers in one test separate. Multiprocess mode is not used, because it loses
-collectors that compute values at scrape time
-(https://prometheus.github.io/client_python/multiprocess/).
+Each worker has a separate registry, so that two workers in one test do not share metrics. The
+library's multiprocess mode is not used, because it does not support collectors that compute values
+at scrape time (https://prometheus.github.io/client_python/multiprocess/).
 """
 
 from __future__ import annotations
@@ -147,9 +146,10 @@ class _CommitPauseTracker:
 
 
 class _CreatedTimestampSampleFilter(Collector):
-    """Removes the useless ``_created`` samples, which double the number of series.
+    """Removes the ``*_created`` timestamp samples from a collector's output.
 
-    The client library can switch them off only for the whole process, users' metrics included.
+    These samples are useless and double the number of series. ``prometheus_client`` can disable
+    them only for the whole process, which would also affect the application's metrics.
     """
 
     def __init__(self, inner: Collector) -> None:
@@ -216,15 +216,21 @@ class WorkerMetrics:
                 series.remove_series(values)
 
     def mark_transaction_empty(self) -> None:
-        """Reset the age of the open transaction to zero. Brokers do not know of a transaction until
-        it has records.
+        """Reset the metric for the open transaction's age, because the transaction is empty.
+
+        Brokers learn of a transaction only with its first record, so the time before that does not
+        count.
         """
         self._opened_s = self._clock()
 
     def record_epoch_end(
         self, outcome: TransactionOutcome, phases: Mapping[str, float], closed_s: float
     ) -> None:
-        """Count the end of a commit epoch."""
+        """Update the transaction metrics after a transaction has ended.
+
+        ``phases`` maps each phase of the transaction to its duration in seconds. ``closed_s`` is
+        how long processing was paused for the commit.
+        """
         self._opened_s = None
         self.update(metric_definitions.TRANSACTIONS, 1, outcome)
         for phase, duration_s in phases.items():
@@ -234,7 +240,7 @@ class WorkerMetrics:
         self._gate.record_closed(closed_s)
 
     def record_rebalance(self, kind: RebalanceKind, took_s: float) -> None:
-        """Count a change of the assignment, and how long this worker's part of it took."""
+        """Count a rebalance, and record how long this worker took to handle it."""
         self.update(metric_definitions.REBALANCES, 1, kind)
         self.update(metric_definitions.REBALANCE_DURATION, took_s)
 

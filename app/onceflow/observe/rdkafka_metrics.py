@@ -1,15 +1,15 @@
-"""Exports librdkafka's statistics as ``rdkafka_*`` metrics, parsed at scrape time.
+"""Exports librdkafka's statistics as ``rdkafka_*`` Prometheus metrics.
 
-The engine passes on each statistics document (``stats_cb``) unparsed. Only the newest document of
-each client is kept, so receiving a document costs one dictionary store. librdkafka's STATISTICS.md
-describes the fields. If a librdkafka version does not report a field, the metric is omitted.
+The newest JSON document from each client's ``stats_cb`` is stored unparsed, which is cheap. It is
+parsed only at scrape time. librdkafka's STATISTICS.md describes the fields. A metric is omitted if
+the librdkafka version does not report its field.
 
-The table below lists the exported fields. They show whether the broker, the network or onceflow
-causes a fault. The whole ``eos`` block is also exported.
+The exported fields help to tell whether the broker, the network or onceflow causes a fault. They
+include the whole ``eos`` (exactly-once) section. Two things are not exported:
 
-Partition -1 is not exported: it is librdkafka's queue for messages whose partition is not known
-yet. ``consumer_lag`` is not exported either: librdkafka cannot compute it, because offsets are
-committed in transactions. Use ``onceflow_offset_lag`` instead.
+- Partition -1, which is librdkafka's queue for messages that have no partition yet.
+- ``consumer_lag``, which librdkafka cannot compute when offsets are committed in transactions. Use
+  ``onceflow_offset_lag`` instead.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from onceflow.limits import METRIC_SERIES_MAX
 from onceflow.observe.metric_definitions import MetricKind, MetricSpec, define_metric
 
 Statistics = Mapping[str, object]
-"""One parsed statistics document, or a block of it."""
+"""librdkafka's statistics JSON parsed into a mapping, or a nested object within it."""
 
 Document = Statistics | str | bytes
-"""A statistics document, parsed or as librdkafka wrote it."""
+"""librdkafka's statistics of one client, either parsed or as raw JSON."""
 
 _MS = 1e-3
 _US = 1e-6
@@ -38,9 +38,10 @@ _US = 1e-6
 
 @dataclass(frozen=True, slots=True)
 class StatisticsMetricMapping:
-    """The path of a value within a statistics block, and the metric that exports it.
+    """Maps one field of librdkafka's statistics JSON to a Prometheus metric.
 
-    A string value is exported as the label ``state`` of a sample with the value 1.
+    ``path`` lists the nested keys that lead to the field. A string field becomes the label
+    ``state`` of a sample with the value 1.
     """
 
     spec: MetricSpec
@@ -231,11 +232,11 @@ STATISTICS_CATALOGUE: tuple[MetricSpec, ...] = tuple(
     )
     for field in fields
 )
-"""Every metric with librdkafka's prefix."""
+"""The definitions of all ``rdkafka_*`` metrics."""
 
 
 class RdkafkaStatisticsCollector(Collector):
-    """Renders the newest statistics of each client at every scrape."""
+    """A Prometheus collector that exports the latest librdkafka statistics of each client."""
 
     def __init__(self) -> None:
         self._latest: dict[str, Document] = {}
@@ -245,11 +246,11 @@ class RdkafkaStatisticsCollector(Collector):
         self._latest[client] = document
 
     def remove_client(self, client: str) -> None:
-        """Drop a client that was closed; nothing happens if it is not known."""
+        """Stop exporting the statistics of a closed client. An unknown client is ignored."""
         self._latest.pop(client, None)
 
     def collect(self) -> Iterator[Metric]:
-        """Yield one family for each field that any client reports."""
+        """Yield a Prometheus metric for each exported field that a Kafka client reports."""
         families: dict[str, CounterMetricFamily | GaugeMetricFamily] = {}
         for client, latest in self._latest.copy().items():
             document = _as_mapping(
@@ -290,7 +291,11 @@ def _add_statistics_samples(
     block: Statistics,
     *labels: str,
 ) -> None:
-    """Add the samples of one statistics block, up to the cardinality limit."""
+    """Add a sample to ``families`` for each of the ``fields`` that is present in ``block``.
+
+    ``block`` is one object of librdkafka's statistics JSON, such as a broker's statistics. A metric
+    that has reached its series limit gets no more samples.
+    """
     for field in fields:
         value: object = block
         for step in field.path:

@@ -27,8 +27,9 @@ _SECRET_NAME_PATTERN = (
 )
 _SECRET_NAME = re.compile(_SECRET_NAME_PATTERN, re.IGNORECASE)
 _STEMS = ("api", "auth", "credential", "passphrase", "passw", "sasl", "secret", "ssl", "token")
-"""Substrings that are used to skip text without secrets quickly. Every secret option name contains
-one of them.
+"""Substrings for a quick pre-check of whether a text may contain a secret option.
+
+Every secret option name contains at least one of these substrings.
 """
 
 _LOGIN = re.compile(
@@ -56,11 +57,13 @@ _AUTHORIZATION = re.compile(
 )
 _WORD = re.compile(r"[a-z]{1,15}\W*")
 _CUT_LOGIN = re.compile(r"\w+://[^/?#]*:[^/?#]*(?:[/#][^?]*@|[^?]*\?[^=]*@)")
-"""Matches a URL with an @ after its apparent host, which suggests an unescaped password. An @ in an
-option such as ?user=shop@server does not count.
+"""Matches a URL whose password seems to contain an unescaped ``/``, ``?`` or ``#``.
+
+Such a URL has an @ after its apparent host, as in ``db://user:pa/ss@host``. An @ in a query
+parameter, such as ``?user=shop@server``, does not match.
 """
 _MARKS = r"[\"'`\xab\xbb\u2018-\u201f\u2039\u203a]"
-"""Quotation marks of the languages in which libraries report errors."""
+"""A regex character class of quotation marks, including those of non-English messages."""
 _QUOTATION = re.compile(f"{_MARKS}.*{_MARKS}", re.DOTALL)
 _JWT = re.compile(r"(?<![\w-])eyJ[\w-]++\.eyJ[\w-]++\.[\w-]*")
 _PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END[^\n]*|\Z)", re.DOTALL)
@@ -125,7 +128,7 @@ def has_unescaped_url_credentials(url: str) -> bool:
 
 
 def _redact_url_passwords(text: str) -> str:
-    """Hide the text between the user's name and the host of URLs."""
+    """Hide the password in every URL of the form ``scheme://user:password@host``."""
     pieces: list[str] = []
     copied = 0
     for login in _LOGIN.finditer(text):
@@ -160,7 +163,10 @@ def _find_password_end(text: str, login: re.Match[str]) -> int:
 
 
 def _redact_authorization(found: re.Match[str]) -> str:
-    """Hide an HTTP Authorization value, unless the match is just ordinary prose."""
+    """Return a matched HTTP Authorization value with its credentials hidden.
+
+    A match that is ordinary prose, such as "basic settings", is returned unchanged.
+    """
     value = found["value"]
     if str(found["scheme"]).lower() == "basic":
         is_login = b":" in _try_decode_base64(value)

@@ -1,13 +1,13 @@
 """The data for a worker's status page.
 
-The worker's event loop publishes plain values, and other threads read them. The loop replaces whole
-values and never modifies a published value, so the HTTP thread reads without a lock. Each commit
-epoch adds one small tuple. All other data is published about once a second.
+The worker's event loop writes the data, and the HTTP thread reads it. No lock is needed, because
+the loop replaces whole values and never modifies them. Each finished transaction adds one small
+entry. All other data is published about once a second.
 
-All data is limited in size. A long list is truncated to its worst rows, and stored with its total
+All data is limited in size. A long list keeps only its most problematic rows, plus its total
 length. The fields of ``WorkerStatusDocument`` are a public interface (``/status.json``).
 
-This module must never import an engine, and sends no requests.
+This module must never import the engine, and sends no requests.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ class ThroughputTrend:
         self._seen: tuple[tuple[float, float, int, int], ...] = ()
 
     def committed(self, records: int) -> None:
-        """Count records of an epoch that was committed."""
+        """Add the records of a committed transaction to the next throughput sample."""
         self._records += records
 
     def record_sample(self, offset_lag: int, now_s: float, unmeasured_partitions: int = 0) -> None:
@@ -123,7 +123,7 @@ class ThroughputTrend:
         self._since_s, self._records = now_s, 0
 
     def rows(self, now_s: float) -> tuple[ThroughputSampleRow, ...]:
-        """Return the rows of the last minutes, the oldest first."""
+        """Return the throughput and lag samples of the last ten minutes, oldest first."""
         return tuple(
             ThroughputSampleRow(round(now_s - at_s, 1), round(rate, 1), offset_lag, unmeasured)
             for at_s, rate, offset_lag, unmeasured in self._seen
@@ -215,11 +215,11 @@ class WorkerIdentity:
 
 @dataclass(frozen=True, slots=True)
 class FinishedEpochSummary:
-    """A finished commit epoch: its outcome, its end time, and the duration of each phase.
+    """The outcome and timing of one finished transaction (epoch), for the status page.
 
     Fields:
-        closed_s: how long processing was paused for its commit.
-        records: the number of records that it committed.
+        closed_s: how long processing was paused for the commit.
+        records: the number of records that the transaction committed.
     """
 
     number: int
@@ -248,16 +248,17 @@ class PartitionStatusRow:
     A field is None while its value is unknown.
 
     Fields:
-        why: why the partition is not running. For a running partition, what it is waiting for.
+        why: the reason why the partition is not running, or what a running partition is waiting
+            for.
         committed_offset: the offset of the first record that is not yet committed.
         end_offset: the end offset for ``read_committed`` consumers.
         offset_lag: the number of records that are not yet committed.
         time_lag_s: the age of the oldest record that is not yet committed.
-        event_time_unix_s: the watermark. This is the highest event time that the task's windows
-            have seen. If the windows have ``grace``, it is the partition's stream time. If there
-            are no windows, it is the timestamp of the last record that was delivered.
-        event_time_waits_for: the partition that holds back the task's windows. It is "" if no
-            partition does, or if no window has ``grace``.
+        event_time_unix_s: the watermark, which is normally the highest event time that the task's
+            windows have seen. For windows with a grace period, it is the partition's stream time.
+            Without windows, it is the timestamp of the last delivered record.
+        event_time_waits_for: the slow partition that keeps the task's windows from closing. It is
+            "" if there is no such partition, or if no window has a grace period.
     """
 
     topic: str
@@ -275,7 +276,10 @@ class PartitionStatusRow:
 
 @dataclass(frozen=True, slots=True)
 class InDoubtTransactionRow:
-    """An unfinished two-phase-commit epoch, and the CLI command that inspects it."""
+    """The status page's row for an unfinished (in-doubt) two-phase commit.
+
+    ``command`` is the CLI command that inspects the transaction.
+    """
 
     id: str
     worker: str
@@ -300,8 +304,10 @@ class TableRestoreProgressRow:
 
 @dataclass(frozen=True, slots=True)
 class DeadLetterCountRow:
-    """Counts the records of one topic that this worker has dead-lettered since it started. It also
-    identifies the last such record.
+    """The status page's row for the dead-lettered records of one input topic.
+
+    It has the number of such records since this worker started, and the position and error of the
+    latest failure.
     """
 
     topic: str
@@ -314,7 +320,10 @@ class DeadLetterCountRow:
 
 @dataclass(frozen=True, slots=True)
 class CoordinatorNodeRow:
-    """A coordinator node, as it reports itself or as other nodes report it."""
+    """The status page's row for one node of the coordinator cluster.
+
+    The values come from the node itself or from the other nodes.
+    """
 
     id: int
     role: str
@@ -328,12 +337,12 @@ class CoordinatorNodeRow:
 
 @dataclass(frozen=True, slots=True)
 class CoordinatorClusterRow:
-    """The status of the coordinator cluster, which holds the transaction log.
+    """The status of the coordinator cluster, which keeps the log of two-phase commits.
 
     Fields:
         is_connected: whether the cluster responded to this worker's last report.
-        waiting: the number of changes that this worker has yet to report to the cluster.
-        lost: the number of changes that will never reach the transaction log.
+        waiting: the number of transaction status changes that this worker has yet to report.
+        lost: the number of transaction status changes that will never reach the cluster's log.
     """
 
     cluster: str
@@ -369,11 +378,11 @@ _NO_NAMES: TruncatedRows[str] = TruncatedRows()
 
 @dataclass(frozen=True, slots=True)
 class ConsumerGroupRow:
-    """All workers of the application.
+    """The status of the application's consumer group, including the list of its workers.
 
     Fields:
         state: the consumer group's state in Kafka; "" if Kafka did not report it.
-        without_worker: partitions that no worker reads. Empty during a rebalance.
+        without_worker: the partitions that no worker reads. The list is empty during a rebalance.
     """
 
     state: str = ""
@@ -411,7 +420,11 @@ class WorkerStatusValues:
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A reason why a process is not ready: its name, an explanation, and what to do."""
+    """A health problem on the status page, such as a reason why a worker is not ready.
+
+    ``what`` is the affected component, and ``reason`` is a code for scripts. ``why`` explains the
+    problem, and ``do`` suggests an action.
+    """
 
     what: str
     reason: str
@@ -517,7 +530,7 @@ class WorkerStatusTracker:
         self._facts = (self._clock(), facts)
 
     def sample_lag(self, offset_lag: int, unmeasured_partitions: int = 0) -> None:
-        """Add the current total lag to the trend, if a sample is due."""
+        """Add the current total lag to the status page's chart, if the next sample is due."""
         self._trend.record_sample(offset_lag, self._clock(), unmeasured_partitions)
 
     def update_restore_progress(self, task: str, table: str, remaining: int) -> None:
@@ -534,7 +547,7 @@ class WorkerStatusTracker:
         self._restores = restores
 
     def remove_task_restores(self, task: str) -> None:
-        """Remove the restores of a task that this worker no longer has."""
+        """Remove a task's restore progress from the status page, after the task is unassigned."""
         if any(of == task for of, _ in self._restores):
             self._restores = {at: each for at, each in self._restores.items() if at[0] != task}
 

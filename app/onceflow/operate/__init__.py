@@ -1,10 +1,10 @@
-"""The logic behind the operator commands, with a module or subpackage for each command.
+"""The logic behind the operator CLI commands, with a module or subpackage per command.
 
 Rules for this package:
 
 - Functions return dataclasses and never print. ``onceflow.cli`` formats the output.
 - All requests to Kafka go through ``onceflow.kafka``.
-- Collecting facts and deciding are separate functions, so that decisions are tested without a
-  broker.
-- Collecting facts changes nothing. The name of a function that changes something says so.
+- Reading the current state and deciding what to do are separate functions. So the decisions can be
+  tested without a broker.
+- Reading the state has no side effects. A function with side effects shows that in its name.
 """

@@ -1,4 +1,7 @@
-"""Pauses and resumes an agent by writing a metadata record to the offset backup topic."""
+"""Pauses or resumes an agent on all workers, by writing a control record to Kafka.
+
+The record goes to the internal topic in which the application also backs up its offsets.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +24,10 @@ class PauseAction(Enum):
 
 
 def pause_or_resume_agent(app: Any, agent: str, pause: PauseAction, by: str) -> str:
-    """Pause or resume an agent on all workers, and return its full name.
+    """Pause or resume an agent on all workers, and return the agent's full name.
 
-    This call does blocking I/O.
-
-    ``agent`` may be the last component of the name. ``by`` names the operator.
+    ``agent`` is the agent's full dotted name, or only its last component. ``by`` names the operator
+    who makes the change. This call does blocking I/O.
     """
     names = [str(name) for name in app.agents]
     matches = [name for name in names if agent in (name, name.rpartition(".")[2])]

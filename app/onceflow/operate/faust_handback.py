@@ -133,7 +133,7 @@ def _read_log_records(
 def _get_changed_rows(
     record: RawChangelogRecord, layout: StoreKeyLayout
 ) -> Mapping[bytes, bytes | None]:
-    """Return the rows that a record changes, with their values."""
+    """Return the table keys that a changelog record changes, with their new values."""
     if record.key is None:
         return {}
     if layout in SET_LAYOUTS:
@@ -144,7 +144,7 @@ def _get_changed_rows(
 def _rewrite_committed_state(
     config: ClientConfig, partition: Partition, touched: set[bytes], layout: StoreKeyLayout
 ) -> Iterator[tuple[bytes, bytes | None]]:
-    """Yield changelog records that reset the ``touched`` rows to their committed values."""
+    """Yield changelog records that restore the committed value of each key in ``touched``."""
     state: dict[bytes, bytes | None] = dict.fromkeys(touched)
     for record in _read_log_records(config, partition, "read_committed"):
         rows = _get_changed_rows(record, layout)

@@ -1,13 +1,13 @@
 """Computes an application's consumer lag from the committed offsets of its group.
 
-*Lag* is the last stable offset minus the committed offset. Offsets beyond the last stable one
-belong to open transactions of producers, which a read_committed application cannot read yet. If
-only transaction markers are left to read, lag is 0.
+*Lag* is the last stable offset minus the committed offset. Later offsets do not count, because a
+read_committed consumer cannot read them yet. The lag is 0 if only transaction markers are left to
+read.
 
-The *age* of the next record is the time of this machine minus the record's timestamp.
+The *age* of the next record is this machine's current time minus the record's timestamp.
 
-*Pending* means that a transaction of the application is open and may commit newer offsets a moment
-later. The report then shows the offsets of the last decided transaction.
+A report is *pending* if the application has an open transaction that may soon commit newer offsets.
+The report then shows the last committed offsets.
 """
 
 from __future__ import annotations
@@ -44,10 +44,10 @@ from onceflow.limits import ADMIN_S_MAX
 from onceflow.operate.target_app import CommandTarget
 
 _STABLE_OFFSETS_TIMEOUT_S = 3.0
-"""How long to wait for an open transaction before committed offsets are read.
+"""How long the lag command waits for an open transaction that blocks reading the offsets.
 
-A running worker's transaction blocks the offsets for a few milliseconds. A transaction that takes
-longer is reported as pending.
+A running worker's transaction normally blocks the read for a few milliseconds. After the timeout,
+the command shows the last committed offsets and marks them as pending.
 """
 
 
@@ -65,9 +65,9 @@ class CommittedOffsetState(StrEnum):
     It was written by another program, by a newer onceflow release, or by an interrupted reset.
     """
     UNKNOWN = "unknown"
-    """The position is unknown, because Kafka has deleted the committed offset.
+    """The application's position is unknown, because Kafka has deleted its committed offset.
 
-    The offset in onceflow's backup topic is outdated: the application had already read past it.
+    onceflow's backup of the offset does not help, because the application had already read further.
     """
 
 
@@ -361,8 +361,9 @@ def _describe_last_commit(marker: CommitMarker) -> LastCommitInfo:
 def try_parse_commit_marker(metadata: str) -> tuple[CommitMarker | None, bool]:
     """Parse the metadata string of a committed offset, without raising.
 
-    Return a pair. The first item is onceflow's commit marker, or None if the metadata has no
-    marker. The second item says whether workers would accept the metadata.
+    Return ``(marker, is_accepted)``. ``marker`` is the data that a onceflow worker stored with the
+    offset, or None if there is no such data. ``is_accepted`` is False if workers would reject the
+    metadata.
     """
     try:
         return parse_marker(metadata), True
@@ -426,7 +427,10 @@ async def load_offset_backup(
 def read_offset_backup_topic(
     config: ClientConfig, app_id: str
 ) -> dict[Partition, OffsetBackupRecord]:
-    """Return all records of the offset backup topic. Blocks; raises as ``read_to_end`` does."""
+    """Read an application's offset backup topic, and return the latest record per partition.
+
+    This call does blocking I/O, and raises the errors of ``read_to_end``.
+    """
     backups: dict[Partition, OffsetBackupRecord] = {}
     for runs, _ in read_to_end(config, Partition(offset_backup_topic_name(app_id), 0)):
         for run in runs:

@@ -1,15 +1,15 @@
-"""Resolves a prepared transaction manually: collects the evidence, and commits or rolls back.
+"""Lets an operator commit or roll back a prepared sink transaction, based on evidence.
 
 Operators need this if no worker will resolve the transaction, because the application is stopped
-permanently or a sink was unavailable. A worker applies the same rules in a failover
-(`decisions.commit.prepared_txn_recovery`):
+permanently or a sink was unavailable. Nothing here runs in a worker.
+
+The sink transaction must be committed exactly if its Kafka transaction (its epoch) was committed.
+The rules are those that a worker applies in a failover (`decisions.commit.prepared_txn_recovery`):
 
 - The epoch was committed if a marker names it. A marker is either the metadata of a committed
   offset (commit marker) or a bookkeeping row in a sink (marker row).
 - If no marker names the epoch, the epoch was not committed. This holds only if the steps run in
   this order: list the prepared transactions, fence the worker instance, read the markers.
-
-Nothing here runs in a worker.
 """
 
 from __future__ import annotations
@@ -44,19 +44,19 @@ within milliseconds.
 
 
 class EvidenceFencingMode(Enum):
-    """Whether to fence a transaction's worker before the commit evidence is read."""
+    """Whether to fence a worker before checking if its Kafka transaction was committed."""
 
     READ_ONLY = "look_only"
     FENCE = "fence"
 
 
 class TxnOutcomeVerdict(StrEnum):
-    """The outcome of an epoch's transaction, according to the evidence."""
+    """How a prepared sink transaction should be resolved, according to the evidence."""
 
     COMMIT = "commit"
     ABORT = "abort"
     UNDECIDED = "undecided"
-    """Nothing proves a commit, but the worker is not fenced and may still commit the epoch."""
+    """Nothing proves a commit, but the worker is not fenced and may still commit."""
     NOTHING_LEFT = "nothing_left"
     """There is nothing to resolve.
 
@@ -66,18 +66,20 @@ class TxnOutcomeVerdict(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class TxnCommitEvidence:
-    """The evidence of whether one epoch's transaction was committed.
+    """The evidence that decides whether to commit or roll back a prepared sink transaction.
 
-    The evidence comes from Kafka and from the two-phase-commit sinks. "The worker" below is the
-    worker instance (incarnation) that began the transaction.
+    The evidence comes from Kafka and from the two-phase-commit sinks. It shows whether the matching
+    Kafka transaction was committed. "The worker" below is the worker instance that began the
+    transaction.
 
     Attributes:
-        markers: the commit markers (offset metadata) that the worker wrote, by partition.
-        prepared_in: the sinks in which the transaction is prepared.
-        rows: the worker's bookkeeping row (marker row) in each sink.
-        earlier: the worker's prepared transactions from earlier epochs.
-        fencing: whether the worker was fenced after the prepared transactions were listed and
-            before the markers were read.
+        markers: The offset metadata (commit markers) that the worker committed, by partition.
+        prepared_in: The sinks in which the transaction is prepared.
+        rows: The worker's bookkeeping row (marker row) in each sink. The row names a committed
+            transaction.
+        earlier: The worker's older transactions that are still prepared.
+        fencing: Whether the worker was fenced at the right time: after listing the prepared
+            transactions, and before reading ``markers`` and ``rows``.
     """
 
     branch: BranchId
@@ -89,7 +91,10 @@ class TxnCommitEvidence:
 
     @property
     def proofs(self) -> list[str]:
-        """Descriptions of the evidence that Kafka committed the epoch; empty if there is none."""
+        """One description per piece of evidence that the Kafka transaction was committed.
+
+        The list is empty if there is no such evidence.
+        """
         commit_epoch = self.branch.commit_epoch
         found = [
             f"the marker of {partition.topic}[{partition.number}] names it"
@@ -120,9 +125,12 @@ class TxnCommitEvidence:
 async def gather_commit_evidence(
     runtime: EngineRuntime, branch: BranchId, fencing: EvidenceFencingMode
 ) -> TxnCommitEvidence:
-    """Collect the evidence of whether a prepared sink transaction was committed in Kafka.
+    """Collect the evidence that decides whether to commit a prepared sink transaction.
 
-    The runtime's two-phase sinks (participants) must be started.
+    The evidence shows whether the matching Kafka transaction was committed. If ``fencing`` is
+    ``FENCE``, this call also fences the transaction's worker.
+
+    The runtime's two-phase-commit sinks (participants) must be started.
     """
     incarnation = branch.incarnation
     listed = await runtime.participants.list_prepared_transactions(frozenset({incarnation}))
@@ -150,10 +158,10 @@ async def gather_commit_evidence(
 async def fetch_committed_epochs(
     runtime: EngineRuntime,
 ) -> dict[Incarnation, frozenset[CommitEpoch]]:
-    """Return the epochs that wrote sink rows and are known to have committed in Kafka.
+    """Return, by worker instance, the epochs with sink rows that Kafka has committed.
 
-    The result is keyed by worker instance (incarnation). It is derived from the metadata of the
-    committed offsets.
+    An epoch is the work of one Kafka transaction. The result has only the epochs that the metadata
+    of the committed offsets names.
     """
     return collect_committed_epochs(await _read_all_commit_markers(runtime))
 
@@ -178,7 +186,10 @@ async def resolve_prepared_transaction(
 
 
 async def _read_all_commit_markers(runtime: EngineRuntime) -> Mapping[Partition, CommittedOffset]:
-    """Read the committed offsets and markers of all partitions, including internal topics."""
+    """Read the committed offset and its metadata (commit marker) for every partition.
+
+    The partitions of internal topics are included.
+    """
     partitions = await runtime.clients.admin.list_partitions()
     try:
         return await read_offsets_by_owner(

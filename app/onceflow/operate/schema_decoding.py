@@ -1,4 +1,4 @@
-"""Decodes keys and values with the registered schemas that they refer to."""
+"""Decodes record keys and values for display, using their Schema Registry schemas."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ from onceflow.schemas.schema_cache import SCHEMA_READ_ERRORS, SchemaCache
 
 
 def decode_with_schema(schemas: SchemaCache, raw: bytes | None) -> Any:
-    """Decode a key or value with the schema whose id it carries, into JSON-compatible data.
+    """Decode a key or value into JSON-compatible data, using its Schema Registry schema.
 
-    Return None if it has no id that the registry knows, or does not match the schema. Blocks.
+    Return None if ``raw`` has no schema id that the registry knows, or does not match the schema.
+    This call does blocking I/O.
     """
     if raw is None or get_schema_prefix(raw) is None:
         return None

@@ -1,12 +1,14 @@
 """Sets or deletes a table entry of a stopped application, for ``state set`` and ``state delete``.
 
-The entry is written to the changelog, from which the next worker restores it. The same transaction
-recommits the current offsets unchanged. A worker that starts later must wait for the transaction to
-end, and so sees the entry. The command aborts the transaction if a worker has started earlier. It
-detects such a worker by its group membership, or by changed offset metadata. If the command is
-killed, Kafka aborts the transaction.
+The command writes the entry to the changelog, from which the next worker restores it.
 
-The transaction also records the correction, so that an upgrade does not lose it unnoticed.
+No worker may miss the edit, so the same transaction recommits the current offsets unchanged. A
+worker that starts later must wait for these offsets, and so sees the entry. If a worker has already
+started, the command aborts the transaction. The command detects such a worker by its group
+membership, or by changed offset metadata. If the command is killed, Kafka aborts the transaction.
+
+The transaction also writes a metadata record about the edit. A blue/green upgrade uses that record
+to detect that it would lose the edit.
 """
 
 from __future__ import annotations
@@ -75,15 +77,15 @@ class StateEdit(NamedTuple):
 def plan_state_edit(
     app: Any, source: TableChangelogSource, key: str, value: str | None
 ) -> StateEdit:
-    """Return the changelog row to write for a key and value from the command line.
+    """Return the changelog write that sets or deletes one table entry.
 
-    This call does blocking I/O.
+    Nothing is written yet. This call does blocking I/O.
 
     Args:
-        app: the application.
-        source: the table, with the partitions in which the key may be.
-        key: as for ``onceflow state get``.
-        value: JSON, or text; None deletes the row.
+        app: The application.
+        source: The table's changelog, and the partitions to search for the key.
+        key: The key from the command line, in the format of ``onceflow state get``.
+        value: The new value as JSON or text. None deletes the entry.
     """
     runtime = get_runtime(app)
     table = next(
@@ -144,7 +146,10 @@ def _check_no_pending_on_expire(table: StoredTable, key: str) -> None:
 def _find_matching_rows(
     config: ClientConfig, source: TableChangelogSource, key: str
 ) -> dict[tuple[int, bytes], bytes]:
-    """Return the rows that a command-line key may refer to, by partition and store key."""
+    """Return the table rows that a key from the command line may refer to.
+
+    The key is tried in each possible encoding. The result is keyed by (partition, store key).
+    """
     encodings, rows = {*iter_key_encodings(key)}, dict[tuple[int, bytes], bytes | None]()
     for number in source.numbers:
         read = read_to_end(config, Partition(source.topic, number))
@@ -208,10 +213,13 @@ def _encode_row(table: StoredTable, store_key: bytes, before: bytes | None, valu
 
 
 async def describe_upgrade_caveat(app: Any, table: str) -> str:
-    """Return a warning about how an edit affects an upgrade in progress, or "".
+    """Return a warning about editing this table during a blue/green upgrade.
+
+    Return "" if no upgrade is in progress.
 
     Raises:
-        ConfigError: the table is a copy of the active version's table.
+        ConfigError: This application version is not active, and its table is a copy of the active
+            version's table.
     """
     runtime, app_id = get_runtime(app), str(app.conf.id)
     metadata = await fetch_version_metadata(runtime, app_id)
@@ -251,12 +259,13 @@ def _check_table_not_standby_copy(app_id: str, table: str, metadata: MetadataRec
 
 
 def apply_state_edit(app: Any, change: StateEdit, state: StoppedAppState) -> None:
-    """Write the edit to the changelog in a transaction.
+    """Write a manual edit of a table entry to the changelog, in a transaction.
 
     This call does blocking I/O.
 
     Raises:
-        OutcomeUnknown: whether it was written is not known; check with ``onceflow state get``.
+        OutcomeUnknown: The edit may or may not have been written. Check with ``onceflow state
+            get``.
     """
     runtime, app_id = get_runtime(app), app.conf.id
     config = runtime.clients.config

@@ -1,4 +1,7 @@
-"""Estimates the cost of the setting ``keep_past`` from the table writes of the last hour."""
+"""Estimates the cost of keeping state history (the ``keep_past`` setting).
+
+The estimate is extrapolated from the table writes of the last hour.
+"""
 
 from __future__ import annotations
 
@@ -26,11 +29,12 @@ _SAMPLED_RECORDS: Final = 100
 
 @dataclass(frozen=True, slots=True)
 class StateHistoryCost:
-    """The cost of retaining table history in addition to the latest values.
+    """The estimated cost of keeping old table values in the changelogs.
 
     Attributes:
-        writes, size_bytes: totals for the retention period; bytes are per replica, uncompressed.
-        restore_s: how long one worker takes to restore them.
+        writes, size_bytes: The number and the size of the changelog records that are written in one
+            retention period. The size is per replica, uncompressed.
+        restore_s: How long one worker takes to restore these records.
     """
 
     writes: int

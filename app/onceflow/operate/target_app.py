@@ -1,8 +1,9 @@
-"""Resolves the Kafka cluster and the application that a command operates on.
+"""Resolves the Kafka cluster and the application that a CLI command operates on.
 
-``--broker`` takes precedence over the application's own broker. Without an application,
-``ONCEFLOW_BROKER`` is used. Security options of librdkafka come from the application's settings or,
-without an application, from the settings of this directory and environment.
+If the command names an application, the broker and librdkafka's security options come from the
+application's settings. Otherwise the broker comes from ``ONCEFLOW_BROKER``, and the security
+options come from the settings in the current directory and environment. ``--broker`` always takes
+precedence.
 """
 
 from __future__ import annotations
@@ -61,7 +62,11 @@ def prepare_runtime(app: Any) -> EngineRuntime:
 
 
 def build_app_target(app: Any, broker: str | None) -> CommandTarget:
-    """Return the target for an application, and point the app's own clients at the same Kafka."""
+    """Return the Kafka connection and the runtime for a command that names an application.
+
+    ``broker``, if given, overrides the application's broker. The application's clients are
+    reconfigured to use the same connection settings.
+    """
     runtime = prepare_runtime(app)
     config = _silence_client_logs(runtime.clients.config)
     if broker is not None:
@@ -71,7 +76,7 @@ def build_app_target(app: Any, broker: str | None) -> CommandTarget:
 
 
 def build_broker_target(broker: str | None, settings: Settings) -> CommandTarget:
-    """Return the target of a command that is run with a broker but without an application."""
+    """Return the Kafka connection for a command that names a broker, but no application."""
     if not broker:
         raise ConfigError(
             "No Kafka cluster was specified. Nothing was changed. Specify an application, such as "

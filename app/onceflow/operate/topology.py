@@ -1,10 +1,11 @@
-"""Renders an application's topology, and lists the topics, ids and ACLs that it needs in Kafka.
+"""Draws an application's topology, and lists the Kafka resources that it needs.
 
-The diagram is a Mermaid flow chart, which GitHub and many Markdown viewers render.
+The drawing is a Mermaid flow chart, which GitHub and many Markdown viewers render.
 
-Operators need the list if applications may not create topics, or if every ACL is granted
-separately. It has the minimal ACLs for workers, the additional ones for commands, and the reason
-for each. Kafka need not be running.
+The resources are topics, the consumer group, transactional ids and ACLs. Operators need this list
+if applications may not create topics, or if every ACL is granted separately. The list has the
+minimal ACLs for workers, the additional ACLs for commands, and the reason for each ACL. Kafka need
+not be running.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ class AclPatternType(StrEnum):
 
 
 class AclNeededBy(StrEnum):
-    """Whether workers or only commands need an ACL."""
+    """Whether a Kafka ACL is needed by workers, or only by CLI commands."""
 
     WORKERS = "workers"
     COMMANDS = "commands"
@@ -102,8 +103,8 @@ class RequiredAcl:
 class KafkaResources:
     """The topics, consumer group, transactional ids and ACLs that an application needs.
 
-    ``past`` is the cost of the state history. It is None if the history is disabled or its cost is
-    unknown.
+    ``past`` is the estimated cost of keeping old table values (state history). It is None if the
+    history is disabled or its cost is unknown.
     """
 
     topics: tuple[TopicNode, ...]
@@ -157,7 +158,7 @@ def list_required_resources(topology: Topology, settings: Settings) -> KafkaReso
 
 
 _OperationsByRole = dict[TopicRole, tuple[tuple[str, ...], str]]
-"""The ACL operations that each topic role needs, and the reason."""
+"""Maps a topic's role, such as changelog, to the ACL operations it needs and the reason."""
 
 _OPERATIONS: _OperationsByRole = {
     TopicRole.CHANGELOG: (("READ", "WRITE"), "state"),

@@ -1,4 +1,7 @@
-"""Finds all versions of an application in Kafka, not only the two of the current upgrade."""
+"""Reads from Kafka all versions of an application that blue/green upgrades have created.
+
+This includes versions that take no part in the current upgrade.
+"""
 
 from __future__ import annotations
 
@@ -31,14 +34,18 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class AppVersionFamily:
-    """The versions of an application.
+    """All versions of an application that blue/green upgrades have created.
+
+    Each version has its own application id. The active version emits output. A standby version can
+    take over from the active version.
 
     Attributes:
-        active: the id of the active or draining version. It is the application's own id if that
-            has never run, or if the active version's topics are gone.
-        former: the versions that are active or have been, with the names of their agents.
-        notes: the metadata records by version, including standbys; empty for a version without an
-            offset backup topic.
+        active: The id of the active version, which may be draining for a cutover. This is the
+            application's own id if the application has never run, or if the active version's topics
+            are gone.
+        former: Maps the id of each version that is or has been active to the names of its agents.
+        notes: Maps the id of each version, including standbys, to its upgrade metadata records. A
+            version without an offset backup topic has no records.
     """
 
     active: str
@@ -61,7 +68,11 @@ class AppVersionFamily:
 
     @property
     def inherited_metadata(self) -> dict[Partition, OffsetBackupRecord]:
-        """All versions' metadata records about retired versions and obsolete dead letters."""
+        """The metadata records that must be kept after an application version is retired.
+
+        These records identify retired versions and obsolete dead-letter records. They are collected
+        from all versions.
+        """
         return {
             key: at
             for metadata in self.notes.values()
@@ -69,7 +80,7 @@ class AppVersionFamily:
         }
 
     def list_standbys(self) -> list[str]:
-        """Return the versions that can take over from the active one."""
+        """Return the ids of the versions that can take over from the active version."""
         retired, roles = (
             find_retired_versions(self.inherited_metadata),
             {name: self.get_role(name) for name in self.notes},
@@ -90,11 +101,14 @@ class AppVersionFamily:
 async def read_version_family(
     runtime: EngineComponents, *others: str, read: MetadataReader | None = None
 ) -> AppVersionFamily:
-    """Read the metadata of all versions of an application from Kafka.
+    """Read the blue/green upgrade metadata of all versions of an application from Kafka.
 
-    ``others`` are the ids of further versions whose metadata records are included. ``read`` is the
-    function that reads one version's metadata. The default function does not wait for the open
-    transaction of a killed process, and omits the records that this transaction blocks.
+    Args:
+        runtime: The engine components of the application.
+        others: The ids of additional versions to include.
+        read: The function that reads one version's metadata. The default function does not wait for
+            a transaction that a killed process has left open. It omits the records that such a
+            transaction blocks.
     """
     own = str(runtime.app.conf.id)
     read_metadata = read or partial(read_version_metadata, runtime.clients, runtime.topic_creator)
@@ -129,10 +143,10 @@ async def read_version_family(
 
 
 def _find_successor(version: str, metadata: Mapping[str, MetadataRecords]) -> str:
-    """Return the id of the version that replaced ``version``, or "" if there is none.
+    """Return the id of the next version in the chain that leads to the active version.
 
-    For a standby, return the other version of its upgrade. Repeated calls thus lead to the active
-    version.
+    For a retired version, this is the version that replaced it. For a standby, this is the other
+    version of its blue/green upgrade. Return "" if there is no next version.
     """
     for name, theirs in metadata.items():
         if name != version and version in find_retired_versions(theirs):
@@ -144,13 +158,14 @@ def _find_successor(version: str, metadata: Mapping[str, MetadataRecords]) -> st
 async def find_standby_copy_blockers(
     runtime: EngineComponents, *, has_same_layout: bool = True
 ) -> list[str]:
-    """Return the reasons why a command must not rewrite this application's state.
+    """Return an error message for each standby version that prevents rewriting the state.
 
-    The state must not change while the standby of an upgrade keeps a copy of it. Each reason
-    includes advice.
+    During a blue/green upgrade, the standby version may keep a copy of the active version's tables.
+    A command must then not rewrite these tables, because the copy would no longer match. Each
+    message includes advice.
 
-    Pass ``has_same_layout=False`` if the command changes partition counts. Both versions need equal
-    partition counts, so such a command is blocked for the standby too.
+    Pass ``has_same_layout=False`` if the command changes partition counts. The two versions need
+    equal partition counts, so such a command must not run on the standby either.
     """
     own, family = str(runtime.app.conf.id), await read_version_family(runtime)
     concerned = [

@@ -1,11 +1,12 @@
-"""Parses Avro schemas, and reads the binary encoding with functions composed for each schema.
+"""Parses Avro schemas, and builds a decoder function for each schema's binary data.
 
-These functions take less than half the time of fastavro's reader, which calls a file object for
-every byte. They are also safe on arbitrary input: a value that is nested a few thousand levels deep
-crashes fastavro's C recursion, but raises RecursionError here.
+These decoders take less than half the time of fastavro's reader, which calls a file object for
+every byte. They are also safe on arbitrary input. For example, a value that is nested a few
+thousand levels deep crashes fastavro's C code, but only raises RecursionError here.
 
-The tests check that the results equal fastavro's. Schemas are still parsed by fastavro, after the
-parts that it reads differently from Java have been corrected.
+The tests check that the decoders return the same values as fastavro. fastavro still parses the
+schemas. This module first corrects the parts of a schema that fastavro would interpret differently
+from Java.
 """
 
 from __future__ import annotations
@@ -27,9 +28,10 @@ from onceflow.schemas.registered_schema import UNION_TYPE, SchemaDefinition
 
 RECORD_TYPES: Final = ("record", "error")
 WRAPPER_NAME: Final = "onceflow_whole"
-"""The name of the wrapper record that is put around a schema that is not a record.
+"""The name of the one-field Avro record that is put around a non-record schema.
 
-The wrapper's only field also has this name.
+For example, a top-level union is wrapped in this record before fastavro parses it. The record's
+only field also has this name.
 """
 
 
@@ -73,15 +75,16 @@ def get_avro_type(schema: Any) -> Any:
 
 
 def is_avro_bytes_type(schema: Any) -> bool:
-    """Return whether a parsed schema has the type ``bytes``, which includes decimals.
+    """Return whether a parsed Avro schema has the type ``bytes``.
 
-    As in Java's serializer, a top-level value of this type has no length prefix.
+    A decimal that is stored as ``bytes`` counts too. A top-level ``bytes`` value has no length
+    prefix, as in Java's serializer.
     """
     return get_avro_type(schema) == "bytes"
 
 
 def find_union_record_names(branches: Sequence[Any], named: Mapping[str, Any]) -> dict[int, str]:
-    """Return the full names of a union's record branches, by branch index."""
+    """Return the full name of each record type in an Avro union, keyed by its position."""
     found = [named.get(each, each) if isinstance(each, str) else each for each in branches]
     return {
         at: each["name"] for at, each in enumerate(found) if get_avro_type(each) in RECORD_TYPES
@@ -126,12 +129,13 @@ def create_value_reader(
 ) -> Callable[[bytes], Any]:
     """Return a function that decodes a complete Avro value from its bytes.
 
-    Args:
-        schema: as ``fastavro.parse_schema`` returns it.
-        named: its named types, and those that it refers to.
-        start: the length of the header that precedes the Avro data.
-
     The returned function may raise any exception type for data that does not fit the schema.
+
+    Args:
+        schema: The schema, as parsed by ``fastavro.parse_schema``.
+        named: Maps type names to their definitions. It must contain every named type that the
+            schema defines or refers to.
+        start: The length of the header that precedes the Avro data.
     """
     readers = _AvroReaderFactory(named)
     # If a whole value is bytes, it extends to the end of the data.
@@ -248,11 +252,12 @@ _LOGICAL_CONVERTERS: Final[Mapping[str, Any]] = {
 
 
 class _AvroReaderFactory:
-    """Creates the reader functions for the types of one schema.
+    """Creates a decoder function for each type in one Avro schema.
 
     Fields:
-        has_empty: whether values may contain parts that are encoded in zero bytes.
-        empty_left: how many such parts the value that is being read may still have.
+        has_empty: Whether the data can contain values that take zero bytes, such as an array of
+            nulls.
+        empty_left: How many more zero-byte values are allowed in the data that is being decoded.
     """
 
     def __init__(self, named: Mapping[str, Any]) -> None:
@@ -260,9 +265,9 @@ class _AvroReaderFactory:
         self.empty_left = 0
         self._named = named
         self._named_readers: dict[str, AvroDecoder] = {}
-        """The readers of records and enums, by type name."""
+        """Maps the name of each Avro record or enum type to its decoder function."""
         self._empty: dict[str, bool] = {}
-        """Caches, by record name, whether a record is encoded in zero bytes."""
+        """Maps the name of each Avro record type to whether its values take zero bytes."""
 
     def create_reader(self, schema: Any) -> AvroDecoder:
         if isinstance(schema, list):
@@ -277,7 +282,11 @@ class _AvroReaderFactory:
         )
 
     def apply_logical_type(self, read: AvroDecoder, schema: Any) -> AvroDecoder:
-        """Return a reader that converts plain values to the logical type of a schema."""
+        """Wrap a decoder so that it converts its result to the schema's Avro logical type.
+
+        For example, a ``long`` with the logical type ``timestamp-millis`` becomes a ``datetime``.
+        If the schema has no known logical type, ``read`` is returned unchanged.
+        """
         if not isinstance(schema, dict):
             return read
         described = cast("dict[str, Any]", schema)
@@ -421,7 +430,11 @@ def _create_fixed_reader(size: int) -> AvroDecoder:
 
 
 def _read_block_count(data: bytes, at: int) -> tuple[int, int]:
-    """Read the item count of an array or map block; 0 marks the end."""
+    """Read how many items the next block of an Avro array or map has.
+
+    Avro encodes arrays and maps as a series of blocks, and a count of 0 ends the series. Return the
+    count and the position of the block's first item.
+    """
     count, at = read_long(data, at)
     if count < 0:
         _, at = read_long(data, at)

@@ -1,14 +1,14 @@
-"""Writes Avro with fastavro, and first rejects values that fastavro would alter.
+"""Writes Avro with fastavro, and first rejects values that fastavro would silently alter.
 
 For example, fastavro writes 5.7 as 5 if the schema has a long. It writes any string as true if the
 schema has a boolean. This module rejects such values. It also rejects schemas that would crash the
-process. It does not check values that fastavro rejects itself. It does not check unions either,
-because fastavro looks for a type that fits.
+process. It does not check values that fastavro rejects itself. It does not check values in unions
+either, because fastavro validates them when it selects a type.
 
-Nested unions of records make fastavro slow. It tries every type of the outer union, and for each
-type it tries every type of the inner unions. The time doubles with each level of a value. This
-module therefore selects the union branches itself, and tries each part of a value only once with
-each type. It passes the selection to fastavro as ``(name, value)``.
+This module also speeds up nested unions of records. For each type of an outer union, fastavro tries
+every type of the inner unions, so the time doubles with each nesting level. This module therefore
+selects the union types itself, and remembers the result of each attempt. It passes the selected
+type to fastavro as ``(name, value)``.
 """
 
 from __future__ import annotations
@@ -47,9 +47,10 @@ It raises ValueError, TypeError, OverflowError or struct.error.
 _EMPTY_RECORD: Final[Mapping[str, Any]] = {}
 
 UnionResolver: TypeAlias = Callable[[Any], Any]
-"""A function that selects the matching branch of each Avro union in a value.
+"""A function that chooses the matching type for each Avro union within a value.
 
-It returns the value with the selections added. It raises ValueError if no branch of a union fits.
+It returns the value with each choice marked for fastavro as ``(type name, value)``. It raises
+ValueError if no type of a union fits.
 """
 
 _NAMED: Final = (*RECORD_TYPES, "enum", "fixed")
@@ -115,13 +116,13 @@ _PRIMITIVE_CHECKS: Final[Mapping[str, ValueCheck]] = {
 
 
 def check_default_value_sizes(named: Mapping[str, Any]) -> None:
-    """Check that no record's default values are too large for fastavro to write.
+    """Check that the field defaults of an Avro schema are small enough for fastavro to write.
 
-    fastavro writes them by recursion in C: a default that contains its own record crashes the
-    process.
+    fastavro expands nested defaults recursively in C. If a record's default contains the same
+    record type, the recursion never ends and crashes the process.
 
     Raises:
-        ValueError: a record has more than `AVRO_DEFAULTS_MAX` values in its defaults.
+        ValueError: The defaults of one record contain more than `AVRO_DEFAULTS_MAX` values.
     """
     defaults = _DefaultValueCounter(named)
     for name in named:
@@ -132,10 +133,11 @@ class _DefaultValueCounter:
     def __init__(self, named: Mapping[str, Any]) -> None:
         self._named = named
         self._counts: dict[tuple[str, int], float] = {}
-        """Caches the number of values in the default of a record.
+        """Caches how many values each default of an Avro record type expands to.
 
-        The key is the record name and the ``id()`` of the default. An entry is infinite while it is
-        being counted, so that a recursive default exceeds the limit.
+        The key is the record name and the ``id()`` of the default. The count is set to infinity
+        while counting is in progress. A default that contains itself therefore exceeds the size
+        limit.
         """
 
     def count(self, schema: Any, value: Any) -> float:
@@ -183,7 +185,10 @@ class _DataLossCheckFactory:
         self._records: dict[str, ValueCheck] = {}
 
     def create_check(self, schema: Any) -> ValueCheck | None:
-        """Return the check of a type, or None if it needs none."""
+        """Return a function that rejects values of this type that fastavro would alter.
+
+        Return None if the Avro type needs no such check.
+        """
         if isinstance(schema, list):
             return None
         if isinstance(schema, str):
@@ -237,10 +242,11 @@ def _create_array_check(check: ValueCheck | None) -> ValueCheck:
 
 
 def create_union_resolver(schema: Any, named: Mapping[str, Any]) -> UnionResolver | None:
-    """Return a function that selects the matching branch of each union in a value.
+    """Return a function that chooses the matching type for each Avro union within a value.
 
-    Return None if the schema has no nested ambiguous unions. For such a schema, fastavro's own
-    selection is fast enough.
+    The function is needed only if an ambiguous union is nested in another union. A union is
+    ambiguous if several of its types accept a dict. For all other schemas, return None, because
+    fastavro chooses the types fast enough.
     """
     search = _AmbiguousUnionScanner(named)
     search.has_ambiguous_union(schema)
@@ -252,10 +258,11 @@ def create_union_resolver(schema: Any, named: Mapping[str, Any]) -> UnionResolve
 
 
 def find_records_sharing_a_union(schema: Any, named: Mapping[str, Any]) -> dict[str, str]:
-    """Find the record types that occur in a union together with other record types.
+    """Find the Avro record types that appear in a union with other record types.
 
-    The result maps names to full names. Each record is listed under its full name. It is also
-    listed under its name without the namespace, if that name is unambiguous.
+    The result maps each accepted name of such a type to its full name. The full name, such as
+    ``shop.Order``, is always accepted. The short name, such as ``Order``, is accepted if it is
+    unambiguous.
     """
     search = _AmbiguousUnionScanner(named)
     search.has_ambiguous_union(schema)
@@ -284,14 +291,15 @@ class _AmbiguousUnionScanner:
     def __init__(self, named: Mapping[str, Any]) -> None:
         self.is_nested = False
         self.names: set[str] = set()
-        """The names of the records that share a union with other records."""
+        """The full names of the Avro record types that appear in a union with other records."""
         self._named = named
         self._records: dict[str, bool] = {}
 
     def has_ambiguous_union(self, schema: Any) -> bool:
-        """Return whether a type contains a union in which several types accept a dict.
+        """Return whether an Avro type contains a union with several record or map types.
 
-        A recursive record also counts as ambiguous.
+        Such a union is ambiguous, because each of these types accepts a dict. A recursive record
+        also counts as ambiguous. The scan updates ``names`` and ``is_nested``.
         """
         if isinstance(schema, list):
             branches = cast("list[Any]", schema)
@@ -325,7 +333,7 @@ class _UnionBranchSelector:
     def __init__(self, named: Mapping[str, Any]) -> None:
         self._named = named
         self._union_depth = 0
-        """The number of unions that enclose the part being matched."""
+        """The number of Avro unions that enclose the nested value currently being matched."""
         self._matches: dict[tuple[int, int], tuple[bool, Any]] = {}
         """Caches the result of matching a value against a record type.
 
@@ -334,7 +342,10 @@ class _UnionBranchSelector:
         """
 
     def resolve(self, schema: Any, value: Any) -> Any:
-        """Return a value with all of its union branches selected."""
+        """Return the value with the matching type of each Avro union marked for fastavro.
+
+        A choice is marked as ``(type name, value)``.
+        """
         return self._match(schema, value)[1]
 
     def _match(self, schema: Any, value: Any) -> tuple[bool, Any]:
@@ -394,7 +405,13 @@ class _UnionBranchSelector:
         return fits, chosen
 
     def _select_branch(self, branches: list[Any], value: Any) -> tuple[bool, Any]:
-        """Select the first branch that fits, or the best-matching record, as fastavro does."""
+        """Choose the type of an Avro union that fits a value, by the same rules as fastavro.
+
+        The first fitting type that is not a record wins. Otherwise the fitting record type that
+        shares the most fields with the value wins.
+
+        Return whether any type fits, and the value with the choice marked.
+        """
         if isinstance(value, tuple):
             name, part = cast("tuple[str, Any]", value)
             wanted = next(

@@ -1,12 +1,12 @@
-"""Validates values against a JSON Schema, with a limit on the time that this takes.
+"""Validates values against a JSON Schema, and limits the time that validation takes.
 
-The limit on validation steps depends on the length of the value. It is needed because references
-within a schema can double the work with every line of the schema. The jsonschema library calls
-``get`` on a schema object whenever it applies that object. So schema objects with references count
-their ``get`` calls.
+The number of validation steps is limited in proportion to the length of the value. Without this
+limit, ``$ref`` references could double the work with every line of the schema. To count steps, each
+schema object with a reference counts the calls of its ``get`` method. The jsonschema library calls
+``get`` whenever it applies the object.
 
-Patterns are matched with a timeout. The library would use Python's ``re``, which has no timeout.
-With some patterns, matching 60 characters takes years and blocks the whole process.
+Regular expressions are matched with a timeout. The library would use Python's ``re``, which has no
+timeout. A badly written pattern can take years on 60 characters, and would block the whole process.
 """
 
 from __future__ import annotations
@@ -34,14 +34,15 @@ _extend = cast("Callable[[type, Mapping[str, object]], type[Validator]]", valida
 
 _REFERENCES = {"$ref", "$dynamicRef", "$recursiveRef"}
 _SHORT_BYTES = 100
-"""The number of bytes added to a value's length to compute its validation budget.
+"""The number of bytes added to a JSON value's length when its step limit is computed.
 
-Without it, short values would get too few validation steps.
+Schema validation may take a fixed number of steps per byte. Without this addition, short values
+would get too few steps.
 """
 
 
 class TimedPatternMatcher:
-    """Matches a schema's patterns within a time budget per value."""
+    """Matches the regular expressions of a JSON Schema, with a time limit per JSON value."""
 
     def reset_budget(self) -> None:
         """Reset the time budget for the next value."""
@@ -111,9 +112,10 @@ class _ValidationStepBudget:
 
 
 class _StepCountingSchemaDict(dict[str, Any]):
-    """A JSON Schema object that contains a reference, and counts how often it is used.
+    """A dict for a JSON Schema object with a reference (``$ref``) that counts its lookups.
 
-    Each lookup takes one step from the validation budget. It raises when the budget is used up.
+    Each ``get`` call counts as one validation step. The call raises ValueError when the current
+    value has exceeded its step limit.
     """
 
     __slots__ = ("steps",)
@@ -192,7 +194,10 @@ def _create_referenceable_schema(document: Any, draft: str) -> Any:
 
 
 def _validate_multiple_of(validator: Any, step: Any, value: Any, _: Any) -> Iterator[Any]:
-    """Validate ``multipleOf`` exactly; in floats, 19.99 is not a multiple of 0.01."""
+    """Validate the JSON Schema keyword ``multipleOf`` with exact arithmetic.
+
+    With floating-point arithmetic, 19.99 would not be a multiple of 0.01.
+    """
     if (
         validator.is_type(value, "number")
         and (_to_fraction(value) / _to_fraction(step)).denominator != 1

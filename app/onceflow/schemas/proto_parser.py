@@ -1,11 +1,11 @@
-"""Parses the text of a ``.proto`` file, the form in which registries keep Protobuf schemas.
+"""Parses the source text of a ``.proto`` file into a ``FileDescriptorProto``.
 
-The result is a ``FileDescriptorProto``, like the one that ``protoc`` produces. Services,
-extensions, and options that do not affect values are skipped. The descriptor pool later resolves
-names and rejects inconsistencies.
+Schema registries store Protobuf schemas as such text. The result is like the output of ``protoc``.
+The parser skips services, extensions, and options that do not affect values. Protobuf's descriptor
+pool later resolves names and rejects inconsistencies.
 
-The parser also accepts Protobuf editions, and files that registries generate from a descriptor, in
-which maps appear as messages.
+The parser also accepts Protobuf editions. It also accepts text that a registry has generated from a
+descriptor, where maps are written as messages.
 """
 
 from __future__ import annotations
@@ -42,12 +42,18 @@ _LABELS: Final = {
 }
 
 _OPTION: Final = re.compile(r"(map_entry|packed|allow_alias|features)(\.\w+)?|(\(.+\))(\.\w+)?")
-"""Matches the options that affect encoding, and custom options in parentheses."""
+"""Matches the names of the Protobuf options that the parser may need to keep.
+
+These are the options that affect encoding, such as ``packed``, and custom options in parentheses.
+"""
 _DECIMALS: Final = "confluent.field_meta"
 
 
 def load_decimal_scale_extension() -> Any:
-    """Return Confluent's field option extension, which holds a decimal field's scale."""
+    """Return the descriptor of the Protobuf field option ``confluent.field_meta``.
+
+    Confluent stores the scale of a decimal field in this option.
+    """
     pool = descriptor_pool.Default()
     try:
         return pool.FindExtensionByName(_DECIMALS)
@@ -117,7 +123,10 @@ class _ProtoParser:
                 return
 
     def _parse_block(self, statement: Callable[[str], None]) -> None:
-        """Read a block; ``statement`` is called with the first word of each statement."""
+        """Parse a ``{ ... }`` block by calling ``statement`` for each statement in it.
+
+        ``statement`` receives the statement's first token, and must consume the remaining tokens.
+        """
         self._expect_token("{")
         while not self._consume_token_if_equal("}"):
             if not self._consume_token_if_equal(";"):
@@ -321,5 +330,8 @@ def _set_field_type(field: Any, kind: str) -> None:
 
 
 def _format_map_entry_name(field: str) -> str:
-    """Return the required name of a map field's entry message."""
+    """Return the name of the message type that Protobuf generates for a map field.
+
+    For example, the field ``unit_prices`` has the entry type ``UnitPricesEntry``.
+    """
     return "".join(part[:1].upper() + part[1:] for part in field.split("_")) + "Entry"

@@ -37,11 +37,17 @@ _ENCODING_GROUPS: Final = {
     for at, numbers in enumerate([(3, 4, 5, 8, 13, 14), (17, 18), (7, 15), (6, 16), (9, 12)])
     for number in numbers
 }
-"""Maps field type numbers to groups of types that have a compatible wire encoding."""
+"""Maps each Protobuf field type number to a compatibility group.
+
+Types in the same group have compatible wire encodings, such as ``int32`` and ``int64``.
+"""
 
 
 _FILE: Final = "<schema>"
-"""The file name given to the schema itself, chosen so that no file can import it."""
+"""The placeholder file name of a schema's main ``.proto`` file.
+
+The name is chosen so that no other file can import it.
+"""
 
 _BUILTIN_IMPORTS: Final = {
     "google/protobuf/": "google.protobuf.",
@@ -57,9 +63,10 @@ the files as KNOWN_DEPENDENCIES in ProtobufSchema.java.
 _HIDDEN_MAP: Final = re.compile(r"\bmap\s*<")
 _MAP_OF_CONNECT: Final = re.compile(r"ConnectDefault\d+Entry")
 _SHORT_BYTES: Final = 20_000
-"""The number of bytes added to a value's length to compute its limit on decoded fields.
+"""The number of bytes added to a message's length when its field limit is computed.
 
-Without it, the limit would be too low for short values.
+Decoding a Protobuf message may produce a fixed number of fields per byte. Without this addition,
+the limit would be too low for short messages.
 """
 
 _DEPTH_MAX: Final = 100
@@ -70,7 +77,11 @@ _MAP_KEY_TYPES: Final = {3, 4, 5, 6, 7, 8, 9, 13, 15, 16, 17, 18}
 
 
 def has_fields_missing_from_schema(found: Any, wanted: Any) -> bool:
-    """Return whether a message type has fields, at any depth, that a schema lacks."""
+    """Return whether the message type ``found`` has fields that the type ``wanted`` lacks.
+
+    ``found`` describes a generated class, and ``wanted`` comes from the registered schema. Nested
+    messages are checked too. A field with an incompatible type counts as missing.
+    """
     seen = {(found, wanted)}
     rest = [(found, wanted)]
     while rest:
@@ -118,16 +129,16 @@ def _is_compatible_field(field: Any, known: Any) -> bool:
 
 
 class ProtobufSchema:
-    """A parsed Protobuf schema, which reads and writes its messages.
+    """A parsed Protobuf schema that can decode and encode messages.
 
     Args:
-        text: the source of the ``.proto`` file, or its descriptor in base64, as some producers
-            register it.
-        imports: the texts of the imported files by name, except built-in imports
-            (`is_builtin_import`).
+        text: The source of the ``.proto`` file, or its serialized descriptor in base64. Producers
+            register schemas in either form.
+        imports: Maps the name of each imported file to its text. Built-in imports
+            (`is_builtin_import`) are not needed.
 
     Raises:
-        ValueError, TypeError: the schema cannot be parsed.
+        ValueError, TypeError: The schema cannot be parsed.
     """
 
     def __init__(self, text: str, imports: Mapping[str, str]) -> None:
@@ -147,7 +158,7 @@ class ProtobufSchema:
         self._readers = MessageReaderCache()
 
     def _add_file(self, file: Any, imports: Mapping[str, str]) -> None:
-        """Add a file to the pool, after its imports."""
+        """Add a ``.proto`` file to the descriptor pool, after adding the files it imports."""
         self._added.add(file.name)
         for name in file.dependency:
             if name in self._added:
@@ -189,11 +200,11 @@ class ProtobufSchema:
         return _choose_message_type_for_bytes(kinds, wanted, value[at:]), at
 
     def _list_nested_messages_in_java_order(self, kind: Any) -> list[Any]:
-        """List the nested message types in the order in which Java clients number them.
+        """List the message types nested in ``kind``, numbered as Java clients number them.
 
-        This module uses Java's numbering when it writes. Java counts only the messages that are
-        declared in the schema text, so ``map<…>`` does not count. Producers in Python and Go also
-        count the entry message of each map.
+        The Schema Registry wire format identifies a nested type by its index. Java counts only the
+        messages that the schema text declares. Python and Go producers also count the entry message
+        that is generated for each ``map<…>`` field. This module writes Java's indexes.
         """
         inner = _list_nested_messages(kind)
         return [each for each in inner if not (self._hides_maps and each.GetOptions().map_entry)]
@@ -211,12 +222,13 @@ class ProtobufSchema:
         return found
 
     def read(self, value: bytes, at: int) -> Any:
-        """Decode a Protobuf value into a dict.
+        """Decode the Protobuf data that starts at position ``at`` of ``value`` into a dict.
 
         For a wrapper message such as ``StringValue``, return the wrapped value instead.
 
         Raises:
-            ValueError, IndexError, KeyError: the schema has no such message, or it does not fit.
+            ValueError, IndexError, KeyError: The schema lacks the message type that the data refers
+                to, or the data does not fit that type.
         """
         kind, at = self.read_message_type_and_start(value, at)
         budget = FieldBudget(VALUES_PER_BYTE_MAX * (_SHORT_BYTES + len(value)))
@@ -228,9 +240,10 @@ class ProtobufSchema:
         return self._classes[kind]
 
     def find_message_class_and_indexes(self, name: str | None) -> tuple[Any, bytes]:
-        """Return the class of the named message type, and its encoded message indexes.
+        """Return the class of a message type, and the bytes that identify the type.
 
-        If ``name`` is None, the first message type in the schema is used.
+        These bytes are the message indexes, which follow the schema id in the Schema Registry wire
+        format. If ``name`` is None, the first message type in the schema is used.
         """
         messages = self._messages
         if name is not None:
@@ -256,10 +269,11 @@ class ProtobufSchema:
         return b"\0" if indexes == [0] else _encode_varints([len(indexes), *reversed(indexes)])
 
     def create_writer(self, name: str | None, prefix: bytes = b"") -> Callable[[Any], bytes]:
-        """Return the function that writes values.
+        """Return a function that serializes values as the Protobuf message type ``name``.
 
-        The function takes dicts and messages. It also takes bare values if the schema consists of
-        wrapper messages, as Kafka Connect's key schemas do.
+        The function accepts dicts and Protobuf messages. If the type is a wrapper such as
+        ``StringValue``, it also accepts plain values such as strings. Kafka Connect uses such
+        wrappers for keys.
         """
         dynamic, indexes = self.find_message_class_and_indexes(name)
         wanted, make = (
@@ -357,9 +371,10 @@ def _encode_varints(numbers: Iterable[int]) -> bytes:
 
 
 def collect_schema_files(message_class: Any) -> dict[str, str]:
-    """Return the ``.proto`` files that make up a generated class's schema, by name.
+    """Return the ``.proto`` files that define a generated Protobuf class.
 
-    Imported files come first. The file that defines the class comes last.
+    The result maps each file name to the file's descriptor in base64. Imported files come first.
+    The file that defines the class comes last.
     """
     files: dict[str, str] = {}
 
@@ -400,9 +415,10 @@ def _load_file_descriptor(text: str, name: str) -> Any:
 
 
 def _mark_kafka_connect_maps(message: Any) -> None:
-    """Set the ``map_entry`` option on the map types that Kafka Connect has generated.
+    """Mark the nested message types that Kafka Connect generated for maps as map entries.
 
-    Connect's converter omits the option. Connect recognizes its maps by their names and fields
+    Protobuf treats a type as a map entry only if the type has the ``map_entry`` option. Kafka
+    Connect's converter omits this option. Connect recognizes its maps by their type and field names
     instead (isMapDescriptor in ProtobufData.java).
     """
     for inner in message.nested_type:

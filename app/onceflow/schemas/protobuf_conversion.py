@@ -1,4 +1,7 @@
-"""Converts Protobuf messages to plain values, and plain values to message constructor arguments."""
+"""Converts between Protobuf messages and plain Python values such as dicts.
+
+For writing, plain values are converted to arguments for a message's constructor.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ _WRAPPERS: Final = {
         "Float": None,
     }.items()
 }
-"""Maps each of Google's wrapper messages to the Python type that it wraps by default.
+"""Maps each Protobuf wrapper message to the Python type that is written with it.
 
 For example, a plain ``str`` is written as a ``StringValue``. None means that the wrapper is never
 chosen automatically.
@@ -62,7 +65,11 @@ _CONVERSION_ERRORS: Final = (ValueError, TypeError, ArithmeticError, json_format
 
 
 def find_wrapper_message_name(value: Any) -> str | None:
-    """Return the name of the message that wraps a value of this type; None if there is none."""
+    """Return the name of the Protobuf wrapper message for a plain Python value.
+
+    For example, a ``str`` gives ``google.protobuf.StringValue``. Return None if the value's type
+    has no wrapper.
+    """
     return next((name for name, fits in _WRAPPERS.items() if fits is value.__class__), None)
 
 
@@ -72,7 +79,11 @@ def is_wrapper_message(kind: Any) -> bool:
 
 
 def get_well_known_decoder(kind: Any) -> Callable[[Any], Any] | None:
-    """Return the decoder of a well-known message type, or None for ordinary messages."""
+    """Return a function that converts a well-known Protobuf type to a Python value.
+
+    For example, a ``Timestamp`` message becomes a ``datetime``. Return None for an ordinary message
+    type.
+    """
     name = kind.full_name
     if name in _WRAPPERS:
         return lambda message: message.value
@@ -128,7 +139,7 @@ Each function rejects the values that Protobuf would silently change.
 
 
 def _is_message_like(value: Any) -> bool:
-    """Return whether a value is a message, or a dict of constructor arguments for one."""
+    """Return whether a value is a Protobuf message, or a dict that can describe a message."""
     return isinstance(value, dict) or hasattr(value, "DESCRIPTOR")
 
 
@@ -163,7 +174,10 @@ def _encode_decimal(value: Any, scale: int | None) -> Any:
 
 
 def _decode_date(message: Any) -> Any:
-    """Return a date, or a dict of its parts if it is partial, such as without a year."""
+    """Convert a ``google.type.Date`` message to a ``date``.
+
+    If the date is incomplete, for example without a year, return a dict of the message's fields.
+    """
     parts = {name: getattr(message, name) for name in ("year", "month", "day")}
     try:
         return date(**parts)
@@ -178,7 +192,11 @@ def _encode_date(value: Any) -> Any:
 
 
 def _decode_time(message: Any) -> Any:
-    """Return a time, or a dict of its parts if it is 24:00 or has nanoseconds."""
+    """Convert a ``google.type.TimeOfDay`` message to a ``time``.
+
+    A ``time`` cannot hold 24:00 or nanoseconds. For such values, return a dict of the message's
+    fields.
+    """
     parts = {name: getattr(message, name) for name in ("hours", "minutes", "seconds", "nanos")}
     hour, minute, second, nanos = parts.values()
     try:
@@ -197,7 +215,10 @@ def _encode_time(value: Any) -> Any:
 
 
 def _decode_any(message: Any) -> Any:
-    """Unpack an ``Any`` as JSON; return its type URL and bytes if the type is unknown."""
+    """Convert a Protobuf ``Any`` message to a dict in Protobuf's JSON form.
+
+    If the type of the contained message is unknown, the dict has its type URL and its raw bytes.
+    """
     for pool in (message.DESCRIPTOR.file.pool, None):
         try:
             return json_format.MessageToDict(message, descriptor_pool=pool)
@@ -250,7 +271,7 @@ def _is_message_or_dict_of_its_fields(kind: Any, value: Any) -> bool:
 
 
 def _check_integers_fit_double(value: Any) -> None:
-    """Check that every integer in a document is exactly representable as a double."""
+    """Check that a double can exactly represent every integer in a JSON-like value."""
     if isinstance(value, dict | list):
         inner = cast("dict[object, object] | list[object]", value)
         for each in inner.values() if isinstance(inner, dict) else inner:
@@ -265,19 +286,22 @@ _DECODERS: Final[Mapping[str, Callable[[Any], Any]]] = {
     f"{_GOOGLE_PREFIX}Timestamp": lambda message: message.ToDatetime(tzinfo=UTC),
     f"{_GOOGLE_PREFIX}Any": _decode_any,
 }
-"""The decoders of well-known message types, by full name."""
+"""Maps the names of well-known Protobuf types to functions that return Python values."""
 
 _ENCODERS: Final[Mapping[str, FieldEncoder]] = {
     "google.type.Date": _encode_date,
     "google.type.TimeOfDay": _encode_time,
 }
-"""The encoders of well-known message types to constructor arguments, by full name."""
+"""Maps the names of well-known Protobuf types to functions that encode Python values.
+
+Each function returns the constructor arguments for a message of that type.
+"""
 
 
 class FieldBudget:
-    """Limits the number of fields that decoding one value may produce.
+    """Limits the total number of fields that are decoded from one Protobuf message.
 
-    Unset fields count too.
+    Fields of nested messages and unset fields count too.
     """
 
     def __init__(self, limit: int) -> None:
@@ -293,10 +317,11 @@ class FieldBudget:
 
 
 class MessageReaderCache(dict[Any, FieldDecoder]):
-    """Caches, for each message type, a function that converts messages to plain values.
+    """Maps each Protobuf message type to a function that converts its messages to dicts.
 
-    An absent field gets the default that the schema declares, or None if there is no default. A
-    field that does not track presence gets the default value of its type, as in proto3.
+    An absent field gets the default that the schema declares, or None if there is no default. An
+    ordinary proto3 field cannot be detected as absent, so it gets the default of its type, such as
+    0.
     """
 
     def __missing__(self, kind: Any) -> FieldDecoder:
@@ -418,7 +443,10 @@ class MessageEncoderCache(dict[Any, FieldEncoder]):
 
 
 def _find_messages_to_convert(root: Any) -> set[Any]:
-    """Return the message types under ``root`` whose values need conversion or checks."""
+    """Return the Protobuf message types whose fields must be converted or checked on write.
+
+    The search covers ``root`` and all message types that ``root`` contains.
+    """
     found: set[Any] = set()
     users: dict[Any, list[Any]] = {root: []}
     rest = [root]

@@ -1,13 +1,14 @@
-"""Registered schemas: their text, their rules, and the schema id prefix of their values.
+"""Represents Schema Registry schemas, and parses the schema id in serialized values.
 
-A data contract rule requires, for example, that fields tagged PII are encrypted. onceflow applies
-no rules. Confluent's clients reject values whose rules they cannot apply, and so does onceflow:
-otherwise it would write a field in plaintext that all other clients encrypt.
+A serialized value begins with a prefix that identifies its schema. The prefix is a 0 byte and a
+4-byte schema id, or a 1 byte and a 16-byte GUID. Newer producers may put the prefix into a record
+header instead. `prepend_header_schema_ids` moves it to the front of the value, where all readers
+accept it. The value can then be decoded without its headers, even in the dead-letter queue or in a
+join.
 
-A value begins with a prefix that identifies its schema: a 0 byte and a 4-byte schema id, or a 1
-byte and a 16-byte GUID. Newer producers may put either into a header of the record instead.
-`prepend_header_schema_ids` puts it in front of such values, where all readers of the format accept
-it too. A value is therefore self-contained, even in the dead-letter queue or in a join.
+A schema may have data contract rules, for example that fields tagged PII must be encrypted.
+onceflow cannot apply such rules, so it rejects the affected values, as Confluent's clients would.
+Otherwise it would write a field in plaintext that all other clients encrypt.
 """
 
 from __future__ import annotations
@@ -27,9 +28,10 @@ NO_RULES: Final[Mapping[str, Any]] = MappingProxyType({})
 
 SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 UNION_TYPE: Final = "-type"
-"""The dict key that says which record type a value of an Avro union has.
+"""The extra dict key that names the record type of a value in an Avro union.
 
-fastavro uses the same key. No field can have this name.
+For example, ``{"-type": "shop.Order", ...}`` is an ``Order``. fastavro uses the same key. No Avro
+field can have this name.
 """
 
 
@@ -43,9 +45,10 @@ class SchemaDefinition(NamedTuple):
     """The text, references and rules of a schema, as stored in the Schema Registry.
 
     Fields:
-        kind: `AVRO`, `PROTOBUF` or `JSON`.
-        references: the texts of the referenced schemas by name, dependencies first.
-        rules: its ``ruleSet``, which `find_required_data_rule` reads.
+        kind: The schema format: `AVRO`, `PROTOBUF` or `JSON`.
+        references: Maps the name of each referenced schema to its text. A schema comes after the
+            schemas that it depends on.
+        rules: The schema's data contract rules (``ruleSet``). `find_required_data_rule` reads them.
     """
 
     kind: str
@@ -74,12 +77,13 @@ class SchemaAccessMode(StrEnum):
 def find_required_data_rule(rules: Mapping[str, Any], use: SchemaAccessMode) -> str | None:
     """Return the name and type of the first data contract rule that clients must apply.
 
-    Return None if the schema has no such rule.
+    Such a rule may require, for example, that a field is encrypted. Return None if the schema has
+    no such rule. Migration rules are ignored, because each value is read with the schema that it
+    was written with.
 
     Args:
-        rules: the ``ruleSet`` of a schema, as the registry has it.
-        use: how the schema is used. Rules for converting values from one version to another do
-            not matter: values are read with the schema that they name.
+        rules: The schema's ``ruleSet`` from the Schema Registry.
+        use: Whether the schema is used for reading or for writing.
     """
     if rules.get("enableAt") not in {None, "ALL", "CLIENT"}:
         return None
@@ -98,13 +102,13 @@ def _is_rule_required(rule: Mapping[str, Any], use: SchemaAccessMode) -> bool:
 
 
 class SerializerInputTypes(NamedTuple):
-    """Describes which Python values a serialization format accepts.
+    """Describes which Python types a serializer accepts, and how to convert other types.
 
     Fields:
-        native_types: types of values that stay as they are.
-        converted: other types, each with a function that converts such a value for the format.
-        records: the full names of the records that share a union, keyed by every name that a value
-            may use; None for formats without such unions.
+        native_types: The types that the serializer accepts without conversion.
+        converted: Pairs of a type and the function that converts its values for the serializer.
+        records: For Avro unions with several record types, maps each accepted name of a record type
+            to its full name. None for other formats.
     """
 
     native_types: frozenset[type] = SCALARS
@@ -161,7 +165,7 @@ def _find_schema_prefix_in_headers(
 
 
 def collect_schema_prefixes(values: Iterable[bytes | None]) -> set[bytes]:
-    """Return the distinct schema prefixes of these values."""
+    """Return the distinct schema id prefixes with which these serialized values begin."""
     # Most values of a run begin with the same five bytes, so that few need a second check.
     begins = {value[:_GUID_BYTES] if value[:1] == b"\1" else value[:5] for value in values if value}
     return {prefix for each in begins if (prefix := get_schema_prefix(each)) is not None}

@@ -1,6 +1,7 @@
-"""The schema registry: the only module that imports Confluent's client for it.
+"""A Schema Registry client that wraps Confluent's client library.
 
-All methods block, so call them outside the event loop. Each tries only once; the caller retries.
+No other module imports that library. All methods block, so call them outside the event loop. A
+failed request is not retried here; the caller must retry it.
 """
 
 from __future__ import annotations
@@ -28,10 +29,13 @@ from onceflow.schemas.registered_schema import (
 log = EventLogger(__name__)
 
 _REQUEST_TIMEOUT_S: Final = 10
-"""The timeout of one request."""
+"""The timeout of one request to the Schema Registry."""
 
 RETRY_S: Final = 1.0
-"""The delay before a request is retried; short, so that recovery is noticed quickly."""
+"""The delay before a failed Schema Registry request is retried.
+
+The delay is short, so that processing resumes soon after the registry is available again.
+"""
 
 _NUMBER_BYTES: Final = 5
 _NUMBER_MAX: Final = 2**31 - 1
@@ -42,16 +46,16 @@ _SCHEMA_REJECTED: Final = (409, 422)
 
 
 class RegistryClient:
-    """A client of the registry.
+    """A blocking client for the Schema Registry.
 
     Args:
-        url: one or more comma-separated URLs, which may contain a user and password. With
-            ``mock://`` the client itself keeps schemas in memory, for tests of applications.
-        token: a bearer token, or None.
-        tls: the certificate directory (the setting ``schema_registry_tls``), or None.
+        url: One or more comma-separated URLs, which may contain a user and password. A ``mock://``
+            URL keeps the schemas in memory, for application tests.
+        token: The bearer token for authentication, or None.
+        tls: The certificate directory (the setting ``schema_registry_tls``), or None.
 
     Raises:
-        ConfigError: the client is not installed, or an argument is wrong.
+        ConfigError: Confluent's client library is not installed, or an argument is invalid.
     """
 
     def __init__(self, url: str, token: str | None = None, tls: str | None = None) -> None:
@@ -152,8 +156,8 @@ class RegistryClient:
 
         A schema that is already registered keeps its id.
 
-        The files that a Protobuf schema imports must be registered first. Each file's name is its
-        subject, as with Confluent's serializers.
+        If a Protobuf schema imports other files, register those files first. Use each file's name
+        as its subject, as Confluent's serializers do.
         """
         schema = self._registered[subject] = self._to_client_schema(kind, text)
         return self._call_registry(lambda: self._client.register_schema(subject, schema))
@@ -216,13 +220,13 @@ class RegistryClient:
                 references[each.name] = found.schema.schema_str
 
     def _call_registry(self, call: Callable[[], Any], *, is_known: bool = True) -> Any:
-        """Send a request to the registry, and return the response.
+        """Run one Schema Registry request, and return the response.
 
-        Return None if the requested object does not exist.
+        Return None if the registry reports that the requested object does not exist.
 
-        ``is_known`` means that every registry supports the request. For such a request, a 404
-        response without a registry error code is an error. It must come from another server, such
-        as a proxy.
+        Pass ``is_known=False`` for a request that not every registry supports. Any 404 response
+        then returns None. By default, a 404 response without a registry error code raises, because
+        it must come from another server, such as a proxy.
         """
         try:
             response = call()
@@ -286,10 +290,10 @@ def _check_registry_urls(urls: str) -> None:
 
 
 def _check_urls_use_tls(urls: str, token: str | None) -> None:
-    """Check the registry URLs when TLS certificates are configured.
+    """Warn if a registry URL uses ``http://`` although TLS certificates are configured.
 
-    An ``http://`` URL ignores the certificates, which causes a warning. It is an error if
-    credentials would be sent unencrypted.
+    Such a URL ignores the certificates. If credentials would be sent unencrypted, raise ConfigError
+    instead.
     """
     if not any(url.strip().startswith("http://") for url in urls.split(",")):
         return

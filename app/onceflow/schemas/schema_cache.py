@@ -1,8 +1,8 @@
-"""The schemas that this process knows, and the functions that read and write values with them.
+"""Caches Schema Registry schemas, and creates functions that decode and encode values.
 
 A schema never changes, so it is requested only once. `SchemaCache.fetch_schema` and
-`SchemaCache.create_writer` call the registry and block, so the event loop calls them in a thread.
-The functions that they return need no registry.
+`SchemaCache.create_writer` block while they call the registry, so the event loop runs them in a
+thread. The resulting decoder and encoder functions never call the registry.
 """
 
 from __future__ import annotations
@@ -58,14 +58,14 @@ The limit is needed because corrupt data can contain any number of different ids
 """
 
 _REASON_CHARS_MAX: Final = 500
-"""The maximum length of the message of a schema error.
+"""The maximum length of the error message that is kept for an unusable schema.
 
-Messages are cut because those of fastavro contain the whole schema.
+The message is truncated, because fastavro's error messages contain the whole schema.
 """
 
 
 class SchemaWriterSpec(NamedTuple):
-    """Describes how the keys or the values of a topic are to be written."""
+    """Describes how to serialize a topic's keys or values with a Schema Registry schema."""
 
     topic: str
     part: str
@@ -77,11 +77,13 @@ class SchemaWriterSpec(NamedTuple):
     plain: Callable[[Any, SerializerInputTypes], Any] = lambda value, _: value
 
     def generate_schema(self, latest: SchemaDefinition | None) -> str | None:
-        """Generate the schema of the declared class; return None if that is not possible.
+        """Generate the schema text from the class of the topic's keys or values.
+
+        Return None if there is no class from which a schema of this format can be generated.
 
         Args:
-            latest: the registry's latest schema of the subject; the form of a JSON Schema depends
-                on it.
+            latest: The latest registered schema of the subject, or None. A generated JSON Schema is
+                adapted to be compatible with it.
         """
         if self.message is not None:
             return [*self._collect_proto_files().values()][-1]
@@ -95,7 +97,7 @@ class SchemaWriterSpec(NamedTuple):
         return schema_generation.make_json_schema_compatible(text, latest.text)
 
     def get_imports(self) -> dict[str, str]:
-        """Return the files that the class's Protobuf schema imports, by name."""
+        """Return the ``.proto`` files that the topic's Protobuf class imports, by file name."""
         return dict([*self._collect_proto_files().items()][:-1])
 
     def _collect_proto_files(self) -> dict[str, str]:
@@ -106,7 +108,10 @@ class SchemaWriterSpec(NamedTuple):
         return collect_schema_files(self.message)
 
     def resolve_subject(self, strategy: str) -> str:
-        """Return the schema's subject under a naming strategy (``schema_subjects``)."""
+        """Return the name of the Schema Registry subject, such as ``orders-value``.
+
+        ``strategy`` is the subject naming strategy from the setting ``schema_subjects``.
+        """
         if strategy == "topic":
             return f"{self.topic}-{self.part}"
         if self.message is not None:
@@ -125,14 +130,21 @@ class SchemaWriterSpec(NamedTuple):
 class SchemaCache:
     """Caches the schemas that this process has fetched, and creates their readers and writers.
 
+    The cache key is the schema id prefix with which each serialized value begins.
+
     Args:
-        connect: creates the client of the registry when it is first needed.
-        subjects, registration: the settings ``schema_subjects`` and ``schema_registration``.
+        connect: Creates the Schema Registry client when the client is first needed.
+        subjects: The subject naming strategy (the setting ``schema_subjects``).
+        registration: Whether generated schemas may be registered (the setting
+            ``schema_registration``).
 
     Fields:
-        readers: the functions that decode a value into plain Python values, by prefix.
-        protobufs: the Protobuf schemas by prefix, for decoding into generated classes.
-        with_bytes: the prefixes of JSON Schemas that have bytes fields, for decoding into classes.
+        readers: Maps each schema id prefix to a function that decodes bytes into plain Python
+            values.
+        protobufs: Maps schema id prefixes to Protobuf schemas. They are needed to decode into
+            generated classes.
+        with_bytes: The schema id prefixes of the JSON Schemas that have bytes fields. They are
+            needed to decode into classes.
     """
 
     def __init__(
@@ -153,7 +165,10 @@ class SchemaCache:
 
     @property
     def registry(self) -> RegistryClient:
-        """The client of the registry; raises ConfigError if there is none."""
+        """The Schema Registry client, which is created on first use.
+
+        Raises ConfigError if the client cannot be created.
+        """
         with self._connecting:
             if self._registry is None:
                 self._registry = self._connect()
@@ -218,11 +233,11 @@ class SchemaCache:
                 self.with_bytes.add(prefix)
 
     def read(self, value: bytes) -> Any:
-        """Decode a value into plain Python values.
+        """Decode a serialized value into plain Python values, using its cached schema.
 
         Raises:
-            ValueError: the value's schema was not fetched, or the value does not fit it. The other
-                `SCHEMA_READ_ERRORS` are possible too.
+            ValueError: The schema has not been fetched, or the data does not fit the schema.
+                Invalid data may also raise any other error in `SCHEMA_READ_ERRORS`.
         """
         reader = (
             self.readers.get(value[:5]) or self.readers[self.get_prefix_of_cached_schema(value)]
@@ -249,7 +264,11 @@ class SchemaCache:
     def check_no_required_data_rules(
         self, spec: SchemaWriterSpec, uses: frozenset[SchemaAccessMode]
     ) -> None:
-        """Check that no schema has a rule that clients would have to apply. Blocks."""
+        """Raise if the subject's latest schema has a data contract rule that clients must apply.
+
+        Such a rule may require field encryption, for example. onceflow cannot apply rules. This
+        call blocks.
+        """
         try:
             subject = spec.resolve_subject(self.subjects)
             found = self.registry.fetch_latest(subject)

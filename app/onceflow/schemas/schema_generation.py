@@ -1,6 +1,7 @@
 """Generates Avro schemas and JSON Schemas from annotated classes.
 
-Each supported type has exactly one mapping. For other types, a schema must be registered manually.
+Each supported Python type maps to exactly one schema type. If a class uses an unsupported type, the
+user must register its schema manually.
 """
 
 from __future__ import annotations
@@ -50,14 +51,20 @@ It raises ValueError if a string is not valid base64.
 
 
 class ModelField(NamedTuple):
-    """A field of a class: its annotation, and its default or `REQUIRED`."""
+    """The type annotation and default value of one field of a model class.
+
+    The default is `REQUIRED` if the field has no default.
+    """
 
     annotation: Any
     default: Any
 
 
 class ModelDescription(NamedTuple):
-    """A class's name, and its fields by serialized name."""
+    """The name and fields of a model class, from which a schema can be generated.
+
+    The fields are keyed by the names that they have in serialized data.
+    """
 
     name: str
     fields: Mapping[str, ModelField]
@@ -112,7 +119,10 @@ class _AvroSchemaGenerator:
         self._named: set[str] = set()
 
     def generate_record(self, model: ModelDescription) -> Any:
-        """Return a record's definition, or only its name if it is already defined."""
+        """Return the Avro record schema for a model class.
+
+        If the record was already generated, return only its name, which Avro treats as a reference.
+        """
         if model.name in self._named:
             return model.name
         self._named.add(model.name)

@@ -1,7 +1,12 @@
-"""Deterministic simulation: real workers in virtual time, against a simulated Kafka.
+"""Runs real workers deterministically, in virtual time and against a simulated Kafka.
 
-A run is a function of its seed. `scheduler` decides which thread runs next and what time it is,
-`environment` connects the engine to it, `kafka` and `sinks` model the external systems, and
-`faults` breaks things. `simulation.Simulation` ties them together. See "Deterministic simulation"
-in ``app/ARCHITECTURE.md``.
+The same random seed always produces the same simulation.
+
+- `scheduler` decides which thread runs next, and advances the virtual clock.
+- `environment` gives the engine simulated clocks, threads and Kafka clients.
+- `kafka` and `sinks` model the external systems.
+- `faults` injects failures such as crashes and outages.
+- `simulation.Simulation` combines these parts.
+
+See "Deterministic simulation" in ``app/ARCHITECTURE.md``.
 """

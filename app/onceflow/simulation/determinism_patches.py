@@ -1,8 +1,10 @@
-"""Makes Faust, mode and user code deterministic, although they bypass the environment.
+"""Patches clocks, randomness and hashes so that third-party code is deterministic.
 
-Such code calls `time`, `random` and `os.urandom` directly, and Faust keeps its services and
-channels in sets, which are ordered by memory address. While a simulation runs, these functions are
-replaced. onceflow's own code is never patched; it uses `onceflow.environment`.
+Faust, its service library ``mode``, and user code call `time`, `random` and `os.urandom` directly.
+Faust also keeps its services and channels in sets, whose order depends on memory addresses. These
+sources of nondeterminism are replaced while a simulation runs.
+
+onceflow's own code needs no patches, because it uses `onceflow.environment`.
 """
 
 from __future__ import annotations
@@ -74,7 +76,10 @@ _REPLACEMENTS: Final = {
 
 @contextmanager
 def make_libraries_deterministic(scheduler: Scheduler) -> Generator[None]:
-    """Replace the sources of nondeterminism in the standard library, Faust and mode."""
+    """Patch clocks, randomness and object hashes for the duration of a simulation.
+
+    The patches cover the standard library, Faust, and Faust's service library ``mode``.
+    """
     names = ["time", "os", "random", "asyncio", "asyncio.events"]
     names += [name for name in sys.modules if name.partition(".")[0] in _LIBRARIES]
     with ExitStack() as restore:
@@ -92,7 +97,10 @@ def make_libraries_deterministic(scheduler: Scheduler) -> Generator[None]:
 
 @cache
 def _find_patch_targets(module: str) -> list[tuple[dict[str, Any], str, object]]:
-    """Return (namespace, name, function) for each reference to a patched function."""
+    """Find a module's references to functions that a simulation replaces, like ``time.time``.
+
+    Return a (namespace, name, original function) tuple for each reference.
+    """
     return [
         (namespace, name, value)
         for namespace in _iter_namespaces(vars(sys.modules[module]))

@@ -1,4 +1,4 @@
-"""The environment of a simulation: virtual clocks, threads and Kafka clients.
+"""Gives the engine simulated clocks, threads and Kafka clients instead of real ones.
 
 Each operation applies to the simulated process that is currently running.
 """
@@ -28,21 +28,23 @@ from onceflow.simulation.scheduler import (
 from onceflow.simulation.threads import SimulatedLock, ThreadPool
 
 _FLUSHED_BEFORE_CRASH: Final = 0.3
-"""The probability that a simulated crash loses none of a store's buffered writes.
+"""The probability that a simulated crash loses none of a state store's buffered writes.
 
-It models a store that flushed its memtables just before the crash.
+This models RocksDB flushing its memtables just before the crash.
 """
 
 
 class SimulatedEnvironment(Environment):
-    """Connects the engine to a scheduler and a simulated Kafka cluster.
+    """Gives the engine simulated clocks, threads and Kafka clients instead of real ones.
 
     Attributes:
-        clock_read_s: The virtual time that passes with each reading of the monotonic clock. It
-            models the computation between two readings, so that time slices expire.
-        on_reach: Called with each named point that the code reaches, on the thread that reaches it.
-        limits: Replacements for the engine's limits, by name.
-        loses_buffered_writes: Whether a killed process may lose writes that its stores buffer.
+        clock_read_s: The virtual time that passes with each reading of the monotonic clock. Without
+            it, a loop that computes until a deadline would never reach the deadline.
+        on_reach: Callbacks that run when the engine reaches a named point, such as a step of a
+            commit. They receive the point's name, and run on the thread that reached it.
+        limits: Maps the name of an engine limit to the value that overrides it in the simulation.
+        loses_buffered_writes: Whether killing a process may lose the unflushed writes of its state
+            stores.
     """
 
     def __init__(self, scheduler: Scheduler, kafka: Cluster) -> None:
@@ -101,7 +103,10 @@ class SimulatedEnvironment(Environment):
         process.on_exit.append(partial(self._close_locked_file, process, descriptor, inode))
 
     def _close_locked_file(self, process: SimulatedProcess, descriptor: int, inode: int) -> None:
-        """Close a killed process's locked file, unless the descriptor has been reused."""
+        """Unlock and close a file that a killed simulated process had locked.
+
+        Do nothing if the file descriptor has been reused since then.
+        """
         if self._lock_holders.get(descriptor) is process:
             with suppress(OSError):
                 if os.fstat(descriptor).st_ino == inode:

@@ -1,11 +1,11 @@
-"""Chooses random faults for a simulated run, and injects them.
+"""Chooses random faults, such as crashes and outages, and injects them into a simulation.
 
-The seed determines the faults. A fault is plain data, so that a failing run can be repeated with
-fewer faults.
+The seed determines the faults. A fault is plain data, so that a failing simulation can be repeated
+with fewer faults.
 
-A fault is injected at a chosen time, or when a worker reaches a named point in the commit protocol.
-Most faults use a named point, because a random time rarely falls between two steps that are a
-millisecond apart.
+A fault begins at a chosen time, or when a worker reaches a named step of the commit protocol (a
+crash point). Most faults use a crash point, because a random time rarely falls between two steps
+that are a millisecond apart.
 """
 
 from __future__ import annotations
@@ -27,19 +27,30 @@ from onceflow.simulation.worker import SimulatedWorker
 
 
 class FaultKind(StrEnum):
-    """The kinds of fault. Each lasts for the fault's duration."""
+    """The kinds of fault that a simulation can inject, such as crashes and outages.
+
+    Each fault lasts for its `Fault.duration_s`.
+    """
 
     KILL = "kill"
-    """SIGKILL; the worker restarts after the duration."""
+    """The worker receives SIGKILL, and restarts when the fault ends."""
     STOP = "stop"
-    """SIGTERM, which causes a rebalance; the worker restarts after the duration."""
+    """The worker receives SIGTERM, and restarts when the fault ends.
+
+    The shutdown causes a rebalance.
+    """
     PAUSE = "pause"
-    """SIGSTOP. After a long pause the worker is a zombie."""
+    """The worker is suspended with SIGSTOP until the fault ends.
+
+    After a long pause, the worker is a zombie: it resumes without knowing that it has lost its
+    partitions.
+    """
     LOST_DISK = "lost_disk"
     STALE_DISK = "stale_disk"
-    """The worker is killed twice, and comes back with an outdated data directory.
+    """The worker restarts with an outdated copy of its data directory.
 
-    The second kill restores the directory as it was after the first kill.
+    First, the worker is killed and its directory is copied. The worker restarts and continues. When
+    the fault ends, the worker is killed again and the copy replaces its directory.
     """
     COMMIT_REQUEST_LOST = "commit_request_lost"
     COMMIT_RESPONSE_LOST = "commit_response_lost"
@@ -48,10 +59,13 @@ class FaultKind(StrEnum):
     UNKNOWN_COMMIT = "unknown_commit"
     """The broker commits, but no response arrives before the client times out."""
     UNKNOWN_ABORT = "unknown_abort"
-    """The client times out on a commit whose request has never reached the broker."""
+    """A commit request never reaches the broker, and the client times out.
+
+    The client cannot tell whether the transaction was committed.
+    """
     BROKER_OUTAGE = "broker_outage"
     LONG_BROKER_OUTAGE = "long_broker_outage"
-    """An outage that outlasts every timeout of a worker."""
+    """The broker is down for long enough that a worker's timeouts expire."""
     NETWORK_PARTITION = "network_partition"
     """One worker cannot reach the broker."""
     LOSSY_NETWORK = "lossy_network"
@@ -66,12 +80,13 @@ class FaultKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One fault.
+    """One fault to inject into a simulation, such as a worker crash or a broker outage.
 
     Attributes:
-        at_s: When it happens, in seconds after the call of `inject_faults`.
+        at_s: When the fault begins, in seconds after the call of `inject_faults`.
         worker: The index of the affected worker, modulo the number of workers.
-        point: If set, the fault waits until a worker reaches this point, and affects that worker.
+        point: The name of a step in the commit protocol (a crash point), or None. If set, the fault
+            is delayed until any worker reaches this step, and then affects that worker.
     """
 
     kind: FaultKind
@@ -82,18 +97,19 @@ class Fault:
 
 
 POINT_WAIT_S: Final = 1.5
-"""How long a fault waits for a worker to reach the fault's crash point.
+"""The longest time that a fault is delayed until a worker reaches its crash point.
 
-If no worker reaches the point in time, the fault is injected anyway.
+A crash point is a named step of the commit protocol. If no worker reaches the step in time, the
+fault is injected anyway.
 """
 
 SKEW_S: Final = 20.0
-"""The offset of a skewed wall clock from the true time."""
+"""The number of seconds by which a clock fault sets a worker's wall clock ahead or back."""
 
 _LOSS: Final = 0.1
 _AT_POINT_PROBABILITY: Final = 0.7
 _DURATIONS_S: Final = (0.02, 0.02, 0.2, 0.2, 0.2, 1.0, 1.0, 4.0, 4.0, 12.0)
-"""The durations from which a fault's duration is drawn by default.
+"""The default durations of simulated faults. One is chosen at random for each fault.
 
 The shortest is less than a commit interval. The longest is more than a session timeout.
 """
@@ -106,7 +122,7 @@ _LONG_DURATIONS_S: Final = {
     FaultKind.UNKNOWN_COMMIT: (COMMIT_S_MAX + 2,),
     FaultKind.UNKNOWN_ABORT: (COMMIT_S_MAX + 2,),
 }
-"""The longer durations that some kinds of fault use instead of the default durations.
+"""Maps kinds of fault to their possible durations, where the defaults are too short.
 
 These faults matter most when they last longer than a restart or a timeout.
 """
@@ -149,9 +165,10 @@ def inject_faults(
     databases: Sequence[SimulatedDatabase] = (),
     workers: Sequence[SimulatedWorker] = (),
 ) -> None:
-    """Inject faults concurrently. Blocks until all have ended; workers may still be restarting.
+    """Inject faults into a simulation concurrently, and block until all have ended.
 
-    The faults target the given workers, or all workers by default.
+    Workers may still be restarting when this call returns. The faults target the given workers, or
+    all workers by default.
     """
     targets = workers or simulation.workers
     injections = [_FaultInjector(simulation, fault, databases, targets) for fault in faults]
@@ -203,7 +220,8 @@ class _FaultInjector:
     def _begin_fault(self, worker: SimulatedWorker) -> None:
         """Apply the fault to a worker.
 
-        On the worker's own thread, this call may block or never return.
+        The fault may pause or kill the worker. If one of that worker's threads makes this call, the
+        call may therefore block or never return.
         """
         self._begun.set()
         self._simulation.scheduler.trace("fault", self._fault.kind.value, worker.name)

@@ -1,9 +1,11 @@
 """Runs simulations in subprocesses.
 
-A run repeats exactly only with the same string hash seed, which is fixed when Python starts. It
-also leaves the threads of its killed workers behind. So each job is a server process with a fixed
-``PYTHONHASHSEED``. The server imports the target once, and forks a fresh child for every few runs.
-Requests and responses are lines of JSON.
+There are two reasons for subprocesses. A simulation is reproducible only with a fixed
+``PYTHONHASHSEED``, which must be set before Python starts. A simulation also leaks the threads of
+its killed workers.
+
+Each parallel job has one server process. The server imports the simulation function once, and forks
+a fresh child after every few simulations. Requests and responses are lines of JSON.
 """
 
 from __future__ import annotations
@@ -28,24 +30,25 @@ from typing import IO, Any, Final, NoReturn, cast
 RUNS_PER_CHILD: Final = 40
 """The number of simulations that one forked child process runs.
 
-A child runs several, because forking costs as much as a small simulation. The number is limited,
-because each simulation leaks threads and a few megabytes.
+Forking costs as much as a small simulation, so a child is reused. But each simulation leaks threads
+and a few megabytes, so the child is eventually replaced.
 """
 
 _SCRATCH: Final = "ONCEFLOW_SIMULATION_DIRECTORY"
 _MEMORY_DISK: Final = Path("/dev/shm")  # noqa: S108 - only the parent of a private directory
 _END_OF_REQUESTS: Final = 113
 _END_OF_RUNS: Final = 114
-"""The exit code of a child process that has finished its share of the runs.
+"""The exit code with which a simulation child process asks to be replaced by a new child.
 
-The next child then takes over. The other normal exit code, ``_END_OF_REQUESTS``, means that no more
-requests will come. Any other code, even 0, means that the simulated code ended the process.
+A child exits with this code after its quota of simulations, or after an exception. The other normal
+exit code, ``_END_OF_REQUESTS``, means that no more simulations are requested. Any other code, even
+0, means that the simulated code ended the process.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class CrashedRunResult:
-    """The result of a run that raised an exception or terminated its process."""
+    """The result of a simulation that raised an exception or terminated its process."""
 
     message: str
 
@@ -58,14 +61,18 @@ def run_in_subprocesses(
     runs_per_child: int = RUNS_PER_CHILD,
     variables: Mapping[str, str] | None = None,
 ) -> Generator[tuple[Any, Any]]:
-    """Call a function with each argument; yield `(argument, result)` in order of completion.
+    """Call a function in subprocesses, once per argument, and yield `(argument, result)`.
+
+    The pairs are yielded in order of completion.
 
     Args:
-        target: The function, as ``module:name``. Its argument and its result must be JSON.
-        arguments: Read lazily, so an argument may depend on earlier results.
-        jobs: How many calls run in parallel.
-        runs_per_child: How many calls share a process.
-        variables: Additional environment variables of the subprocesses.
+        target: The function to call, as ``module:name``. Its argument and its result must be
+            JSON-serializable.
+        arguments: One argument per call. The iterable is read lazily, so an argument may depend on
+            earlier results.
+        jobs: The number of calls that run in parallel.
+        runs_per_child: The number of calls after which a subprocess is replaced.
+        variables: Additional environment variables for the subprocesses.
     """
     pending = iter(arguments)
     with ExitStack() as stack:
@@ -90,7 +97,7 @@ def run_in_subprocesses(
 
 @contextmanager
 def temporary_run_directory() -> Generator[Path]:
-    """Provide a temporary data directory for one run, in memory if possible."""
+    """Provide a temporary data directory for one simulation, in memory if possible."""
     with tempfile.TemporaryDirectory(dir=os.environ.get(_SCRATCH)) as directory:
         yield Path(directory)
 
@@ -134,9 +141,10 @@ def _receive_response(server: subprocess.Popen[bytes]) -> Any:
 
 
 def _run_fork_server(target: str, runs_per_child: int) -> None:
-    """Import the target function, and fork child processes that handle the requests.
+    """Serve simulation requests from stdin by forking child processes, one at a time.
 
-    Only one child runs at a time.
+    ``target`` names the function that runs a simulation, as ``module:name``. It is imported once,
+    before the first fork.
     """
     requests, responses = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)

@@ -1,13 +1,12 @@
 """A deterministic scheduler for threads and timers in virtual time.
 
-Simulated threads are real threads, so that thread-local state, the running event loop and blocking
-code all behave as in production. But exactly one of them runs at any moment. When it blocks, it
-takes timers from the queue until one of them wakes a thread, and hands control to that thread. The
-clock jumps from timer to timer, so waiting takes no real time, and the order of all events depends
-only on the seed.
+Simulated threads are real threads, so thread-local state, event loops and blocking code behave as
+in production. But only one thread runs at any moment. When that thread blocks, the scheduler runs
+the next timers until a timer wakes a thread. The woken thread then runs. The clock jumps from timer
+to timer, so waiting takes no real time. The order of all events depends only on the seed.
 
-A process is a group of threads and timers. Killing it means never running them again: as after
-SIGKILL, no ``finally`` block executes. Pausing it holds them back, as SIGSTOP does.
+A simulated process is a group of threads and timers. After a kill, they never run again, and no
+``finally`` block executes, as with SIGKILL. A pause suspends them, as SIGSTOP does.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from typing import Any, Final, TypeVar
 T = TypeVar("T")
 
 START_WALL_S: Final = 1_800_000_000.0
-"""The Unix time at which every run starts."""
+"""The Unix time that the wall clock shows at the start of every simulation."""
 
 _UPTIME_S: Final = 10_000.0
 """The value of the monotonic clock at the start of a simulation.
@@ -36,14 +35,17 @@ The value is large, because the clock of a real machine is never close to zero.
 """
 
 HANG_S: Final = 120.0
-"""The real time after which a simulated thread is considered to hang.
+"""The real time that a simulated thread may run without yielding to the scheduler.
 
-It applies to a thread that does not return control to the scheduler.
+After this time, the thread is considered to hang, and the simulation fails.
 """
 
 
 class SimulationError(Exception):
-    """The run is deadlocked, or code blocks or spins outside the scheduler's control."""
+    """The simulation cannot continue, because it is deadlocked or a thread hangs.
+
+    A thread hangs if it blocks or loops in real time without yielding to the scheduler.
+    """
 
 
 class _SchedulerShutdown(BaseException):
@@ -109,12 +111,12 @@ class SimulatedEvent:
 
 
 class SimulatedThread:
-    """A simulated thread.
+    """A thread that runs only when the simulation's scheduler selects it.
 
     Attributes:
-        result: The return value or exception of its target.
-        turn: Released to let the thread run.
-        wakeup: The timer that ends its current wait, if there is one.
+        result: A future for the return value or exception of the thread's function.
+        turn: The lock on which the thread waits. The scheduler releases it to let the thread run.
+        wakeup: The timer that will wake the thread from its current wait, or None.
     """
 
     def __init__(self, process: SimulatedProcess, target: Callable[[], object], name: str) -> None:
@@ -149,11 +151,13 @@ class SimulatedProcess:
     """A simulated operating system process.
 
     Attributes:
-        skew_s: How far its wall clock is ahead of the true time.
-        on_exit: Called when it is killed, to release what the operating system would release.
-        on_error: Receives the exceptions that end its threads. By default they end the run.
-        on_terminate: Its SIGTERM handler.
-        exit_code: The code with which it exited; None while it is alive, and after a kill.
+        skew_s: The number of seconds by which the process's wall clock is ahead of the true time.
+        on_exit: Callbacks that run when the process is killed. They release resources such as file
+            locks, as the operating system would.
+        on_error: Called with each unhandled exception in the process's threads. By default, the
+            exception ends the simulation.
+        on_terminate: The process's SIGTERM handler.
+        exit_code: The process's exit code. None if the process is still alive or was killed.
     """
 
     def __init__(self, scheduler: Scheduler, name: str) -> None:
@@ -218,14 +222,16 @@ class Scheduler:
     """Runs simulated threads and timers one at a time, in an order that the seed determines.
 
     Attributes:
-        now: Virtual seconds since the start of the run.
+        now: The virtual seconds since the start of the simulation.
         current: The process to which the running thread or timer callback belongs.
-        running: The thread that has control.
+        running: The simulated thread that is currently running.
         wakeup_delay_s: The longest time that a thread needs to start running after it is woken.
-        paths: How often each rare path was reached.
-        on_count: Receives each rare path when it is reached.
-        on_trace: Receives each traced event as text.
-        on_switch: Receives the process of each thread that is about to run.
+        paths: Counts, by name, how often each rarely executed code path was reached. See
+            `count_path`.
+        on_count: Callbacks that receive the name of the code path on each call of `count_path`.
+        on_trace: Callbacks that receive the text of the event on each call of `trace`.
+        on_switch: Callbacks that run before each thread switch. They receive the process of the
+            next thread.
     """
 
     def __init__(self, seed: int) -> None:
@@ -259,12 +265,18 @@ class Scheduler:
 
     @property
     def digest(self) -> str:
-        """A hash of all traced events and their times. Equal runs have equal digests."""
+        """A hash of the simulation's traced events and their times.
+
+        If a simulation repeats exactly, it has the same hash.
+        """
         return self._digest.hexdigest()[:16]
 
     @property
     def is_caller_the_running_thread(self) -> bool:
-        """Whether the calling thread is the simulated thread that is running."""
+        """Whether this property is read from the simulated thread that is currently scheduled.
+
+        It is False on a real thread outside the simulation.
+        """
         return self._main is not None and self.running.native.ident == threading.get_ident()
 
     def get_random(self, stream: str) -> Random:
@@ -352,7 +364,7 @@ class Scheduler:
     # The remaining methods are the interface for threads, events and processes.
 
     def abort(self, error: BaseException) -> None:
-        """End the run with an error as soon as the running thread blocks."""
+        """Make the simulation fail with this error as soon as the running thread blocks."""
         self._error = self._error or error
 
     def enqueue_timer(self, delay_s: float, timer: Timer) -> Timer:
@@ -367,7 +379,10 @@ class Scheduler:
         thread.wakeup = self.enqueue_timer(delay_s, Timer(thread.process, None, thread=thread))
 
     def spend_cpu_time(self, seconds: float) -> None:
-        """Advance virtual time by some CPU work; other threads may run meanwhile."""
+        """Advance the virtual clock by ``seconds``, to simulate time spent computing.
+
+        Threads and timers that become due in that time run before this call returns.
+        """
         self.now += seconds
         if self._timers and self._timers[0][0] <= self.now:
             self.sleep(0.0)
@@ -407,7 +422,10 @@ class Scheduler:
                 raise _SchedulerShutdown
 
     def _advance_to_next_thread(self) -> SimulatedThread | None:
-        """Run timer callbacks until a thread is due; return None if the run has failed."""
+        """Advance the clock and run timers until a timer wakes a thread; return that thread.
+
+        Return None if the simulation has failed or is deadlocked.
+        """
         timers = self._timers
         while timers and self._error is None:
             due, _, timer = heappop(timers)

@@ -1,4 +1,4 @@
-"""One simulated run: a Kafka cluster, workers, and a scenario that drives them."""
+"""Runs a test scenario against simulated workers and a simulated Kafka cluster."""
 
 from __future__ import annotations
 
@@ -30,16 +30,16 @@ _WAKEUP_DELAYS_S: Final = (0.00005, 0.0005, 0.003)
 _CLOCK_READS_S: Final = (0.000001, 0.000001, 0.00002, 0.0003)
 """The possible amounts of virtual time that one reading of the clock takes.
 
-Each run chooses one of these, and one of ``_WAKEUP_DELAYS_S``. Together they model a machine
-between idle and overloaded.
+Each simulation picks one value at random. It also picks a thread wakeup delay from
+``_WAKEUP_DELAYS_S``. The two values model how heavily the machine is loaded.
 """
 
 
 class GuaranteeViolation(NamedTuple):
-    """A processing guarantee that a simulated run has violated.
+    """A violation of a processing guarantee that was found in a simulation.
 
-    When a failing run is reduced to fewer faults, violations of the same kind count as the same
-    failure.
+    A failing simulation can be repeated with fewer faults, to find the cause. It counts as failing
+    in the same way if its violation has the same ``kind``.
     """
 
     kind: str
@@ -47,21 +47,26 @@ class GuaranteeViolation(NamedTuple):
 
 
 class CommandKilled(Exception):  # noqa: N818 - named like the other errors
-    """A command's process was killed before the command finished."""
+    """The simulated process of a CLI command was killed before the command finished."""
 
 
 class Simulation:
-    """A run that depends only on its seed and its scenario.
+    """Runs a test scenario deterministically, with workers and a simulated Kafka cluster.
+
+    The same seed and scenario always produce the same result.
 
     Args:
-        seed: Determines all timing and randomness.
+        seed: The random seed, which determines all timing and randomness.
         directory: An empty directory for the workers' data.
 
     Attributes:
-        sleep: Blocks the calling thread for some seconds.
-        problems: The problems that the scenario has reported, and every unrequested exit.
-        is_expected_exit: Returns whether a worker may exit this way without a request.
-        on_log: Called with each log record, while the process that logs it is running.
+        sleep: A function that blocks the calling thread for a given number of virtual seconds.
+        problems: The guarantee violations that the scenario has reported, and all unexpected worker
+            exits.
+        is_expected_exit: Called when a worker exits without having been stopped or killed. If it
+            returns True, the exit is not reported as a problem.
+        on_log: Callbacks that receive each log record. They run inside the simulated process that
+            logs the record.
     """
 
     def __init__(self, seed: int, directory: Path) -> None:
@@ -82,17 +87,17 @@ class Simulation:
 
     @property
     def digest(self) -> str:
-        """A hash of everything that has happened, to verify that a run repeats exactly."""
+        """A hash of the simulation's traced events, to verify that it repeats exactly."""
         return self.scheduler.digest
 
     def run(self, scenario: Callable[[], T]) -> T:
-        """Run a blocking function in virtual time, and return its result.
+        """Run the blocking function ``scenario`` in virtual time, and return its result.
 
-        The threads and objects of workers are never cleaned up, so a run with workers belongs in a
-        process that ends soon afterwards; see `onceflow.simulation.runner`.
+        The threads and objects of simulated workers are never cleaned up. So run a scenario with
+        workers in a short-lived process; see `onceflow.simulation.runner`.
 
         Raises:
-            SimulationError: The run is deadlocked, or hangs in real time.
+            SimulationError: The simulation is deadlocked, or hangs in real time.
         """
 
         def run_scenario_and_shut_down() -> T:
@@ -111,7 +116,10 @@ class Simulation:
             return self.scheduler.run(run_scenario_and_shut_down)
 
     def add_worker(self, make_app: Callable[[], Any], prefix: str = "worker") -> SimulatedWorker:
-        """Add a worker without starting it. Each of its processes calls `make_app`."""
+        """Add a simulated worker without starting it.
+
+        `make_app` is called to create the application each time the worker starts.
+        """
         name = f"{prefix}-{len(self.workers)}"
         worker = SimulatedWorker(self.scheduler, name, self.directory / name, make_app)
         worker.on_exit.append(partial(self._report_unexpected_exit, worker))
@@ -133,7 +141,10 @@ class Simulation:
         return True
 
     def spawn(self, target: Callable[[], object], name: str) -> SimulatedThread:
-        """Run another part of the scenario concurrently. An exception in it ends the run."""
+        """Run ``target`` in a new simulated process, concurrently with the test scenario.
+
+        If ``target`` raises, the simulation ends with that exception.
+        """
         process = self.scheduler.create_process(name)
         return process.spawn(target, name)
 
@@ -194,7 +205,10 @@ class _ForwardingLogHandler(logging.Handler):
         self._listeners = listeners
 
     def handle(self, record: logging.LogRecord) -> bool:
-        """Forward a record without taking the lock, which a killed thread may still hold."""
+        """Pass a log record to the listeners, without taking the handler's lock.
+
+        A thread of a killed simulated process could hold that lock forever.
+        """
         for listener in self._listeners:
             listener(record)
         return True
@@ -202,7 +216,11 @@ class _ForwardingLogHandler(logging.Handler):
 
 @contextmanager
 def _capture_logs(listeners: list[Callable[[logging.LogRecord], None]]) -> Generator[None]:
-    """Send onceflow's log records, and the warnings of other libraries, only to the listeners."""
+    """Temporarily redirect logging to the listeners instead of the usual handlers.
+
+    The listeners receive onceflow's messages from level INFO, and other libraries' messages from
+    level WARNING.
+    """
     root, own = logging.getLogger(), logging.getLogger("onceflow")
     handlers, root_level, own_level = root.handlers, root.level, own.level
     root.handlers = [_ForwardingLogHandler(listeners)]

@@ -1,9 +1,11 @@
-"""A model database, with a two-phase-commit sink and an outbox sink that write to it.
+"""A simulated database, with a two-phase-commit sink and an outbox sink that write to it.
 
-The database outlives the workers. Every call is a request that travels in virtual time, takes
-effect atomically on arrival, and gets its response after another delay. A request that has been
-sent takes effect even if its client is killed or has timed out, so a PREPARE can arrive after
-another worker has taken over. Marker rows and their locks behave as in the PostgreSQL sink.
+The database outlives the workers. Every call is a request with a simulated network delay in each
+direction. The request takes effect atomically when it arrives, even if its client has been killed
+or has timed out. A PREPARE can therefore arrive after another worker has taken over.
+
+As in the PostgreSQL sink, each worker instance has a marker row. That row stores the instance's
+last commit and whether the instance is fenced. A prepared transaction locks the row.
 """
 
 from __future__ import annotations
@@ -39,7 +41,10 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _LATENCIES_S: Final = (0.0002, 0.0005, 0.001, 0.001, 0.002, 0.005, 0.02, 0.1)
-"""One-way latencies. The long ones let faults happen in the middle of a call."""
+"""The possible one-way network latencies between a worker and the simulated database.
+
+The long latencies let faults happen in the middle of a call.
+"""
 
 _LATE_S: Final = (0.05, 0.5, 2.0, 12.0)
 """The possible delays of a request whose client was killed or has disconnected.
@@ -67,10 +72,10 @@ class _DatabaseRequest(Generic[T]):
 
 @dataclass(slots=True)
 class _SinkBookkeepingTables:
-    """The internal tables that the simulated database keeps for one sink.
+    """The internal tables that the simulated database keeps for one sink of one application.
 
-    They hold the sink's prepared transactions, marker rows, outbox offsets and rejected messages.
-    Each application has its own tables.
+    For two-phase commit, they hold the prepared transactions, and a marker row with each worker
+    instance's last commit. For the outbox, they hold the applied offsets and the rejected messages.
     """
 
     prepared: dict[BranchId, list[Any]] = field(default_factory=dict[BranchId, list[Any]])
@@ -86,17 +91,19 @@ class _SinkBookkeepingTables:
 
 
 class SimulatedDatabase:
-    """An append-only table in a database that supports both kinds of sink.
+    """A simulated database with one append-only table, for two-phase-commit and outbox sinks.
 
     Args:
         scheduler: The scheduler of the simulation.
-        name: The default name of the sinks.
-        rejects: Returns whether a row violates a constraint.
+        name: The name of the database, and the default name of its sinks.
+        rejects: A function that returns whether a row violates a constraint of the table.
         columns: The columns of the table. By default, a row may have any columns.
 
     Attributes:
-        is_available: While False, calls raise `ParticipantUnavailable` (``open``: `Unreachable`).
-        loss: The probability that the connection breaks during a call that still takes effect.
+        is_available: Set this to False to simulate an outage. A sink's ``open`` then raises
+            `Unreachable`, and its other requests raise `ParticipantUnavailable`.
+        loss: The probability that the connection breaks during a call. The call still takes effect
+            in the database.
         rows: The committed rows in order, as dicts of plain values or as `Delete` objects.
     """
 
@@ -127,9 +134,10 @@ class SimulatedDatabase:
         return found
 
     def has_fenced(self, incarnation: Incarnation) -> bool:
-        """Return whether any sink has blocked a worker instance from preparing transactions.
+        """Return whether any sink has fenced this worker instance in the database.
 
-        A sink does this by setting the instance's marker row to fenced.
+        A fenced instance can no longer prepare transactions. The sink stores this status in the
+        instance's marker row.
         """
         rows = (each.markers.get(incarnation, _NO_MARKER) for each in self._tables.values())
         return any(row.raised is Standing.RAISED for row in rows)
@@ -148,16 +156,19 @@ class SimulatedDatabase:
         return kind(self, name or self.name)
 
     def connect(self, scope: Scope, sink_name: str) -> _SinkBookkeepingTables:
-        """Simulate one network round trip, and return the internal tables of a sink."""
+        """Simulate connecting a sink to the database, and return the sink's internal tables.
+
+        The call takes one network round trip of virtual time.
+        """
         self._scheduler.sleep(2 * self._draw_latency_s())
         if not self.is_available:
             raise Unreachable(f"The simulated database {self.name} is unavailable.")
         return self._tables.setdefault((scope.scope, sink_name), _SinkBookkeepingTables())
 
     def encode(self, value: object) -> EncodedRows:
-        """Encode a value that an agent yielded as rows for a sink.
+        """Convert a value that an agent yielded to encoded rows for a sink.
 
-        Both kinds of simulated sink use the outbox message format.
+        The two-phase-commit sink and the outbox sink both encode rows as outbox messages.
         """
         rows: list[tuple[tuple[str, ...], bool, tuple[Any, ...]]] = []
         for item in to_rows_or_deletions(value):
@@ -170,10 +181,11 @@ class SimulatedDatabase:
         return encode_outbox_messages(rows)
 
     def decode_and_check_rows(self, messages: Sequence[bytes], culprit: int | None) -> list[Any]:
-        """Decode outbox messages into rows, and check the rows against the constraints.
+        """Decode outbox messages into rows, and check the rows against the table's constraint.
 
-        Raise `RowsRefused` if a message or a row is invalid. ``culprit`` is the index that this
-        error may report as the cause.
+        Raise `RowsRefused` if a message or a row is invalid. ``culprit`` is the position of these
+        messages in the caller's batch. The error usually includes it, so that the caller can tell
+        which input was rejected.
         """
         try:
             rows = [
@@ -326,10 +338,11 @@ class SimulatedTwoPhaseSink(Participant):
 
 
 class SimulatedOutboxSink(OutboxSink):
-    """A sink that applies outbox messages to a `SimulatedDatabase`.
+    """A sink that writes the rows from its Kafka outbox topic to a `SimulatedDatabase`.
 
-    The sink's database transactions take no locks. Instead, a transaction checks the stored outbox
-    offsets a second time when it commits.
+    The database stores the outbox offsets that have been applied. A transaction does not lock these
+    offsets. Instead, it checks them when it writes and again when it commits, to detect a competing
+    worker.
     """
 
     system = "a simulated database"
@@ -410,9 +423,9 @@ class SimulatedOutboxSink(OutboxSink):
         self._transaction = None
 
     def _compute_next_progress(self, runs: Sequence[OutboxRun]) -> dict[int, Progress]:
-        """Return the outbox offsets that would be stored after applying these messages.
+        """Return each outbox partition's next offset after applying these batches of messages.
 
-        Nothing is stored yet.
+        Nothing is stored yet. Raise `ProgressMoved` if another worker has changed a stored offset.
         """
         progress = dict(self._tables.progress)
         for run in runs:

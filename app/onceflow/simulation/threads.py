@@ -1,4 +1,4 @@
-"""Locks and thread pools on simulated threads."""
+"""Simulated replacements for `threading.Lock` and `ThreadPoolExecutor`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,11 @@ T = TypeVar("T")
 
 
 class SimulatedLock:
-    """`threading.Lock` as a context manager whose holder may block in virtual time."""
+    """A replacement for `threading.Lock` in a simulation, usable only in a ``with`` statement.
+
+    Waiting for the lock takes virtual time. A thread may therefore sleep or block while it holds
+    the lock.
+    """
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._is_held = False

@@ -16,11 +16,17 @@ ITERATION_S: Final = 0.00002
 """The virtual CPU time that one loop iteration takes."""
 
 _EXECUTOR_THREADS: Final = 6
-"""The size of asyncio's default executor on a machine with two cores."""
+"""The number of threads in the simulated event loop's default executor.
+
+asyncio uses this number on a machine with two cores.
+"""
 
 
 class _WakeupSelector:
-    """Waits for a wakeup instead of for sockets."""
+    """Replaces the I/O selector of an asyncio event loop in a simulation.
+
+    There are no sockets, so ``select`` waits in virtual time for a wakeup event or a timeout.
+    """
 
     def __init__(self, process: SimulatedProcess) -> None:
         self._scheduler = process.scheduler
@@ -58,7 +64,10 @@ class _DeterministicTask(_HashByCreationOrder, asyncio.Task[Any]):
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
-    """An event loop without sockets, signals and subprocesses, for one simulated process."""
+    """An asyncio event loop that runs in virtual time, for one simulated process.
+
+    It does not support sockets, signals or subprocesses.
+    """
 
     def __init__(self, process: SimulatedProcess) -> None:
         super().__init__()

@@ -18,34 +18,36 @@ from onceflow.simulation.virtual_time_loop import VirtualLoop
 T = TypeVar("T")
 
 RESTART_S: Final = 0.2
-"""The default time between the exit of a process and the start of the next one."""
+"""The default delay before a simulated worker restarts after its process has exited."""
 
 _BACKOFF_S: Final = 0.1
-"""The unit of the delay before a crashed worker restarts.
+"""The scale factor of the extra delay before a crashed simulated worker restarts.
 
-The delay grows quadratically with the number of crashes. This keeps crash loops cheap to simulate.
+After n crashes, the extra delay is this value times (n - 1) squared. The growing delay keeps crash
+loops cheap to simulate.
 """
 
 _NAMES: Final = "names"
-"""The subdirectory of the data directory that holds the files with worker names.
+"""The subdirectory of a worker's data directory in which the worker's name is stored.
 
-Copies of the data directory skip this subdirectory, because a worker name is tied to the inode of
-its file.
+A simulated backup or restore of the data directory skips this subdirectory. The name is tied to the
+inode of its file, and a copy would have another inode.
 """
 
 
 class WorkerUnavailable(Exception):  # noqa: N818 - named like the other errors
-    """The worker is not running, or it exited or did not respond during a call."""
+    """A call to a simulated worker failed, because the worker was down or did not respond."""
 
 
 class WorkerExit(NamedTuple):
-    """Describes how a worker process exited.
+    """Describes how a simulated worker process exited.
 
     Attributes:
-        code: Its exit code; None if it was killed.
-        error: The error that ended it, if any.
-        was_requested: Whether it was killed, or stopped without an error after SIGTERM.
-        was_starting: Whether it had not yet begun to join the consumer group.
+        code: The exit code, or None if the process was killed.
+        error: The exception that ended the process, if any.
+        was_requested: Whether the simulation caused the exit. This is true after a kill, and after
+            a clean shutdown on SIGTERM.
+        was_starting: Whether the process exited before it began to join the consumer group.
     """
 
     code: int | None
@@ -55,16 +57,18 @@ class WorkerExit(NamedTuple):
 
 
 class SimulatedWorker:
-    """A machine with a data directory, under a supervisor that restarts its worker process.
+    """A simulated machine that runs a worker process, and restarts it whenever it exits.
+
+    The machine's data directory survives restarts.
 
     Attributes:
-        process: The current process; None between an exit and the next start.
-        app: The application of that process, once it has been created.
-        starts: The number of processes so far.
-        exits: How the earlier processes ended.
-        restart_s: The delay before the next restart; None keeps the worker down.
-        skew_s: How far the machine's wall clock is ahead of the true time.
-        on_exit: Called after each exit.
+        process: The current process, or None between an exit and the next start.
+        app: The application object of the current process, or None until it has been created.
+        starts: The number of times that the worker has been started.
+        exits: A description of how each earlier process exited.
+        restart_s: The delay before the next restart. If None, the worker is not restarted.
+        skew_s: The number of seconds by which the machine's wall clock is ahead of the true time.
+        on_exit: Callbacks that run after each exit of the worker process.
     """
 
     def __init__(
@@ -93,7 +97,7 @@ class SimulatedWorker:
 
     @property
     def runtime(self) -> EngineRuntime | None:
-        """The engine of the current process."""
+        """The `EngineRuntime` of the running worker process, or None if it has no app yet."""
         return None if self.app is None else get_runtime(self.app)
 
     def start(self) -> None:
@@ -132,7 +136,10 @@ class SimulatedWorker:
         self.stop()
 
     def pause(self) -> None:
-        """Send SIGSTOP. The worker becomes a zombie if its session expires meanwhile."""
+        """Suspend the worker process, as SIGSTOP does.
+
+        If its consumer group session expires during the pause, the worker resumes as a zombie.
+        """
         if self.process is not None:
             self.process.pause()
 
@@ -282,7 +289,7 @@ async def _run_app(app: Any, terminated: asyncio.Event) -> None:
 def _replace_directory(target: Path, source: Path) -> None:
     """Replace the contents of the data directory ``target`` with a copy of ``source``.
 
-    The files with worker names are neither deleted nor copied.
+    The subdirectory that stores the worker's name is neither deleted nor copied.
     """
     for entry in [*target.iterdir()] if target.exists() else ():
         if entry.name != _NAMES:

@@ -1,15 +1,16 @@
 """Builds and parses the global ids (gids) of prepared sink transactions.
 
-A gid identifies the transaction (branch) that one sink has prepared for one epoch: ``of1.`` + scope
-+ ``.`` + incarnation + ``.`` + commit epoch + ``.`` + name of the participant. It fits the 64 bytes
-of MySQL's XA identifiers; PostgreSQL takes 199. A name that does not have exactly this form is not
-ours and is never touched: several applications may share a server, and people prepare transactions
-manually.
+A gid has the form ``of1.<scope>.<worker instance>.<epoch>.<sink name>``. The scope identifies the
+application and its Kafka cluster. A gid fits MySQL's limit of 64 bytes for XA identifiers.
+PostgreSQL allows 199 bytes.
 
-Releases with different gid formats would neither commit nor roll back each other's branches. So the
-format may change only while nothing is in doubt.
+onceflow never touches a prepared transaction whose id has another form. Such a transaction may
+belong to another application on the same server, or someone may have prepared it manually.
 
-Must never import a database driver, and does no I/O.
+Releases with different gid formats would neither commit nor roll back each other's transactions. So
+the format may change only while no transaction is in doubt.
+
+This module must never import a database driver, and does no I/O.
 """
 
 from __future__ import annotations
@@ -41,20 +42,21 @@ _GID_PATTERN: Final = re.compile(
 class Scope:
     """Identifies an application on a Kafka cluster, so that applications can share a database.
 
-    A sink must not touch the prepared transactions, marker rows or progress rows of another scope.
+    A sink stores the scope with its prepared transactions and its bookkeeping rows. The sink must
+    not touch transactions or rows that have another scope.
 
     Args:
-        scope: 16 hexadecimal digits.
+        scope: A hash of the cluster id and the application id, as 16 hexadecimal digits.
 
     Attributes:
-        gid_prefix: The prefix of the names of all prepared transactions in this scope.
+        gid_prefix: The prefix of the ids of all prepared transactions in this scope.
     """
 
     scope: str
 
     @classmethod
     def of(cls, cluster_id: str, app_id: str) -> Scope:
-        """Return the scope of an application.
+        """Return the `Scope` that identifies an application on a Kafka cluster.
 
         Args:
             cluster_id: The id of the Kafka cluster. It changes if the cluster is recreated.
@@ -65,9 +67,9 @@ class Scope:
 
     @property
     def gid_prefix(self) -> str:
-        """The prefix that the ids of all prepared transactions in this scope share.
+        """The prefix of the ids of all sink transactions that this application prepares.
 
-        The prefix includes the trailing dot.
+        The prefix has the form ``of1.<scope>.``, including the trailing dot.
         """
         return f"{_VERSION}.{self.scope}."
 

@@ -1,16 +1,20 @@
-"""The protocol of outbox sinks, which write rows exactly once after the Kafka commit.
+"""The interface of outbox sinks, which write rows exactly once after the Kafka commit.
 
-Outbox sinks serve systems that do not support two-phase commit. A yielded value is encoded into
-*messages* that join the epoch's Kafka transaction, in the topic ``<app>-<name>-outbox``. The
-messages are applied to the target system later, in offset order. Each batch of messages is applied
-in one local transaction of the target. That transaction also updates the *progress row*, which
-stores the partition's next offset. The update is a compare-and-set. So a message takes effect only
-once, even if several workers apply it or a worker applies it late.
+Outbox sinks are for target systems that do not support two-phase commit. They work in two steps:
 
-This module defines the protocol. The engine decides when each method is called.
-``onceflow.testing.outbox_contract`` tests an implementation against each rule.
+1. Each value that an agent yields is encoded as messages. The messages are written to the topic
+   ``<app>-<name>-outbox``, as part of the current Kafka transaction.
+2. A worker later applies the messages to the target system, in offset order. Each batch of messages
+   is applied in one transaction of the target.
 
-Must never import a database driver, and does no I/O.
+The target's transaction also updates the *progress row*, which stores the partition's next offset.
+The update is a compare-and-set. So a message takes effect only once, even if several workers apply
+it or a worker applies it late.
+
+The engine decides when each method is called. ``onceflow.testing.outbox_contract`` tests an
+implementation against each rule.
+
+This module must never import a database driver, and does no I/O.
 """
 
 from __future__ import annotations
@@ -35,7 +39,7 @@ class OnRefused(StrEnum):
     """
 
     DEAD_LETTER = "dead_letter"
-    """Store rejected rows in ``onceflow_refused``, and copy them to the dead-letter queue."""
+    """Store rejected rows in the table ``onceflow_refused``, and dead-letter them."""
     STOP = "stop"
     """Exit with code 1 when a row is rejected.
 
@@ -44,26 +48,30 @@ class OnRefused(StrEnum):
 
 
 class ProgressMoved(ParticipantUnavailable):
-    """An outbox sink's progress row does not have the expected offset.
+    """Raised when another worker has changed the outbox offset stored in the target system.
 
-    Another worker is applying the same partition, and this call applied nothing. The worker reads
-    the progress again and continues from there.
+    Two workers are applying the same partition of the outbox topic. The failed call applied
+    nothing. The worker reads the stored offset again, and continues from there.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class OutboxRun:
-    """Consecutive messages of one outbox partition, to be applied in one local transaction.
+    """A batch of consecutive messages from one partition of an outbox topic.
+
+    The sink applies the batch in one transaction of the target system. That transaction also
+    updates the progress row, which stores the partition's next offset.
 
     Args:
         number: The partition number.
         topic_id: The Kafka id of the outbox topic, to be stored in the progress row.
-        expected: The offset that the progress row must have, or None if the row must not exist.
-        next_offset: The new offset of the progress row.
-        offsets: The offsets of the messages.
+        expected: The offset that the progress row must have before the batch is applied, or None if
+            the row must not exist yet.
+        next_offset: The offset to store in the progress row.
+        offsets: The Kafka offset of each message.
         messages: The messages, as `OutboxSink.encode` produced them.
-        refusal: If set, the reason why the target rejected the run's only message. The sink must
-            store that message with the rejected messages instead of applying it.
+        refusal: Normally None. If the batch has one message and the target has rejected it, this is
+            the reason. The sink must then store the message as rejected instead of applying it.
     """
 
     number: int
@@ -89,7 +97,7 @@ class OutboxRun:
         )
 
     def part(self, places: range) -> Self:
-        """Return a run with some of these messages.
+        """Return a smaller batch that has only the messages at the given indexes.
 
         Args:
             places: A consecutive range of indexes into `messages`.
@@ -105,7 +113,9 @@ class OutboxRun:
         )
 
     def kept_aside(self, refusal: str) -> Self:
-        """Return a copy of this single-message run that stores the message as rejected.
+        """Return a copy of this one-message batch, with the message marked as rejected.
+
+        The sink stores a marked message in its table of rejected messages, instead of applying it.
 
         Args:
             refusal: The reason for the rejection.
@@ -181,16 +191,17 @@ class OutboxSink(ABC):
 
     @abstractmethod
     def open(self, scope: Scope) -> str:
-        """Connect, validate the configuration, and create the tables for progress and rejects.
+        """Connect, validate the configuration, and create the sink's bookkeeping tables.
 
-        The worker calls this before it processes any record. It must be idempotent.
+        The tables store the applied offsets and the rejected messages. The worker calls this method
+        before it processes any record. The method must be idempotent.
 
         Args:
             scope: Identifies the application and its Kafka cluster.
 
         Returns:
-            The target's identity: a random string that is created with these tables and stored in
-            the target.
+            A random string that identifies the target system. The string is created together with
+            the tables, and is stored in the target.
 
         Raises:
             ConfigError: The permissions or the table are unsuitable. The worker exits with code 2.
@@ -199,7 +210,10 @@ class OutboxSink(ABC):
 
     @abstractmethod
     def progress(self) -> Mapping[int, Progress]:
-        """Return the `Progress` rows with this scope and sink name, by partition number.
+        """Return how far each outbox partition has been applied to the target system.
+
+        The result maps partition numbers to the stored `Progress` of this application and this
+        sink.
 
         Raises:
             ParticipantUnavailable: The target is unavailable. The worker retries.
@@ -207,17 +221,18 @@ class OutboxSink(ABC):
 
     @abstractmethod
     def write(self, runs: Sequence[OutboxRun]) -> None:
-        """Begin a local transaction, and write the messages and the progress rows in it.
+        """Begin a transaction in the target system, and write batches of outbox messages in it.
 
-        An earlier `write` that was not committed must be rolled back first. Rows take effect in
-        order, so the last row of a key wins. After an error, no effect of the call may remain.
+        The same transaction must store each partition's next offset in its progress row. If an
+        earlier `write` was not committed, roll it back first. Rows take effect in order, so the
+        last row of a key wins. After an error, no effect of the call may remain.
 
         Args:
-            runs: The `OutboxRun` objects to apply.
+            runs: The batches of messages to apply, as `OutboxRun` objects.
 
         Raises:
-            RowsRefused: The target rejects the data, or a message is malformed. If there is one
-                run, set the error's `culprit` to the index of the message.
+            RowsRefused: The target rejects the data, or a message is malformed. If there is only
+                one batch, set the error's `culprit` to the index of the message.
             LaterVersion: A message was written by a newer version. The worker exits.
             ProgressMoved: A progress row does not have the expected offset, because another worker
                 applies that partition.
@@ -259,16 +274,17 @@ class OutboxSink(ABC):
         """
 
     def delete_bookkeeping(self) -> bool:
-        """Delete the progress rows with this scope and sink name. Implementing this is optional.
+        """Delete the outbox offsets that this application's sink has stored in the target.
 
-        `onceflow upgrade finish` calls it for a version that has no workers and has delivered all
-        rows. It must not touch the rows that the sink has written.
+        Implementing this method is optional. `onceflow upgrade finish` calls it for an application
+        version that has no workers and has delivered all rows. The method must not touch the sink's
+        output rows.
 
         Returns:
-            True if the rows are deleted. The default returns False.
+            True if the offsets are deleted. The default returns False.
 
         Raises:
-            ParticipantUnavailable: The target is unavailable. The rows may remain.
+            ParticipantUnavailable: The target is unavailable. The offsets may remain.
         """
         return False
 

@@ -1,20 +1,23 @@
-"""The protocol of two-phase-commit sinks, whose rows commit atomically with the stream.
+"""The interface of two-phase-commit sinks, which commit rows atomically with Kafka.
 
-A *participant* is one configured sink that can prepare. A *branch* is the work of one commit epoch
-in a participant: one transaction of the external system that writes the rows and ends with a
-compare-and-set of the *marker row*. The branch is then prepared: durable, invisible, and finished
-later by any worker that knows Kafka's decision. The marker row records the last commit of one
-worker instance (incarnation), so it proves that a branch was committed. Its ``raised`` field fences
-a paused process after another worker has taken over that process's partitions.
+Such a sink is called a *participant*. For each Kafka transaction, the sink runs one transaction in
+its external system, called a *branch*. The branch writes the rows, updates the marker row, and is
+then prepared. A prepared branch is durable but invisible. Any worker that knows the outcome of the
+Kafka transaction can commit the branch or roll it back.
 
-Marker rows of dead incarnations are kept, about 200 bytes for each. An incarnation may be alive
-even if no commit marker in Kafka names it: a worker without partitions still needs its row. Only an
-operator can know that all processes have exited.
+The *marker row* records the last commit of one worker instance (one start of a worker process). So
+the row proves that a branch was committed. The row is updated with a compare-and-set. When another
+worker takes over the instance's partitions, it sets the row's ``raised`` field to fence the
+instance.
 
-This module defines the protocol. The engine and the decisions determine who calls a method,
-and when. ``onceflow.testing.participant_contract`` tests an implementation against each rule.
+The marker rows of dead instances are kept, and take about 200 bytes each. The reason is that only
+an operator can know that an instance has exited. For example, a worker without partitions appears
+in no committed offset in Kafka, but still needs its marker row.
 
-Must never import a database driver, and does no I/O.
+The engine decides when each method is called. ``onceflow.testing.participant_contract`` tests an
+implementation against each rule.
+
+This module must never import a database driver, and does no I/O.
 """
 
 from __future__ import annotations
@@ -46,12 +49,12 @@ class Standing(StrEnum):
 
 
 class FinishOutcome(StrEnum):
-    """The result of `Participant.commit`.
+    """The result of committing a prepared sink transaction with `Participant.commit`.
 
     Attributes:
-        DONE: The transaction is committed, by this call or by an earlier one.
-        MISSING: The transaction is neither prepared nor recorded in the marker row, for example
-            after a backup was restored. This heuristic outcome needs an operator.
+        DONE: The transaction is committed, by this call or by an earlier call.
+        MISSING: The sink has no such prepared transaction, and no record of its commit. This can
+            happen after a backup was restored. An operator must investigate this heuristic outcome.
     """
 
     DONE = "done"
@@ -72,8 +75,10 @@ class MarkerRow:
     """The row in which a two-phase sink records the last commit of one worker instance.
 
     Args:
-        commit_epoch: The epoch of the instance's last committed transaction, or 0.
-        raised: The instance's `Standing`.
+        commit_epoch: The epoch of the instance's last committed transaction, or 0 if the instance
+            has not committed yet.
+        raised: Whether the instance is fenced (`Standing.RAISED`) or may still prepare transactions
+            (`Standing.ACTIVE`).
     """
 
     commit_epoch: CommitEpoch
@@ -149,8 +154,10 @@ class Participant(ABC):
     def open(self, scope: Scope) -> None:
         """Connect, validate the configuration, and create the table of marker rows.
 
-        The worker calls this before it processes any record. Check everything here that could make
-        later calls fail.
+        A marker row records the last commit of one worker instance.
+
+        The worker calls this method before it processes any record. Check everything here that
+        could make later calls fail.
 
         Args:
             scope: Identifies the application and its Kafka cluster. Store it with every prepared
@@ -164,10 +171,11 @@ class Participant(ABC):
 
     @abstractmethod
     def prepare(self, branch: BranchId, rows: Sequence[EncodedRows]) -> None:
-        """Write the rows and the marker row in one transaction, and prepare that transaction.
+        """Write rows in a transaction of the external system, and prepare that transaction.
 
-        On return, the writes must be durable but not yet visible. Rows take effect in order, so the
-        last row of a key wins.
+        The same transaction must update the marker row, which records the worker instance's last
+        committed epoch. On return, the writes must be durable but not yet visible. Rows take effect
+        in order, so the last row of a key wins.
 
         Args:
             branch: Identifies the prepared transaction.
@@ -176,7 +184,7 @@ class Participant(ABC):
         Raises:
             RowsRefused: The system rejects the data. Nothing is prepared.
             Superseded: The worker instance is fenced, or its marker row already shows this epoch or
-                a later one. Nothing is prepared, and the worker restarts as a new instance.
+                a later epoch. Nothing is prepared, and the worker restarts as a new instance.
             ParticipantUnavailable: Any other failure. The transaction may or may not be prepared.
         """
 
@@ -208,7 +216,9 @@ class Participant(ABC):
 
     @abstractmethod
     def branches(self) -> list[BranchId]:
-        """List the prepared transactions with this scope and sink name, of all worker instances.
+        """List the transactions that this application has prepared in this sink.
+
+        The list must include the transactions of all worker instances.
 
         Raises:
             ParticipantUnavailable: The system is unavailable. The worker retries.
@@ -216,7 +226,7 @@ class Participant(ABC):
 
     @abstractmethod
     def marker_row(self, incarnation: Incarnation) -> MarkerRow | None:
-        """Return the `MarkerRow` of a worker instance, or None if the instance has none.
+        """Return the row that records a worker instance's last commit, or None if there is none.
 
         Args:
             incarnation: The id of the worker instance.
@@ -229,9 +239,9 @@ class Participant(ABC):
     def raise_marker(self, incarnation: Incarnation) -> None:
         """Fence a worker instance: make all its later `prepare` calls raise `Superseded`.
 
-        The marker row must keep its epoch, which proves the last commit. If an active transaction
-        of that instance locks the row, end that transaction and its connection. Transactions that
-        are already prepared must remain.
+        The instance's marker row records its last commit. Mark that row as fenced, and keep its
+        epoch unchanged. If an open transaction of the instance locks the row, end that transaction
+        and its connection. Transactions that are already prepared must remain.
 
         Args:
             incarnation: The id of the worker instance.
@@ -242,17 +252,19 @@ class Participant(ABC):
         """
 
     def delete_bookkeeping(self) -> bool:
-        """Delete the marker rows with this scope and sink name. Implementing this is optional.
+        """Delete the marker rows in which this sink has recorded the application's commits.
 
-        `onceflow upgrade finish` calls it for a version that has no workers and no prepared
-        transactions. It must not touch the rows that the sink has written. Keep the marker rows of
-        fenced workers, because a delayed request of such a worker must still fail.
+        Implementing this method is optional. `onceflow upgrade finish` calls it for an application
+        version that has no workers and no prepared transactions.
+
+        The method must not touch the sink's output rows. Keep the marker rows of fenced workers,
+        because a delayed request from a fenced worker must still fail.
 
         Returns:
-            True if the rows are deleted. The default returns False.
+            True if the marker rows are deleted. The default returns False.
 
         Raises:
-            ParticipantUnavailable: The system is unavailable. The rows may remain.
+            ParticipantUnavailable: The system is unavailable. The marker rows may remain.
         """
         return False
 

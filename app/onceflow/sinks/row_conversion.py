@@ -1,16 +1,15 @@
-"""Converts the values that an agent yields to plain rows; this part is shared by all sinks.
+"""Converts the values that an agent yields to plain rows. All sinks use this module.
 
-This module defines which objects are rows, which columns a key may have, and which values JSON
-cannot represent. A row is a mapping of column names to values; objects that can list their fields
-(Faust records, dataclasses, msgspec structs) are converted to one. Lists are flattened one level
-deep, and so is Arrow data, unless a sink accepts it as it is.
+A row is a mapping of column names to values. Faust records, dataclasses and msgspec structs are
+converted to such mappings. A list becomes one row per element. Arrow data is also split into rows,
+unless the sink accepts Arrow data directly. This module also checks key columns, and rejects values
+that JSON cannot represent.
 
-``bisect_rejected_rows`` finds all rows that a database rejects, by writing batches that the
-database can undo. Batches grow while writes succeed, and shrink around a rejected row: a few bad
-rows among thousands cost a few more statements each, and if all are rejected, each costs one
-statement.
+``bisect_rejected_rows`` finds the rows that a database rejects, by writing batches on trial. The
+batch size grows after a success, and shrinks after a rejection. So a few bad rows among thousands
+cost a few extra statements each. If all rows are bad, each row costs one statement.
 
-Must never import Faust or a database driver, and does no I/O.
+This module must never import Faust or a database driver, and does no I/O.
 """
 
 from __future__ import annotations
@@ -61,9 +60,9 @@ It is used only to detect these values, which the faster encoders write as null.
 
 _PACKED: Final = msgspec.msgpack.Encoder(enc_hook=_to_json_or_str)
 _NOT_FINITE: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
-"""Matches the msgpack encoding of NaN and infinity.
+"""Finds NaN and infinity in data that is encoded with msgpack.
 
-The bytes of an integer may match by accident. The bytes of a string cannot match.
+A large integer may cause a false match. A string cannot cause a false match.
 """
 
 
@@ -195,7 +194,10 @@ class RowValidator:
         self._required = tuple(dict.fromkeys((*required, *key)))
 
     def check_column_names(self, names: Sequence[str]) -> None:
-        """Check that the table has these columns."""
+        """Raise `SerializationError` unless ``names`` are writable columns of the table.
+
+        An empty list of names is also rejected.
+        """
         unknown = [name for name in names if name not in self._columns]
         if unknown or not names:
             what = (
@@ -209,7 +211,7 @@ class RowValidator:
             )
 
     def check_required_values(self, row: Row) -> None:
-        """Check that a row has a value in each column that needs one."""
+        """Raise `SerializationError` if a row lacks a value for a key or required column."""
         for name in self._required:
             if row.get(name) is None:
                 is_key = name in self.key
@@ -237,10 +239,10 @@ def needs_json_storage(value: object) -> bool:
 
 
 def prepare_for_msgspec(value: Any) -> Any:
-    """Convert a value to plain data if it contains a pydantic dataclass.
+    """Convert a value to dicts and lists if it contains a pydantic dataclass.
 
-    Otherwise msgspec would encode the dataclass's fields directly, and bypass pydantic's
-    serializer.
+    Without this conversion, msgspec would encode the dataclass's fields directly, and bypass
+    pydantic's serializer. Other values are returned unchanged.
     """
     is_affected = may_contain_custom_objects(value) and _has_pydantic_dataclass(value)
     return PlainDataConverter(SerializedFieldSet.ALL)(value) if is_affected else value
@@ -258,9 +260,10 @@ def _has_pydantic_dataclass(value: Any) -> bool:
 
 
 def to_json_text_rejecting_nan(value: object, encoded: bytes) -> str:
-    """Return ``encoded``, the JSON encoding of a value, as a string.
+    """Decode JSON bytes to a string, after checking the original value for NaN and infinity.
 
-    Raise SerializationError if the value contains NaN or infinity, which JSON cannot represent.
+    ``encoded`` is the JSON encoding of ``value``. Raise SerializationError if ``value`` contains
+    NaN or infinity, which JSON cannot represent.
     """
     reject_non_finite_floats(value, encoded)
     return encoded.decode()
@@ -306,18 +309,18 @@ def bisect_rejected_rows(
     write: Callable[[Sequence[EncodedRows]], T | None],
     is_of_columns: Callable[[T], bool],
 ) -> Iterator[tuple[int, T]]:
-    """Find the rows that the database rejects. Yield (index, reason) for each such row.
+    """Find the rows that the database rejects, by writing smaller and smaller batches.
 
-    The search stops after `REJECTED_SEARCH_S_MAX`. A row is tried only after all earlier accepted
-    rows have been written.
+    Yield (index in ``rows``, reason) for each rejected item. An item is tried only after all
+    earlier accepted items have been written. The search stops after `REJECTED_SEARCH_S_MAX`.
 
     Args:
-        rows: the epoch's rows for the sink.
-        write: a function that writes some rows and returns None. If the database rejects the rows,
+        rows: The encoded rows of one transaction, with one item per yielded value.
+        write: A function that writes a batch and returns None. If the database rejects the batch,
             the function undoes the write and returns the reason.
-        is_of_columns: a function that returns whether a reason applies to all rows with the same
-            columns. An example is a column that the table lacks. Such rows are reported without
-            being tried.
+        is_of_columns: A function that returns True if a reason applies to all rows with the same
+            columns, for example because a column does not exist. The other rows with these columns
+            are then reported without being tried.
     """
     until_s = env.monotonic() + REJECTED_SEARCH_S_MAX
     left = list(enumerate(rows))

@@ -1,13 +1,13 @@
-"""The shared parts of SQL outbox sinks: the message format, and the bookkeeping tables.
+"""The message format and the bookkeeping that all SQL outbox sinks share.
 
-A message is encoded with msgpack. It has a version and a list of row groups. A row group holds rows
-with the same columns, or the keys of rows to delete. Values are plain msgpack types that the sink
-can write without further conversion. A large yielded value is split into several messages, so that
-no message comes near the brokers' size limit.
+An outbox message is encoded with msgpack. It has a version and a list of row groups. A row group
+holds either rows with the same columns, or the keys of rows to delete. The values are plain msgpack
+types, which the sink can write without further conversion. A large yielded value is split into
+several messages, so that no message comes near the brokers' size limit.
 
-The statements that read and change the tables of progress and of rejected messages are here as
-well. A subclass for a database adds how statements run, how transactions begin and end, and how
-rows are written.
+This module also has the SQL statements for two bookkeeping tables. One table stores the applied
+outbox offsets, and the other table stores the rejected messages. The subclass for each database
+runs the statements, begins and ends transactions, and writes the rows.
 """
 
 from __future__ import annotations
@@ -39,7 +39,10 @@ _VERSION: Final = 1
 
 
 class OutboxRowGroup(msgspec.Struct, array_like=True, frozen=True):
-    """A part of an outbox message: consecutive rows, or deletions, with the same columns."""
+    """A group of consecutive rows with the same columns, within an outbox message.
+
+    If ``is_delete`` is true, each row holds the key of a database row to delete.
+    """
 
     columns: tuple[str, ...]
     is_delete: bool
@@ -165,9 +168,9 @@ class SqlOutbox(OutboxSink):
     def _execute_in_own_transaction(
         self, statement: str, values: Sequence[object]
     ) -> list[tuple[Any, ...]]:
-        """Run a statement in a transaction of its own, and return its rows.
+        """Run a statement in a separate transaction, and return the result rows.
 
-        In this method and in ``_execute_update``, ``?`` stands for a value.
+        The statement uses ``?`` as the placeholder for a value, as in ``_execute_update``.
         """
 
     @abstractmethod

@@ -1,8 +1,10 @@
-"""The shared parts of database connections: deadlines, retries and error handling.
+"""The connection handling that SQL sinks share: deadlines, retries and errors.
 
-An idempotent call is retried over lost connections until it succeeds or its deadline passes. This
-module also decides which errors abort a worker's start, and finds all rows that a database rejects,
-in a transaction that is rolled back. The subclass for each driver classifies its errors.
+If the connection is lost, an idempotent call is retried until it succeeds or its deadline passes.
+This module also decides which errors abort a worker's startup. After a write has failed, it finds
+the rejected rows by writing them again in a transaction that is rolled back.
+
+The subclass for each database driver classifies that driver's errors.
 """
 
 from __future__ import annotations
@@ -26,12 +28,13 @@ class ErrorClassifier(NamedTuple, Generic[E]):
     """The functions that classify the errors of a database driver.
 
     Attributes:
-        root: the base class of all errors that the driver raises.
-        plain: returns the error message as one line.
-        is_refusal: whether a retry cannot fix the error: login, database, privileges, or an invalid
-            statement.
-        is_lasting: whether the row would be rejected whatever else is in the database.
-        is_of_columns: whether all rows with the same columns would be rejected.
+        root: The base class of all errors that the driver raises.
+        plain: Returns an error's message as one line.
+        is_refusal: Returns True if a retry cannot fix the error. Examples are a failed login, an
+            unknown database, a missing privilege and an invalid statement.
+        is_lasting: Returns True if the database would always reject the row, regardless of its
+            other contents.
+        is_of_columns: Returns True if the database would reject every row with the same columns.
     """
 
     root: type[E]
@@ -63,7 +66,7 @@ class SqlSession(ABC, Generic[E]):
 
     @abstractmethod
     def is_lost(self) -> bool:
-        """Return whether the session has no usable connection after the last call."""
+        """Return whether the connection is broken, closed or not yet opened."""
 
     @abstractmethod
     def disconnect(self) -> None:
@@ -144,9 +147,11 @@ class SqlSession(ABC, Generic[E]):
             pause_s = min(2 * pause_s, PARTICIPANT_CALL_RETRY_S_MAX)
 
     def _get_error_unless_retriable(self, error: E, should_retry: Callable[[E], bool]) -> E | None:
-        """Return the error that ends the retries, or None to retry.
+        """Return None if a failed call should be retried, or the error to raise if not.
 
-        The result is ``error`` itself, or an error that ``should_retry`` raised.
+        After a lost connection, the call is always retried. For other errors, ``should_retry``
+        decides. If ``should_retry`` itself raises a driver error, that error is returned instead of
+        ``error``.
         """
         if not self.is_lost():
             try:
@@ -176,9 +181,10 @@ class SqlSession(ABC, Generic[E]):
         rows: Sequence[EncodedRows],
         write: Callable[[Sequence[EncodedRows]], E | None],
     ) -> dict[int | None, E]:
-        """Find out which yielded values the database rejects; return the error for each.
+        """Find the yielded values that the database rejects, by writing them on trial.
 
-        The search has a time limit, so it may miss some values. Nothing is committed.
+        The result maps the index of each rejected value to its error. The search has a time limit,
+        so the result may be incomplete. Nothing is committed.
         """
 
         def try_write(part: Sequence[EncodedRows]) -> E | None:

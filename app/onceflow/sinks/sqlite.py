@@ -1,15 +1,17 @@
-"""SQLite as an outbox sink: rows and progress in one transaction of a file on this host.
+"""The SQLite sink, which writes rows exactly once through an outbox topic in Kafka.
 
-The file is in WAL mode, so that readers never wait for the applier nor it for them,
-and synchronous, so that committed rows survive a power cut. The first statement after ``BEGIN
-IMMEDIATE`` changes the progress row: a concurrent applier waits for the file lock and then finds
-the row changed.
+The rows and the next outbox offset are written to a local file in one SQLite transaction. The first
+statement after ``BEGIN IMMEDIATE`` updates the stored offset. If a second worker applies the same
+messages, it waits for the file lock, and then sees that the offset has changed.
 
-SQLite stores 64-bit integers, floats, text and blobs. Other Python values become readable, sortable
-text. A value that SQLite would change is rejected, so this module mirrors SQLite's rules for type
-affinity and rounding.
+The file is in WAL mode, so readers and the sink never block each other. Commits are synced to disk,
+so committed rows survive a power failure.
 
-The only importer of sqlite3. Must never import Faust.
+SQLite stores 64-bit integers, floats, text and blobs. Other Python values are converted to
+readable, sortable text. The sink rejects a value that SQLite would silently change. To detect such
+values, this module mirrors SQLite's rules for type affinity and rounding.
+
+Only this module imports sqlite3. It must never import Faust.
 """
 
 from __future__ import annotations
@@ -181,10 +183,11 @@ def _convert_losslessly_for_affinity(affinity: ColumnAffinity, plain: Any, value
 
 
 def _is_text_preserved(affinity: ColumnAffinity, text: str, value: object) -> bool:
-    """Return whether a numeric column would store a string without changing it.
+    """Return whether a numeric SQLite column would store ``text`` without changing it.
 
-    SQLite converts a string that looks like a number. If the string came from a Decimal, only the
-    numeric value must stay the same. Otherwise every character must stay the same.
+    SQLite converts text that looks like a number, so ``"007"`` becomes 7. ``value`` is the Python
+    value that ``text`` came from. For a Decimal, only the numeric value must stay the same. For
+    other types, every character must stay the same.
     """
     if _NUMBER.fullmatch(text.strip()) is None:
         return True
@@ -371,9 +374,10 @@ class SQLite(SqlOutbox):
         return str(identity)
 
     def _open_with_retries(self) -> list[SqliteColumn]:
-        """Open the file and set up its tables, retrying while it is locked.
+        """Open the database file and set up its tables, retrying while the file is locked.
 
-        SQLite's busy timeout does not apply to the switch to WAL mode.
+        The retries are needed because SQLite's busy timeout does not apply when it switches to WAL
+        mode.
         """
         deadline_s = env.monotonic() + SINK_OPEN_S_MAX
         while True:
@@ -395,7 +399,7 @@ class SQLite(SqlOutbox):
     def _has_missing_tables(self, connection: sqlite3.Connection) -> bool:
         """Return whether any table that the sink needs is missing.
 
-        If none is missing, opening the file needs no write lock, so others can write meanwhile.
+        This read-only check lets the sink open without a write lock when all tables exist.
         """
         wanted = [*_INTERNAL_TABLES, *([self._table] if self._create_table is not None else [])]
         placeholders = ", ".join("?" for _ in wanted)

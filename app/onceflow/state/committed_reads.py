@@ -1,8 +1,8 @@
-"""Reads of one task's committed tables.
+"""Reads committed keys and values from the RocksDB state store of one task.
 
-rocksdict's ``items()`` and ``keys()`` end without an error when they meet a damaged block (seen
-with 0.3.29), so a scan would silently miss the rest. Every scan therefore ends by checking the
-status of a cursor placed on its last key.
+rocksdict's ``items()`` and ``keys()`` end without an error at a damaged block (seen with 0.3.29). A
+scan could therefore silently miss rows. To detect this, every scan finally places a RocksDB
+iterator on its last key, and checks the iterator's status.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ from onceflow.state.rocksdb_database import BLOOM_BITS, RocksDatabase, translate
 from onceflow.state.store_directory import StoreDirectory
 
 _INDEX_SHARE = 0.01
-"""A file's index size as a fraction of the file: about 20 bytes per block of 2 to 4 kB."""
+"""The estimated size of an SST file's index, as a fraction of the file's size.
+
+The index takes about 20 bytes for each data block of 2 to 4 kB.
+"""
 
 
 class TableStorageStats(NamedTuple):
@@ -61,7 +64,10 @@ class StoreReader:
         return value
 
     def get_many(self, table: str, keys: list[bytes]) -> list[bytes | None]:
-        """Return the committed values of ``keys``, in order. Cheaper per key than ``get``."""
+        """Return the committed values of ``keys``, in order, with None for a missing key.
+
+        This is faster than calling ``get`` for each key.
+        """
         wanted = cast("list[str | int | float | bytes | bool]", keys)
         try:
             return cast("list[bytes | None]", self._families[table].get(wanted))
@@ -71,10 +77,10 @@ class StoreReader:
     def scan(
         self, table: str, start: bytes | None = None, stop: bytes | None = None
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Iterate over the rows with ``start <= key < stop``, in key order.
+        """Iterate over the (key, value) pairs with ``start <= key < stop``, in key order.
 
-        The rows come from a snapshot taken at the first step, so later writes are not seen. Closing
-        the store ends the iterator.
+        The iterator takes a snapshot when its first item is requested, and does not see later
+        writes. Closing the store ends the iterator.
         """
         scan = self._scan(self._families[table], start, stop)
         self._scans.add(scan)
@@ -165,9 +171,10 @@ def _build_read_options_with_upper_bound(stop: bytes | None) -> ReadOptions:
 
 
 def _raise_if_scan_ended_early(family: Rdict, last: bytes | None, stop: bytes | None) -> None:
-    """Raise an error if a scan ended early, for example at a damaged block.
+    """Raise an error if a scan ended early, for example at a damaged RocksDB block.
 
-    To find out, a cursor steps past the last key of the scan, and its status is checked.
+    ``last`` is the last key that the scan returned. A new iterator steps past that key, and the
+    iterator's status is checked.
     """
     cursor = family.iter(_build_read_options_with_upper_bound(stop))
     if last is None:

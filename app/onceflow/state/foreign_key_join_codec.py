@@ -1,7 +1,9 @@
-"""Encodes the subscriptions, responses and subscriber lists of foreign-key joins.
+"""Encodes the keys and values that a foreign-key join stores and sends.
 
-Each encoding begins with JSON or plain words, so that people can read the stored rows and sent
-records.
+In such a join, each left-table entry subscribes to the right-table key that it refers to. This
+module encodes these subscriptions, the responses, and the subscribers of each right-table key.
+
+Each encoding begins with JSON or plain words, so that people can read the data.
 """
 
 from __future__ import annotations
@@ -19,10 +21,14 @@ from onceflow.decisions.joins.table_join import (
 
 
 class ForeignKeySubscriber(NamedTuple):
-    """An entry of the left table that refers to a key of the right table.
+    """A left-table entry that refers to a right-table key in a foreign-key join.
 
-    In a foreign-key join, this entry is notified when the value of the right key changes. The
-    fields are the right key, the left entry's partition and the left entry's key.
+    The entry is notified when the value of that right-table key changes.
+
+    Attributes:
+        wanted: The right-table key.
+        number: The partition of the left-table entry.
+        key: The key of the left-table entry.
     """
 
     wanted: bytes
@@ -31,7 +37,10 @@ class ForeignKeySubscriber(NamedTuple):
 
 
 def _key_to_json(key: bytes) -> bytes:
-    """Encode a key as JSON. Different bytes always give different JSON."""
+    """Encode a key as JSON, so that different keys never have the same encoding.
+
+    Valid UTF-8 becomes a string. Other bytes become a list with one hexadecimal string.
+    """
     try:
         return orjson.dumps(key.decode())
     except UnicodeDecodeError:
@@ -43,7 +52,10 @@ def _key_from_json(spelled: str | list[str]) -> bytes:
 
 
 def pack_subscriber(subscriber: ForeignKeySubscriber) -> bytes:
-    """Encode a subscriber as the key ``["asks", right key, partition, left key]``."""
+    """Return the store key that records that a left-table entry refers to a right-table key.
+
+    The store key is the JSON list ``["asks", right key, left partition, left key]``.
+    """
     return b'["asks",%b,%d,%b]' % (
         _key_to_json(subscriber.wanted),
         subscriber.number,
@@ -67,28 +79,35 @@ def subscriber_key_range(right_key: bytes) -> KeyRange:
 
 
 SUBSCRIBER_RANGE: KeyRange = b'["asks",', b'["asks-'
-"""The range of store keys that holds all subscribers of a foreign-key join."""
+"""The range of store keys that holds all subscribers of a foreign-key join.
+
+A subscriber is a left-table entry that refers to a right-table key.
+"""
 
 PENDING_RANGE: KeyRange = b'["left",', b'["left-'
-"""The range of store keys that holds the rows that track unsent notifications.
+"""The range of store keys under which a foreign-key join tracks unsent notifications.
 
-Such a row exists while some left entries have not been notified of a change in the right table.
-These keys sort after the keys of the subscribers.
+When a right-table key changes, the join must notify every left-table entry that refers to it. The
+right-table key has a row in this range until all those entries are notified. This range sorts after
+`SUBSCRIBER_RANGE`.
 """
 
 
 def pack_pending_notification_key(right_key: bytes) -> bytes:
-    """Return the store key of the row that tracks unsent notifications for a right key."""
+    """Return the store key that tracks the unsent notifications for a right-table key.
+
+    When a right-table key changes, the join must notify every left-table entry that refers to it.
+    """
     return b'["left",%b]' % _key_to_json(right_key)
 
 
 def unpack_pending_notification_key(row_key: bytes) -> bytes:
-    """Extract the right-table key from the store key of a pending-notification row."""
+    """Extract the right-table key from a store key built by `pack_pending_notification_key`."""
     return _key_from_json(orjson.loads(row_key)[1])
 
 
 def pack_key_ranges(key_ranges: tuple[KeyRange, ...]) -> bytes:
-    """Encode ranges of keys."""
+    """Encode ranges of store keys as a JSON list of ``[start, stop]`` pairs."""
     return orjson.dumps([(start.decode(), stop.decode()) for start, stop in key_ranges])
 
 
@@ -98,7 +117,7 @@ def unpack_key_ranges(row: bytes) -> tuple[KeyRange, ...]:
 
 
 def pack_subscription_state(state: SubscriptionState) -> bytes:
-    """Encode the state of a foreign-key subscription.
+    """Encode a left-table entry's subscription to a right-table key, with the response.
 
     The first line identifies the subscription. The second line has the status of the response. The
     value from the right table follows.

@@ -1,8 +1,7 @@
-"""The row format of the buffers of stream-stream joins.
+"""Encodes the records that a stream-stream join buffers, and the join's results.
 
-A row starts with a header line that gives the length of each value. The encoded values follow. With
-this format, a join does not need to decode the values. People can also read the stored rows and the
-sent records.
+Each encoding starts with a header line that gives the length of each value. The serialized values
+follow unchanged. So the join does not need to deserialize the values, and people can read the data.
 """
 
 from __future__ import annotations
@@ -12,10 +11,10 @@ from typing import TypeAlias
 import orjson
 
 BufferedRecord: TypeAlias = "tuple[int, str, bytes]"
-"""A record in a join's buffer, as (timestamp in ms, timer name, encoded value).
+"""A record that a stream-stream join has buffered: (timestamp in ms, timer name, value).
 
-The timer emits the record if it stays unmatched. The name is empty if the record has a match or
-needs no timer.
+The value is serialized. The named timer emits the record if no match arrives. The timer name is
+empty if the record has a match or needs no timer.
 """
 
 
@@ -31,9 +30,10 @@ class BufferedRecordBlock(list[BufferedRecord]):
 
 
 def pack_buffered_records(block: BufferedRecordBlock) -> bytes:
-    """Encode a block of buffered join records as one row.
+    """Encode a list of buffered join records as one value for the state store.
 
-    The row starts with the line ``[[time, timer name, length], ...]``. The values follow.
+    The value starts with the line ``[[time, timer name, length], ...]``. The serialized record
+    values follow.
     """
     if len(block) == 1 and not block[0][1]:  # the most common case
         at_ms, _, value = block[0]
@@ -43,7 +43,7 @@ def pack_buffered_records(block: BufferedRecordBlock) -> bytes:
 
 
 def unpack_buffered_records(row: bytes) -> BufferedRecordBlock:
-    """Decode a stored row into a block of buffered join records."""
+    """Decode a value from the state store into a list of buffered join records."""
     head, _, values = row.partition(b"\n")
     block = BufferedRecordBlock()
     start = 0
@@ -55,7 +55,10 @@ def unpack_buffered_records(row: bytes) -> BufferedRecordBlock:
 
 
 def strip_timer_names(row: bytes) -> bytes:
-    """Remove the timer names from the records in an encoded row of a join buffer."""
+    """Return an encoded list of buffered join records with all timer names cleared.
+
+    A timer name identifies the timer that emits a record if no match arrives.
+    """
     if b"/" not in row.partition(b"\n")[0]:  # every timer name contains a slash
         return row
     block = unpack_buffered_records(row)

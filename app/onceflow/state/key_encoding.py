@@ -1,24 +1,24 @@
-"""Converts between changelog keys and store keys.
+"""Converts the keys of windowed tables between their changelog form and their RocksDB form.
 
-Store keys sort by time. The conversion is exactly reversible.
+The RocksDB keys (store keys) sort by time. The conversion is exactly reversible. Tables without
+windows need no conversion.
 
-Plain tables use the changelog key as it is. A windowed table's changelog key is what Faust writes,
-``[<inner JSON>,[<start>,<end>]]`` with both bounds as floats in seconds (Faust's key is the tuple
-``(key, (start, end))`` through its ``json`` codec: ``faust/tables/base.py``,
-``faust/utils/json.py``). Its store key is
+The changelog key is in Faust's format: ``[<table key as JSON>,[<start>,<end>]]``. The window bounds
+are floats in seconds (see ``faust/tables/base.py`` and ``faust/utils/json.py``). The store key is::
 
-    8 bytes  start, an IEEE double encoded so that bytes sort as numbers do
-    8 bytes  end, likewise
-    n bytes  the inner key's JSON, as it stands in the changelog key
+    8 bytes  the window start, as an IEEE double encoded to sort in numeric order
+    8 bytes  the window end, encoded in the same way
+    n bytes  the table key as JSON, copied from the changelog key
 
-Start comes first, so that expired windows are one range, and the range of one window is a prefix.
+The start comes first, so all expired windows form one key range, and all keys of one window share a
+prefix.
 
-A changelog key whose bounds are not spelled as Faust spells them (``0`` for ``0.0``, or a trailing
-space) is a key of its own, because Kafka and Faust compare bytes. It is stored whole, following a
-zero byte after the 16 bytes of its bounds; no JSON text begins with a zero byte, so the two forms
-cannot collide. That makes the round trip exact for every key that is accepted.
+A changelog key may write its bounds differently from Faust, for example ``0`` instead of ``0.0``,
+or with a trailing space. Kafka and Faust compare bytes, so this is a distinct key. Its store key is
+the 16 bytes of the bounds, a zero byte, and the whole changelog key. JSON never begins with a zero
+byte, so the two forms cannot collide.
 
-Sans-IO: imports no rocksdict.
+This module does no I/O, and does not import rocksdict.
 """
 
 from __future__ import annotations
@@ -85,7 +85,10 @@ def decode_sortable_seconds(encoded: bytes) -> float:
 
 
 def encode_window_bounds(start_s: float, end_s: float) -> bytes:
-    """Return the 16-byte prefix of a window's store keys. Compute it once per window."""
+    """Encode a window's start and end as the 16-byte prefix of the window's store keys.
+
+    Callers should reuse the result for all keys in the same window.
+    """
     return encode_sortable_seconds(start_s) + encode_sortable_seconds(end_s)
 
 
@@ -98,7 +101,7 @@ def build_window_store_key(inner: bytes, start_s: float, end_s: float) -> bytes:
 
 
 def split_window_key(store_key: bytes) -> WindowKeyParts:
-    """Split a windowed store key into its inner JSON key and bounds, for either key form."""
+    """Split the store key of a windowed table into the table key (JSON), start and end."""
     start_s = decode_sortable_seconds(store_key[:8])
     end_s = decode_sortable_seconds(store_key[8:BOUNDS_BYTES])
     inner = store_key[BOUNDS_BYTES:]
@@ -125,18 +128,24 @@ AFTER_WINDOWS_KEY = encode_sortable_seconds(END_OF_TIME_S)
 """A store key that sorts after the store keys of all windows."""
 
 GRACE_KEY = build_window_store_key(b"null", END_OF_TIME_S, 2 * END_OF_TIME_S)
-"""Store key of the row that records which windows a table has closed permanently."""
+"""The reserved store key under which a table records which of its windows are closed.
+
+A closed window is never reopened.
+"""
 
 SIDES_KEY = build_window_store_key(b'"sides"', END_OF_TIME_S, 3 * END_OF_TIME_S)
-"""The store key of the row that records which side of a join each topic is on. It sorts last."""
+"""The reserved store key under which a join records which topics are left and right.
+
+This key sorts after all other store keys.
+"""
 
 
 def from_changelog_key(key: bytes) -> bytes:
     """Convert a windowed table's changelog key to its store key.
 
     Raises:
-        DeserializationError: the key is not of Faust's windowed form, so the topic is not the
-            changelog of a windowed table. The message says which key; stop and check the table.
+        DeserializationError: The key does not have the form ``[key,[start,end]]``. So the topic is
+            not the changelog of a windowed table.
     """
     return from_changelog_keys((key,))[0]
 
@@ -150,7 +159,10 @@ def to_changelog_key(store_key: bytes) -> bytes:
 
 
 def from_changelog_keys(keys: Iterable[bytes]) -> list[bytes]:
-    """Convert a column of changelog keys to store keys, caching the shared window bounds."""
+    """Convert a windowed table's changelog keys to store keys.
+
+    The encoded window bounds are cached, because many keys have the same window.
+    """
     store_keys: list[bytes] = []
     add = store_keys.append
     known = _bounds_of_suffix.get
@@ -202,9 +214,10 @@ _suffix_of_bounds: dict[bytes, bytes] = {}
 
 
 def _convert_uncached_key(key: bytes, cut: int) -> bytes:
-    """Convert one changelog key to a store key.
+    """Convert a changelog key to a store key when its window bounds are not cached yet.
 
-    The encoded window bounds are cached, if the key writes them exactly as Faust does.
+    ``cut`` is the index at which the bounds begin in ``key``. The bounds are added to the cache if
+    they are in Faust's exact format.
     """
     suffix = key[cut:]
     bounds = _parse_bounds(key, suffix)

@@ -1,8 +1,8 @@
 """Divides the process's limit on open files among its state stores.
 
-A store may have more SST files than it is allowed to keep open. It must then close one file and
-open another for each lookup, which takes longer than the lookup itself. RocksDB does not report
-this. So the process raises its limit as far as allowed, and gives each store an equal share.
+If a store has more SST files than it may keep open, RocksDB must close and reopen files during
+lookups. Reopening a file takes longer than the lookup itself, and RocksDB does not report the
+problem. So the process raises its limit as far as allowed, and gives each store an equal share.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _UNLIMITED = 2**31
 
 
 def raise_open_file_limit() -> int:
-    """Raise the soft open-file limit to the hard limit if possible, and return the result."""
+    """Raise the soft open-file limit to the hard limit if possible. Return the new soft limit."""
     # macOS has an unlimited hard limit, and rejects it as the soft limit.
     with suppress(ValueError, OSError):
         _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -26,11 +26,15 @@ def raise_open_file_limit() -> int:
 
 
 def compute_open_files_per_store(allowed: int, stores_max: int) -> int:
-    """Return how many table files each of ``stores_max`` stores may keep open."""
+    """Return how many SST files each state store may keep open.
+
+    ``allowed`` is the process's limit on open files. ``stores_max`` is the number of stores that
+    share this limit.
+    """
     share = (allowed - OTHER_FILES) // max(1, stores_max)
     return min(STORE_OPEN_FILES_MAX, max(STORE_OPEN_FILES_MIN, share))
 
 
 def min_open_file_limit(stores_max: int) -> int:
-    """Return the lowest open-file limit that gives each store its minimum number of files."""
+    """Return the lowest limit on open files that a process with ``stores_max`` stores needs."""
     return stores_max * STORE_OPEN_FILES_MIN + OTHER_FILES

@@ -1,14 +1,14 @@
-"""Bulk loading of a table from its changelog.
+"""Writes changelog records to a state store in bulk, to restore a table.
 
-The caller reads committed changelog records in columns and hands them over; this module turns their
-keys into store keys, keeps only each key's last value per chunk, and writes each chunk with the
-position that follows it. A chunk may end anywhere in the changelog, because it brings its own
-position: an interrupted restore resumes where it stopped.
+The caller reads committed changelog records, and passes them as lists of keys and values. This
+module converts the keys to store keys, and writes the records in chunks. Within a chunk, only the
+last value of each key is written. Each chunk is written together with the next changelog offset. So
+a chunk may end at any record, and an interrupted restore resumes where it stopped.
 
-RocksDB's write holds the GIL, so chunks are bounded (``RESTORE_CHUNK_RECORDS``), and the
-caller yields to its event loop between two of them.
+A RocksDB write holds the GIL. So the chunk size is limited (``RESTORE_CHUNK_RECORDS``), and the
+caller lets its event loop run between chunks.
 
-Imports no rocksdict: writes go through the store.
+This module does not import rocksdict. All writes go through `TaskStore`.
 """
 
 from __future__ import annotations
@@ -25,22 +25,28 @@ from onceflow.state.task_store import TableChanges, TaskStore
 
 
 class StoreKeyLayout(Enum):
-    """The mapping from a table's changelog keys to its store keys."""
+    """How a table's changelog keys are converted to the keys in its RocksDB store."""
 
     PLAIN = "plain"
     """Store keys are identical to changelog keys."""
     WINDOWED = "windowed"
-    """Store keys begin with the window bounds; see ``keys``."""
+    """Each store key begins with the window's start and end. See ``key_encoding``."""
     SETS = "sets"
-    """Each set member has its own store key; see ``set_rows``."""
+    """The table's values are sets, and each member has its own store key.
+
+    See ``set_table_codec``.
+    """
     WINDOWED_SETS = "windowed_sets"
-    """Each set member has its own store key, which begins with the window bounds."""
+    """The table is windowed, and its values are sets.
+
+    Each set member has its own store key, which begins with the window's start and end.
+    """
 
     @property
     def is_permanent(self) -> bool:
-        """Whether the table's rows never expire, which is true for tables without windows.
+        """Whether the table has no windows, so that its changelog must keep entries forever.
 
-        For windowed tables, stock Faust lets the topic's retention delete old windows.
+        For a windowed table, Faust lets the topic's retention delete old windows.
         """
         return self in {StoreKeyLayout.PLAIN, StoreKeyLayout.SETS}
 
@@ -99,13 +105,14 @@ class RestoreLoader:
         *,
         now_ms: int,
     ) -> None:
-        """Write consecutive changelog records and the next changelog offset atomically.
+        """Write changelog records to the store, atomically with the next changelog offset.
 
         Args:
-            keys: changelog keys; at most RESTORE_CHUNK_RECORDS, else the event loop stalls.
-            values: changelog values, None for a tombstone.
-            position: the next offset to read after these records.
-            now_ms: wall clock.
+            keys: The keys of consecutive changelog records. With more than RESTORE_CHUNK_RECORDS
+                keys, the write stalls the event loop.
+            values: The values of these records. None is a tombstone.
+            position: The next offset to read after these records.
+            now_ms: The current wall-clock time.
         """
         rows = to_store_rows(self._table, self._layout, keys, values)
         self._store.replay(self._table, TableChanges(rows.items(), (), position), now_ms=now_ms)

@@ -1,24 +1,25 @@
-"""One RocksDB with a column family per table, and the memory that all stores of a process share.
+"""Wraps the RocksDB database of a state store, and limits the memory of all stores.
 
-The metadata is in the ``default`` family; a table's family carries a prefix, so that a table may be
-called ``default`` too. All writes go without write-ahead log, see ``task_store``. RocksDB gives its
-lock back only when the last handle, iterator and family object is gone, so ``close`` drops all of
-them, and every iteration must end with the store.
+Each table has its own column family. The store's metadata is in the ``default`` column family. The
+names of the tables' column families have a prefix, so a table may also be named ``default``. Writes
+do not use the write-ahead log; ``task_store`` explains why.
 
-rocksdict raises bare ``Exception`` with the text of a RocksDB ``ReplicaStatus`` ("IO error: ...",
-"Corruption: ..."), so the text decides which error is raised here. Every call into rocksdict that
-can fail is in a ``try`` whose handler raises ``translate_rocksdb_error(...)``; nothing outside this
-package sees a rocksdict error.
+RocksDB releases its file lock only when all handles, iterators and column family objects are gone.
+So ``close`` drops these objects, and no iterator may outlive the store.
 
-RocksDB's memory is the block cache (data, indexes and filters, which would otherwise live outside)
-and the memtables. Both are shared by all stores: memtables are charged to the same cache, so that
-the budget's total bounds their sum, and a quarter of it bounds the memtables. When they reach it,
-the store that is writing flushes. Outside the budget remain RocksDB's open files (bounded per
-store), the buffers of at most one compaction and one flush per process, and iterators.
+rocksdict raises a bare ``Exception`` with RocksDB's status text, such as "IO error: ..." or
+"Corruption: ...". ``translate_rocksdb_error`` chooses an onceflow error from that text. Every
+rocksdict call that can fail is wrapped in this way, so code outside this package never sees a
+rocksdict error.
 
-Writers are never stalled on the budget (``allow_stall``): memory held by an idle store's memtables
-is freed only by flushing that store, so a stalled writer could wait forever. Idle stores are
-flushed by age instead (``StoreMemoryBudget.flush_old``).
+All stores of a process share one memory budget. The budget covers the block cache (data, indexes
+and filters) and the memtables. The memtables may use a quarter of the budget. At that limit, the
+store that is writing flushes. The budget does not cover open files (limited per store), iterators,
+or the buffers of at most one compaction and one flush per process.
+
+RocksDB's ``allow_stall`` option is off. With that option, a writer could wait forever for the
+memtables of an idle store, because only a flush of that store frees them. Instead,
+``StoreMemoryBudget.flush_stores_if_needed`` flushes idle stores by age.
 """
 
 from __future__ import annotations
@@ -100,9 +101,9 @@ def build_store_locked_error(path: Path, details: str) -> ConfigError:
 
 
 _MEMTABLE_SHARE = 4
-"""The divisor for the memtables' part of the memory budget: 4 means a quarter.
+"""Memtables may use 1 / ``_MEMTABLE_SHARE`` of the memory budget for state stores.
 
-The rest of the budget goes to the block cache, where it speeds up reads more.
+The rest of the budget goes to the block cache, where memory speeds up reads more.
 """
 
 _STALL_STEP_S = 0.001
@@ -110,16 +111,20 @@ _STALL_STEP_S = 0.001
 
 _ARENA_BYTES = 64 * 1024
 _ARENA_BYTES_MIN = 4 * 1024
-"""RocksDB's minimum size for the blocks by which a memtable grows.
+"""The smallest step, in bytes, by which RocksDB can grow a memtable (arena block size).
 
-``_ARENA_BYTES`` is the preferred size. The size is reduced so that the first blocks of all
-memtables take at most half of the memtable budget. With RocksDB's default of 1 MB, a few rows in
-each table would exceed the budget, and every write would wait for flushes.
+onceflow prefers steps of ``_ARENA_BYTES``. It reduces the step toward this minimum if the first
+blocks of all memtables would take more than half of the memtable budget.
+
+RocksDB's default of 1 MB is too large. A few rows in each table would exceed the budget, and every
+write would wait for flushes.
 """
 
 _MEMTABLE_BYTES = 4 * 1024 * 1024
-"""The size at which a memtable is flushed, capped at a quarter of the memtable budget. Small
-memtables stay in the CPU cache: a random insert takes 0.8 us, against 1.7 us at 32 MB.
+"""The size at which RocksDB flushes a memtable.
+
+If a quarter of the memory budget for memtables is smaller, that size is used instead. Small
+memtables stay in the CPU cache: a random insert takes 0.8 us, compared with 1.7 us at 32 MB.
 """
 
 _FILTER_SHARE = 0.01
@@ -130,8 +135,9 @@ the time of an agent that mostly sees new keys.
 """
 
 _FILTERS_SHARE = 4
-"""The memtable budget is divided by this number to get the limit for Bloom filters. The limit is
-needed because idle memtables have filters too.
+"""The memtables' Bloom filters may use 1 / ``_FILTERS_SHARE`` of the memtable budget.
+
+The limit is needed because even an idle memtable has a filter.
 """
 
 _MEMTABLES_MAX = 8
@@ -144,21 +150,26 @@ memtables long before that.
 _L0_MERGE_FILES = 8
 _L1_BYTES = 16 * 1024 * 1024
 _FILE_BYTES = 8 * 1024 * 1024
-"""The target size of an SST file. With the constants above, it shapes the LSM tree.
+"""The target size of an SST file in RocksDB's level 1.
 
-Level 1 is kept as small as the data that one compaction merges into it. With RocksDB's default of
-256 MB, every compaction would rewrite the whole table. Measured with 12 tables of 16 MB, these
-settings reduce the CPU time per row from 1.8 to 1.1 us. They reduce the stalls to a third.
+It is tuned together with ``_L0_MERGE_FILES`` and ``_L1_BYTES``. These settings keep level 1 about
+as small as the data that one compaction adds to it. With RocksDB's default of 256 MB for level 1,
+every compaction would rewrite the whole table.
+
+Measured with 12 tables of 16 MB, the settings reduce the CPU time per row from 1.8 to 1.1 us. They
+reduce write stalls to a third.
 """
 
 _L1_BYTES_MAX = 64 * 1024 * 1024
 _L1_TOTAL_BYTES = 512 * 1024 * 1024
-"""The maximum size of RocksDB's level 1, summed over all tables.
+"""The size of RocksDB's level 1 that is divided among all tables.
 
-``_L1_BYTES_MAX`` is the maximum for one table. A larger level 1 lets a table have one level fewer.
-A busy table of 0.8 GB then rewrites 250 instead of 550 bytes for each changed 80-byte row. But if
-there are few writes, each compaction rewrites all of level 1 for a few rows. That cost grows with
-the number of tables.
+One table gets at most ``_L1_BYTES_MAX``.
+
+A large level 1 helps a busy table, because the table then needs one level fewer. In a table of 0.8
+GB, compactions rewrite 250 instead of 550 bytes for each changed 80-byte row. A large level 1 is
+wasteful for a rarely written table, because each compaction rewrites the whole level for a few
+rows. This waste grows with the number of tables, so the total is limited.
 """
 
 _RESERVED_FILES = 10
@@ -183,15 +194,15 @@ With this size, only 1 % of the lookups of missing keys go to disk.
 
 
 class StoreMemoryBudget:
-    """The memory limit that all stores of this process share.
+    """The memory limit that all state stores of this process share.
 
     Args:
-        total_bytes: the limit on block cache and memtables together.
-        files_per_store: table files that each store may keep open.
-        families: the number of column families in all stores, including those for metadata.
+        total_bytes: The limit for RocksDB's block cache and memtables together.
+        files_per_store: The number of SST files that each store may keep open.
+        families: The number of column families in all stores, including the metadata families.
 
     Raises:
-        ConfigError: the budget is too small to work with; raise the setting.
+        ConfigError: ``total_bytes`` is below the minimum.
     """
 
     def __init__(
@@ -226,7 +237,11 @@ class StoreMemoryBudget:
             self.memtable_bytes_max, allow_stall=False, cache=self._cache
         )
         self._stores: Final[dict[Callable[[], None], Callable[[int], None]]] = {}
-        """Maps each open store's ``flush`` function to its ``flush_if_old`` function."""
+        """The flush callbacks of all open stores.
+
+        Each key is a store's ``flush`` method. The value is the same store's ``flush_if_old``
+        method.
+        """
         self._checked_ms: int | None = None
         self._registry_lock: Final = env.lock()
         """Protects the collection of open stores, which several threads use.
@@ -250,14 +265,16 @@ class StoreMemoryBudget:
             self._stores.pop(flush, None)
 
     def flush_stores_if_needed(self, now_ms: int) -> None:
-        """Flush stores if necessary. Every write to any store must end with this call.
+        """Flush state stores whose unflushed rows are too old or use too much memory.
 
-        A store is flushed in the background if its oldest unflushed row is too old. This includes
-        idle stores. It limits how much a killed worker must restore from the changelog.
+        Call this method after every write to any store.
 
-        If the memtables exceed their share of the budget, all stores are flushed. The caller then
-        waits, without holding the GIL. So a slow disk or a busy machine slows the worker down
-        instead of filling its memory.
+        A store with old unflushed rows is flushed in the background, even if the store is idle.
+        This limits how much a killed worker must restore from the changelog.
+
+        If the memtables exceed their share of the memory budget, all stores are flushed. The call
+        then waits for the flushes, without holding the GIL. So a slow disk or a busy machine slows
+        the worker down instead of filling its memory.
         """
         is_known, self._checked_ms = now_ms == self._checked_ms, now_ms
         if is_known and self.memtable_bytes() <= self.memtable_bytes_max:
@@ -278,13 +295,12 @@ class StoreMemoryBudget:
     def force_flush_on_write(self) -> Generator[None, None, None]:
         """Make a write inside the ``with`` block flush all column families of its store.
 
-        The flush is atomic, and runs in the background. rocksdict's own ``flush`` is not safe,
-        because it flushes only one column family, even with ``atomic_flush``. A changelog offset
-        could then reach the disk without its rows. This was seen with rocksdict 0.3.29: after a
-        kill, the offset was stored but the tables were empty.
+        The block temporarily sets RocksDB's write buffer limit to one byte. RocksDB responds to the
+        full buffer with an atomic flush in the background.
 
-        A full write buffer does flush all column families atomically. So the budget pretends to be
-        full for one write.
+        rocksdict's ``flush`` method is unsafe, because it flushes only one column family, even with
+        ``atomic_flush``. A changelog offset could then reach the disk without its rows. This was
+        seen with rocksdict 0.3.29: after a kill, the offset was stored but the tables were empty.
         """
         self._write_buffers.set_buffer_size(1)
         try:
@@ -347,7 +363,7 @@ _BACKGROUND_WORK = (
     *("num-immutable-mem-table", "num-running-flushes"),
     *("compaction-pending", "num-running-compactions"),
 )
-"""Properties of a column family that are 0 while RocksDB's threads have nothing to do."""
+"""The RocksDB properties that are all 0 when no flush or compaction is pending or running."""
 
 _Value = TypeVar("_Value")
 
@@ -366,7 +382,7 @@ class _OpenTableMap(dict[str, _Value]):
 
 
 class RocksDatabase:
-    """An open RocksDB."""
+    """An open RocksDB database, with one column family per table and one for metadata."""
 
     def __init__(self, path: Path, tables: Iterable[str], budget: StoreMemoryBudget) -> None:
         self.path: Final = path
@@ -409,7 +425,7 @@ class RocksDatabase:
             raise translate_rocksdb_error(error, self.path) from error
 
     def write(self, batch: WriteBatch) -> None:
-        """Write a batch atomically across column families. Holds the GIL meanwhile."""
+        """Write a batch atomically across column families. The write holds the GIL."""
         try:
             self._rdict.write(batch, self._write_options)
         except Exception as error:

@@ -1,25 +1,23 @@
-"""The row format of set tables.
+"""Converts between the changelog of a ``SetTable`` and its rows in the state store.
 
-Each member of a set has its own row. The rows are computed from Faust's changelog of set
-operations.
+Faust's changelog of a ``SetTable`` holds operations instead of values. A record's key is
+``[operation, set key]``. For add and discard, the record's value is one member. For update, the
+value is ``[added, removed]``. Keys and values are JSON. Source:
+https://github.com/faust-streaming/faust/blob/v0.15.3/faust/tables/sets.py
 
-Faust's changelog of a ``SetTable`` is a log of operations, not of values: its key is
-``[operation, key]`` and its value one member (add, discard) or ``[added, removed]`` (update),
-all of them JSON. Source: https://github.com/faust-streaming/faust/blob/v0.15.3/faust/tables/sets.py
+In the store, each member is a separate row with an empty value. So adding a member to a large set
+writes only one row, and each operation only writes or deletes rows. The key of a row is::
 
-In a store each member is a row of its own without a value, so that adding to a large set writes one
-row, and folding operations in order is the same as writing and deleting rows in order:
+    16 bytes  the window bounds, only in windowed tables (see ``key_encoding``)
+    4 bytes   the length of the set's key
+    n bytes   the set's key, as JSON
+    m bytes   the member, as JSON
 
-    16 bytes  window bounds, only in windowed tables, see ``keys``
-    4 bytes   length of the set's key
-    n bytes   the set's key, its JSON
-    m bytes   the member, its JSON
+Without a ``key_type``, Faust's keys are bytes. Faust writes them into JSON as their Python repr,
+such as ``"b'ann'"``. The rows use the same form. Earlier versions of onceflow wrote the raw bytes
+instead. Such changelog records are converted to the current form during a restore.
 
-Without a ``key_type``, Faust's keys are bytes. It writes them into JSON as their Python repr:
-``"b'ann'"``. Rows have the same form. Earlier versions wrote the bare bytes into rows and
-changelogs; when a changelog has bare bytes, they are folded into rows of the present form.
-
-Sans-IO: imports no rocksdict.
+This module does no I/O, and does not import rocksdict.
 """
 
 from __future__ import annotations
@@ -40,7 +38,10 @@ ADD, DISCARD, UPDATE = 0x1, 0x2, 0xF
 """Faust's codes for the set operations."""
 
 BYTES_REPR_PREFIXES = (b"\"b'", b'"b\\"')
-"""The prefixes of a JSON string that contains the ``repr`` of bytes."""
+"""The ways in which a JSON string can begin if it holds the ``repr`` of a bytes object.
+
+An example of such a string is ``"b'ann'"``.
+"""
 
 PRESENT = b""
 """The value that is stored for each member of a set.
@@ -50,7 +51,10 @@ It is empty, because the row's key already contains the member.
 
 _LENGTH_BYTES = 4
 _BARE_KEY = re.compile(rb"\[(\d+),(.*)\]", re.DOTALL)
-"""Matches a changelog key in which earlier versions wrote a set's key as raw bytes."""
+"""Matches the old changelog key format of set tables: ``[operation,<raw bytes>]``.
+
+Earlier versions of onceflow wrote the set's key as raw bytes instead of JSON.
+"""
 
 
 def build_set_key_prefix(inner: bytes, bounds: bytes = b"") -> bytes:
@@ -76,9 +80,9 @@ def split_member_key(store_key: bytes, *, windowed: bool) -> tuple[bytes, bytes,
 
 
 def quote_raw_bytes(text: bytes) -> bytes:
-    """Make bytes valid JSON.
+    """Return ``text`` unchanged if it is valid JSON, or else its ``repr`` as a JSON string.
 
-    Valid JSON is returned unchanged. Other bytes become a JSON string that contains their ``repr``.
+    For example, the bytes ``ann`` become ``"b'ann'"``.
     """
     try:
         parse_strict_json(text)
@@ -88,9 +92,10 @@ def quote_raw_bytes(text: bytes) -> bytes:
 
 
 def unquote_raw_bytes(text: bytes) -> bytes:
-    """Convert a JSON string that contains the ``repr`` of bytes back to those bytes.
+    """Convert a JSON string such as ``"b'ann'"`` back to the raw bytes ``ann``.
 
-    This reverses `quote_raw_bytes`. Other JSON, such as ``"b'tis"``, is returned unchanged.
+    This reverses `quote_raw_bytes`. JSON that does not hold the ``repr`` of bytes is returned
+    unchanged.
     """
     if not text.startswith(BYTES_REPR_PREFIXES):
         return text
@@ -112,9 +117,10 @@ def encode_operation_key(operation: int, bounds: bytes, inner: bytes) -> bytes:
 def set_operations_to_rows(
     keys: Sequence[bytes], values: Sequence[bytes | None], *, windowed: bool
 ) -> dict[bytes, bytes | None]:
-    """Convert a sequence of set operations to the rows that must be written or deleted.
+    """Convert the changelog records of a set table to writes and deletions for the store.
 
-    A member that was last added maps to ``PRESENT``. A member that was last removed maps to None.
+    The result has one store key for each affected set member. The value is ``PRESENT`` if the
+    member's last operation added it, and None if that operation removed it.
     """
     rows: dict[bytes, bytes | None] = {}
     for key, value in zip(keys, values, strict=True):
@@ -150,7 +156,10 @@ def _parse_operation_key(key: bytes) -> tuple[int, bytes]:
 
 
 def _split_added_removed(operation: int, operand: object) -> tuple[list[object], list[object]]:
-    """Return the members that an operation adds and removes. Faust applies them in this order."""
+    """Return the members that a set operation adds, and the members that it removes.
+
+    Faust applies the additions before the removals.
+    """
     if operation == ADD:
         return [operand], []
     if operation == DISCARD:

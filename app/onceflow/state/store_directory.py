@@ -1,32 +1,33 @@
 """Locks the directory of a state store, and decides whether its files can be trusted.
 
-Each directory has a marker file, written before RocksDB's files and locked (``flock``) while the
-store is open. The marker makes sure that only directories that onceflow created are ever emptied.
-The lock makes sure that none is emptied while another worker uses it; RocksDB's own lock file
-cannot do that, because a wipe removes it. The kernel releases the lock when its process dies. The
-marker also holds the facts that are needed before RocksDB opens: the format version, and whether an
-earlier run found the files damaged.
+Each directory has a marker file, which is written before RocksDB's files. onceflow never empties a
+directory without this file. The marker file is locked (``flock``) while the store is open, so no
+worker empties a directory that another worker uses. RocksDB's own lock file is not enough, because
+emptying the directory deletes it. The kernel releases the lock when the process dies. The marker
+file also holds the format version, and records whether the files were found damaged.
 
-The store's metadata is written in the same batch as the rows of the tables, which keeps each table
-consistent with its changelog position. It decides whether a warm store may be used:
+The store's metadata is written in the same batch as the tables' rows. So each table always matches
+its stored changelog offset. The metadata decides whether existing state may be reused:
 
-* A store belongs to one application and one Kafka cluster, and each table to one changelog topic
-  by its topic id: a topic deleted and recreated starts again at offset 0, and its offsets mean
-  something else.
-* A changelog forgets a deleted key's tombstone ``delete.retention.ms`` after compacting it. A
-  store that has not followed the changelog for longer could keep such a key forever, so it is
-  trusted for half of that time only.
-* A table is complete *as of* a time: that of the store's last applied epoch, because the task's
-  only owner writes all its tables and so knows that they are current. A table that is being
-  restored is complete only as of an earlier time, which is stored beside it until the first epoch:
-  its time before, or for an empty table the time when its restore began. (A tombstone outlives by
-  ``delete.retention.ms`` the compaction that removes the key's older records, so a replay that read
-  an older record still finds the tombstone for that long after it began.) A table that only follows
-  its changelog, as a GlobalTable does away from its owner, updates that time whenever it reaches
-  the end.
+- The application and the Kafka cluster must be the same as before.
+- The topic id of each changelog must be the same as before. A recreated topic starts again at
+  offset 0, so the stored offset would refer to other records.
+- Each table must have been caught up with its changelog within half of ``delete.retention.ms``.
+  Kafka removes tombstones ``delete.retention.ms`` after compacting them. An older table could miss
+  a tombstone, and keep a deleted key forever.
 
-Each reason to start empty is returned. Files are removed only under the directory's lock, and
-only after RocksDB has let go of them.
+The time at which a table was last caught up is determined as follows:
+
+- Normally it is the time of the last transaction that was written to the store. The task's owner is
+  the only writer, so all its tables are current at that time.
+- During a restore, a table keeps its previous time until the first transaction is written.
+- An empty table gets the time at which its restore began. If the restore reads a key's old value,
+  Kafka keeps the key's tombstone for at least ``delete.retention.ms`` from that time.
+- A read-only copy, such as a GlobalTable on another worker, updates the time whenever it reaches
+  the end of its changelog.
+
+The reason for each rebuild is returned to the caller. Files are removed only while the directory is
+locked, and only after RocksDB has closed them.
 """
 
 from __future__ import annotations
@@ -53,12 +54,13 @@ from onceflow.state.rocksdb_database import (
 )
 
 FORMAT_VERSION = 1
-"""The format version of a store's files, metadata and keys. A store with another version is
-rebuilt, never converted, because the changelog holds the same rows.
+"""The format version of a state store's files, metadata and keys.
+
+A store with another version is not converted. It is rebuilt from the changelog.
 """
 
 WHOLE_STORE = "*"
-"""The key that is used instead of a table name when the whole store must be rebuilt."""
+"""The placeholder for "all tables" in a dict that maps table names to rebuild reasons."""
 
 
 class StoreIdentity(NamedTuple):
@@ -104,9 +106,10 @@ class StoreMetadata:
     positions: dict[str, int] = field(default_factory=dict[str, int])
     """The next changelog offset to restore, for each table that has rows."""
     as_of_ms: dict[str, int] = field(default_factory=dict[str, int])
-    """The time at which each table was last caught up with its changelog.
+    """Maps table names to the time at which the table was last caught up with its changelog.
 
-    Only tables that are being loaded from their changelog have an entry.
+    Only tables that are being loaded from their changelog have an entry. For all other tables, that
+    time is ``applied_ms``.
     """
 
     def get_last_caught_up_ms(self, table: str) -> int | None:
@@ -125,7 +128,10 @@ def find_rebuild_reasons(
     now_ms: int,
     trusted_for_ms: int,
 ) -> dict[str, RebuildReason]:
-    """Return the tables to rebuild, with reasons. The key ``"*"`` means the whole store."""
+    """Find the tables whose local state cannot be trusted and must be restored again.
+
+    The result maps each such table to the reason. The key ``"*"`` means the whole store.
+    """
     if stored.app and stored.app != identity.app:
         return {
             WHOLE_STORE: RebuildReason(
@@ -183,9 +189,10 @@ APP_ROW = b"app"
 CLUSTER_ROW = b"cluster"
 APPLIED_ROW = b"applied_ms"
 FLUSHED_ROW = b"flushed_ms"
-"""The metadata key that is written to trigger a flush.
+"""The metadata key that a store writes only to trigger a flush of RocksDB.
 
-Only a write can start an atomic flush. The value is the time of the oldest unflushed row.
+A write is the only way to start an atomic flush of all column families. The value is the time of
+the oldest unflushed row.
 """
 
 _TOPIC_PREFIX = b"topic/"
@@ -321,12 +328,13 @@ class StoreDirectory:
             self._write_marker_file({"format": FORMAT_VERSION, "opened": True})
 
     def mark_damaged(self, text: str) -> None:
-        """Record in the marker file that files are damaged, so that the next open wipes them."""
+        """Record that the store's files are damaged, so that the next open rebuilds the store."""
         self._write_marker_file({"format": FORMAT_VERSION, "opened": True, "damage": text})
 
     def wipe(self) -> None:
-        """Delete all files except the marker file, and reset the marker's contents. The marker file
-        stays because it holds the lock.
+        """Delete the store's data, but keep the directory locked.
+
+        The lock is held on the marker file. So that file is reset instead of deleted.
         """
         with _translate_os_errors(self.path):
             for entry in sorted(self.path.iterdir()):
@@ -386,10 +394,10 @@ class StoreDirectory:
         return cast("dict[str, object]", contents) if isinstance(contents, dict) else {}
 
     def _write_marker_file(self, contents: dict[str, object]) -> None:
-        """Overwrite the contents of the store's marker file.
+        """Overwrite the JSON file that marks this directory as a state store.
 
-        The file is not replaced, because that would lose the lock on it. A half-written file is
-        read as an unknown format version, so the store is then rebuilt.
+        The file is written in place, because replacing it would lose the lock on it. If a crash
+        leaves the file half written, the store is rebuilt when it is next opened.
         """
         with _translate_os_errors(self.path):
             text = orjson.dumps(contents)
@@ -411,7 +419,11 @@ def _translate_os_errors(path: Path) -> Generator[None]:
 
 
 class OpenedStoreDatabase(NamedTuple):
-    """An open database, its metadata, and the tables in it that must be cleared."""
+    """The result of opening a state store: its RocksDB database and its metadata.
+
+    ``reasons`` maps each table that must be rebuilt to the reason. The key ``"*"`` means that the
+    whole store was emptied.
+    """
 
     database: RocksDatabase
     metadata: StoreMetadata
@@ -465,8 +477,9 @@ def _open_database_and_metadata(
 
 
 def _check_column_families_exist(metadata: StoreMetadata, database: RocksDatabase) -> None:
-    """Raise `TaskCorrupted` if a table has a changelog position but no column family. Its rows
-    would otherwise never be restored.
+    """Raise `TaskCorrupted` if a table has a stored changelog offset but no column family.
+
+    Without this check, the restore would start at that offset, and the earlier rows would be lost.
     """
     lost = sorted(metadata.positions.keys() & database.created_tables)
     if lost:

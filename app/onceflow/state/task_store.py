@@ -1,24 +1,26 @@
-"""The store of one task: its tables and their changelog positions, written together.
+"""The state store of one task, which holds the task's tables and their changelog offsets.
 
-Decides when local state may be used, and keeps it a prefix of the changelog:
+The store is never ahead of the changelog. Two invariants ensure this:
 
-* INV-STATE-1: only ``apply`` and ``replay`` write, the first after Kafka's commit, the second from
-  committed changelog records. Nothing uncommitted ever gets here.
-* INV-STATE-2: a table's rows and its position are written in one batch over all column families, so
-  at every open each table is the fold of its changelog up to the position beside it.
+- INV-STATE-1: Only committed data is written. ``apply`` writes after the Kafka commit, and
+  ``replay`` writes committed changelog records.
+- INV-STATE-2: A table's rows and its changelog offset are written in one atomic batch. So whenever
+  the store is opened, each table matches its changelog up to the stored offset.
 
-There is no write-ahead log. It would save only the latest applies of a killed worker, which the
-changelog holds too and a restore replays. Measured in batches of 10,000 rows of 60 bytes, it adds
-0.06 us to the 0.69 us that a row takes, and writes every byte to disk once more. Omitting it is
-safe because all column families are flushed atomically (``atomic_flush``, and
-``StoreMemoryBudget.force_flush_on_write`` for the flushes that we start), so that after a kill the
-disk holds all families as of one batch. Rows wait for a flush no longer than STORE_FLUSH_MS, which
-bounds the replay.
+RocksDB's write-ahead log is off. The log would preserve only a killed worker's latest writes, which
+can be restored from the changelog. The log would write every byte to disk once more. It would also
+add 0.06 us to the 0.69 us per row (measured in batches of 10,000 rows of 60 bytes).
 
-State that cannot be trusted is wiped and rebuilt, with the reason kept in ``rebuild_reasons``,
-never silently: the caller reports it.
+Running without the log is safe, because all column families are flushed atomically
+(``atomic_flush`` and ``StoreMemoryBudget.force_flush_on_write``). After a kill, all column families
+on disk therefore end at the same batch. Rows are flushed within STORE_FLUSH_MS, which limits how
+much must be restored.
 
-Not thread-safe: opened, used and closed by the event loop's thread. Imports no Kafka and no Faust.
+State that cannot be trusted is wiped and rebuilt. The reason is kept in ``rebuild_reasons``, and
+the caller reports it.
+
+The store is not thread-safe. The event loop's thread opens, uses and closes it. This module imports
+neither a Kafka client nor Faust.
 """
 
 from __future__ import annotations
@@ -66,14 +68,15 @@ __all__ = [
 
 
 class TableChanges(NamedTuple):
-    """The changes that one epoch makes to one table.
+    """The changes that one transaction makes to one table.
 
-    ``deleted_ranges`` are key ranges ``[start, stop)``, which are deleted first. ``rows`` are then
-    written. Each row is a store key and a value; a value of None deletes the key. ``position`` is
-    the next changelog offset after these changes, or None if the offset does not change.
-
-    ``ttl_index_keys`` matters only for a table with a TTL index. It lists the index entries that
-    the rows need. If it is None, every row gets an entry.
+    Attributes:
+        rows: The (store key, value) pairs to write. A value of None deletes the key.
+        deleted_ranges: The key ranges ``[start, stop)`` to delete before the rows are written.
+        position: The next changelog offset after these changes, or None if the offset does not
+            change.
+        ttl_index_keys: The keys to add to the table's TTL index, if the table has such an index.
+            With None, an index key is added for every row.
     """
 
     rows: Collection[tuple[bytes, bytes | None]]
@@ -85,8 +88,8 @@ class TableChanges(NamedTuple):
 class TaskStore(StoreReader):
     """The open state store of one task. Create it with ``open``.
 
-    ``rebuild_reasons`` says per table, or under ``"*"`` for the whole store, why its earlier rows
-    were removed; such tables have no position and must be restored from the changelog's start.
+    ``rebuild_reasons`` maps each table that was emptied to the reason. The key ``"*"`` means the
+    whole store. An emptied table must be restored from the start of its changelog.
     """
 
     def __init__(
@@ -115,19 +118,23 @@ class TaskStore(StoreReader):
         now_ms: int,
         trusted_for_ms: int,
     ) -> TaskStore:
-        """Open the store at ``path``. Tables that cannot be trusted are emptied.
+        """Open the state store at ``path``, and empty any table that cannot be trusted.
 
         Args:
-            path: the task's own directory; created if missing.
-            identity: the expected owner of the state; names the changelog topic id of every table.
-            tables: the task's tables. One that is not in the store yet has no position; one that
-                is in the store but not named keeps its rows until ``clear_table`` is called for it.
-            budget: memory shared with the other stores of the process.
-            now_ms: wall clock.
-            trusted_for_ms: half of the changelogs' ``delete.retention.ms``.
+            path: The task's directory. It is created if it is missing.
+            identity: The application, Kafka cluster and changelog topic ids that the stored state
+                must match.
+            tables: The names of the task's tables. A new table starts without a changelog offset. A
+                stored table that is not listed keeps its rows until ``clear_table`` is called for
+                it.
+            budget: The memory limit that all stores of the process share.
+            now_ms: The current wall-clock time.
+            trusted_for_ms: A table is emptied if it has not been caught up with its changelog for
+                this long. Pass half of the changelogs' ``delete.retention.ms``.
 
         Raises:
-            ConfigError: another process has the store open, or the directory is not a store's.
+            ConfigError: Another process has the store open, or the directory contains unrelated
+                files.
         """
         missing = sorted(set(tables) - identity.changelog_topic_ids.keys())
         invariant(
@@ -156,11 +163,12 @@ class TaskStore(StoreReader):
         return self._metadata.get_last_caught_up_ms(table)
 
     def validate_changelog_offset_or_clear(self, table: str, high_watermark: int) -> bool:
-        """Check that ``table`` is not ahead of its changelog. If it is ahead, clear it.
+        """Clear ``table`` if its stored offset is beyond the end of its changelog.
 
-        Return True if the table is kept, and False if it was cleared. A table is ahead if the
-        changelog topic has lost records, because it was recreated or had an unclean leader
-        election. Rows that came from the lost records must be removed (INV-STATE-2).
+        Return True if the table is kept, and False if it was cleared.
+
+        The offset can be beyond the end if the changelog topic was recreated, or lost records in an
+        unclean leader election. Rows that came from the lost records must be removed (INV-STATE-2).
         """
         position = self._metadata.positions.get(table)
         if position is None or position <= high_watermark:
@@ -200,7 +208,7 @@ class TaskStore(StoreReader):
         self._budget.flush_stores_if_needed(now_ms)
 
     def replay(self, table: str, change: TableChanges, *, now_ms: int) -> None:
-        """Write a chunk of changelog records and the next changelog offset atomically.
+        """Write restored changelog records to a table, atomically with the next changelog offset.
 
         This does not mark ``table`` as caught up; ``mark_caught_up`` does that. Raises the same
         errors as ``apply``.
@@ -238,10 +246,10 @@ class TaskStore(StoreReader):
     def open_ttl_index(
         self, table: str, layout: ttl_index.TtlIndexLayout, *, now_ms: int
     ) -> Iterator[None]:
-        """Maintain a table's TTL index from now on, after rebuilding the index if it is outdated.
+        """Enable a table's TTL index, so that later writes to the table also update the index.
 
-        The rebuild yields after each chunk of rows, so that the event loop can run. Raises the same
-        errors as ``apply``.
+        An outdated index is first rebuilt from the table's rows. This generator yields after each
+        chunk of rows, so that the event loop can run. Raises the same errors as ``apply``.
         """
         name = ttl_index.ttl_index_name(table)
         index = self._database.add_table(name, self._budget)
@@ -293,9 +301,9 @@ class TaskStore(StoreReader):
         self._dirty_since_ms = None
 
     def flush_if_old(self, now_ms: int) -> None:
-        """Flush if a row has been unflushed for STORE_FLUSH_MS. `StoreMemoryBudget` calls this.
+        """Flush the store if its oldest unflushed row was written STORE_FLUSH_MS ago or earlier.
 
-        If the clock was set back, it flushes as well.
+        The store is also flushed if the clock was set back. `StoreMemoryBudget` calls this method.
         """
         since_ms = self._dirty_since_ms
         if since_ms is not None and not 0 <= now_ms - since_ms < STORE_FLUSH_MS:

@@ -1,18 +1,22 @@
-"""The row format of tables that store timers or session windows.
+"""Defines how timers and session windows are stored in RocksDB.
 
-The store keys have the layout of windowed tables (`keys`). Each table key has a main row, which
-holds its timers or sessions (`decisions.event_time.timer_index`). The window in the main row's
-store key sorts after all real times. Each table key also has one timer index entry. This is an
-empty row, whose window is the time at which to check the main row. So all index entries come first
-in the store, sorted by time.
+The store keys have the layout of windowed tables: window bounds, then the table key (see
+`key_encoding`). There are three kinds of rows:
 
-The main row starts with a line of JSON, ``[index time, [first, last, bytes], ...]``, with times in
-milliseconds since 1970. The encoded values follow, one after the other. A type hint for the key may
-precede the line. ``bytes`` is 0 if there is no value, and -1 if the encoded value is empty.
+- A *main row* holds the timers or sessions of one table key (see
+  `decisions.event_time.timer_index`). Its window bounds are a constant that sorts after all real
+  times.
+- An *index entry* schedules a check of a main row. Its window bounds are the time of the check. So
+  the index entries come first in the store, sorted by time. Each main row has one index entry.
+- A *page* is an additional row for a key with many sessions. Each page has its own index entry.
 
-A key with many sessions has further rows, called *pages*. Each page has its own index entry. The
-JSON line of the main row then ends with ``{"pages": [last, ...]}``. The key of a page is written as
-``{"": last, "of": key}``. This cannot collide with a table key, because no table key is a JSON
+A main row starts with a line of JSON: ``[index time, [first, last, bytes], ...]``. Times are in
+milliseconds since 1970. ``bytes`` is the length of a value. It is 0 if there is no value, and -1 if
+the encoded value is empty. The encoded values follow the line. A type hint for the key may precede
+the line.
+
+If a key has pages, the JSON line ends with ``{"pages": [last, ...]}``. The key of a page is written
+as ``{"": last, "of": key}``. This cannot collide with a table key, because no table key is a JSON
 object with an empty name.
 """
 
@@ -41,9 +45,9 @@ All timer index entries sort before this prefix.
 """
 
 LEGACY_INDEX_VALUE = b"1"
-"""The value that earlier versions of onceflow stored in timer index entries.
+"""The constant value that earlier versions of onceflow stored in timer index entries.
 
-This value does not identify the kind of table.
+This value does not show whether the table holds timers or session windows.
 """
 
 _EMPTY = -1
@@ -51,8 +55,10 @@ _PAGE = re.compile(rb'\{"":-?\d+,"of":(.*)\}', re.DOTALL)
 
 
 def session_page_key(row_key: bytes, last_ms: int) -> bytes:
-    """Return the store key of an additional row (page) of a key's sessions. ``row_key`` is the
-    store key of the key's main row.
+    """Return the store key of a page, which is an additional row of session windows.
+
+    A table key with many sessions has a main row and several pages. ``row_key`` is the store key of
+    the main row. ``last_ms`` identifies the page.
     """
     return b'%b{"":%d,"of":%b}' % (ROWS_FROM, last_ms, row_key[BOUNDS_BYTES:])
 
@@ -68,9 +74,10 @@ def to_main_row_key(store_key: bytes) -> bytes:
 
 
 def timer_index_key(row_key: bytes, index_time_ms: int) -> bytes:
-    """Return the store key of the timer index entry for a row.
+    """Return the store key of the index entry that schedules a check of a row's timers.
 
-    The entry schedules a check of the row at ``index_time_ms``.
+    ``row_key`` is the store key of the row that holds the timers or sessions. ``index_time_ms`` is
+    the time of the check.
     """
     encoded_time = encode_sortable_seconds(index_time_ms / 1000)
     return encoded_time + encoded_time + row_key[BOUNDS_BYTES:]
@@ -85,7 +92,7 @@ def is_timer_index_key(store_key: bytes) -> bool:
 
 
 def split_timer_index_key(store_key: bytes) -> tuple[int, bytes]:
-    """Return the time of a timer index entry, and the store key of its row."""
+    """Split a timer index key into its due time in ms and the store key of the row to check."""
     return round(decode_sortable_seconds(store_key[:8]) * 1000), ROWS_FROM + store_key[
         BOUNDS_BYTES:
     ]
@@ -108,7 +115,7 @@ def due_timers_end_key(watermark_ms: int) -> bytes:
 
 
 def pack_timer_or_session_row(timed: TimerOrSessionRow) -> bytes:
-    """Encode the timers or sessions of one key as a row."""
+    """Encode the timers or session windows of one table key as a value for the state store."""
     if len(timed.spans) == 1 and not timed.pages:  # Most keys have one timer or session.
         first, last, row = timed.spans[0]
         if row:
@@ -127,9 +134,9 @@ def pack_timer_or_session_row(timed: TimerOrSessionRow) -> bytes:
 
 
 def unpack_timer_or_session_row(row: bytes) -> TimerOrSessionRow:
-    """Decode a row into the timers or sessions of one key.
+    """Decode a stored value into the timers or session windows of one table key.
 
-    A type hint at the start of the row is skipped.
+    The value may begin with whitespace that encodes the key's type. This prefix is skipped.
     """
     head, _, values = row.lstrip().partition(b"\n")
     index_time_ms, *heads = orjson.loads(head)

@@ -1,13 +1,14 @@
-"""The write times of entries in tables with a TTL, and the keys of the TTL index.
+"""Encodes when an entry of a table with a TTL was last written, and builds TTL index keys.
 
-The time of an entry's last write follows its JSON value, encoded as whitespace. Every JSON reader
-skips whitespace, so a table keeps its data when its TTL is added or removed. The time is part of
-the changelog record, so it moves with the entry in a restore, a rescale or an upgrade.
+The write time is appended to the entry's JSON value, encoded as whitespace. JSON parsers skip
+whitespace, so a table stays readable when its TTL is added or removed. The time is part of the
+changelog record, so it survives a restore, a rescale or an upgrade.
 
-The encoding has 24 digits in base 4, followed by a fixed suffix that no type hint ends with (see
-`typed_json`). Encoded times sort like the times themselves.
+The time is a base-4 number with 24 digits. Each digit is one of four whitespace characters. Encoded
+times sort in time order. A fixed suffix follows the digits, and distinguishes the time from a type
+hint (see `typed_json`).
 
-An index key is the 24 digits followed by the entry's store key. See `ttl_index`.
+A key of the TTL index is the 24 digits followed by the entry's store key. See `ttl_index`.
 """
 
 from __future__ import annotations
@@ -18,18 +19,21 @@ from itertools import product
 from typing import Final
 
 WRITE_TIME_SUFFIX: Final = b"\r\n\r\t"
-"""The bytes with which a row ends if it has a write time."""
+"""The last bytes of a stored value that has its write time appended.
+
+Tables with a TTL append the write time to each value.
+"""
 
 TIME_DIGITS: Final = 24
-"""The length of an encoded time without the suffix. The digits hold 48 bits."""
+"""The number of base-4 digits in an encoded write time. The digits hold 48 bits."""
 
 WRITE_TIME_BYTES: Final = TIME_DIGITS + len(WRITE_TIME_SUFFIX)
-"""The number of bytes that a write time adds to a row."""
+"""The number of bytes that the encoded write time adds to each value in a table with a TTL."""
 
 _DIGITS: Final = b"\t\n\r "
 _TO_ASCII_DIGITS: Final = bytes.maketrans(_DIGITS, b"0123")
 _DIGIT_GROUPS: Final = [bytes(group) for group in product(_DIGITS, repeat=6)]
-"""The six digits of each 12-bit number."""
+"""A lookup table that maps each 12-bit number to its six base-4 digits, as whitespace."""
 
 _ENDINGS: Final = [group + WRITE_TIME_SUFFIX for group in _DIGIT_GROUPS]
 
@@ -39,14 +43,20 @@ _ZERO_MS: Final = -(1 << 46)
 _NUMBER_MAX: Final = (1 << 48) - 1
 
 NO_WRITE_TIME: Final = _DIGITS[:1] * TIME_DIGITS
-"""The index prefix of rows without a write time. These rows come first in the index."""
+"""The time prefix in the TTL index for rows that were written before the table had a TTL.
+
+These rows have no write time, and sort first in the index.
+"""
 
 INDEX_END: Final = b"\xff"
-"""A key that sorts after all index keys."""
+"""A key that sorts after all keys in a TTL index."""
 
 
 def encode_write_time(time_ms: int) -> bytes:
-    """Return the bytes to append to a row. Times beyond the year 8000 are clamped."""
+    """Encode a write time as whitespace, to be appended to a value in a table with a TTL.
+
+    Times beyond the year 8000 are clamped.
+    """
     number = time_ms - _ZERO_MS
     if not 0 < number <= _NUMBER_MAX:
         number = 1 if number <= 0 else _NUMBER_MAX
@@ -55,7 +65,10 @@ def encode_write_time(time_ms: int) -> bytes:
 
 @lru_cache(maxsize=256)
 def _encode_leading_digits(number: int) -> bytes:
-    """Return the first 18 digits of a time, which change only every four seconds."""
+    """Encode the upper 36 bits of a write time as 18 base-4 digits.
+
+    The result is cached, because these bits change only every four seconds.
+    """
     groups = _DIGIT_GROUPS
     return groups[number >> 24] + groups[number >> 12 & 0xFFF] + groups[number & 0xFFF]
 
@@ -71,18 +84,25 @@ def read_write_time_ms(row: bytes) -> int | None:
 
 
 def strip_write_time(row: bytes) -> bytes:
-    """Return a row without its write time."""
+    """Return a stored value without the write time that a table with a TTL appends."""
     return row if read_write_time_ms(row) is None else row[:-WRITE_TIME_BYTES]
 
 
 def is_row_expired(row: bytes, ttl_ms: int, now_ms: int | None) -> bool:
-    """Return whether a row has expired. No row has if ``now_ms`` is None."""
+    """Return whether a row was last written at least ``ttl_ms`` before ``now_ms``.
+
+    Return False if the row has no write time, or if ``now_ms`` is None.
+    """
     written_ms = read_write_time_ms(row)
     return written_ms is not None and now_ms is not None and written_ms + ttl_ms <= now_ms
 
 
 def build_index_keys(rows: Iterable[tuple[bytes, bytes | None]]) -> list[bytes]:
-    """Return the index keys of (store key, row) pairs. Deleted rows have no index key."""
+    """Return the TTL index key for each (store key, value) pair.
+
+    An index key is the value's write time followed by the store key. Deletions (value None) are
+    skipped.
+    """
     suffix, start, stop = WRITE_TIME_SUFFIX, -WRITE_TIME_BYTES, -len(WRITE_TIME_SUFFIX)
     return [
         (
@@ -99,11 +119,14 @@ def build_index_keys(rows: Iterable[tuple[bytes, bytes | None]]) -> list[bytes]:
 
 
 def split_index_key(index_key: bytes) -> tuple[int, bytes]:
-    """Return the write time and the store key in an index key."""
+    """Split a key of the TTL index into the write time in ms and the row's store key."""
     number = int(index_key[:TIME_DIGITS].translate(_TO_ASCII_DIGITS), 4)
     return number + _ZERO_MS, index_key[TIME_DIGITS:]
 
 
 def index_end_key(written_by_ms: int) -> bytes:
-    """Return the end of the index keys whose time is at most ``written_by_ms``."""
+    """Return the exclusive upper bound for a TTL index scan up to ``written_by_ms``.
+
+    All index keys with a time at or before ``written_by_ms`` sort before the result.
+    """
     return encode_write_time(written_by_ms + 1)[:TIME_DIGITS]

@@ -1,17 +1,18 @@
-"""The TTL index of a table: its store keys, sorted by write time.
+"""The TTL index, which sorts a table's keys by write time so that expired rows can be found.
 
-Every row has at least one index entry at or before its write time (INV-TTL-1). As in the timer
-index, rewriting a row leaves its entry in place. The entry is moved when it becomes due, and an
-entry without a row is dropped at that time.
+Every row has at least one index entry at or before its write time (INV-TTL-1). Rewriting a row does
+not update its index entry. The entry is checked when it becomes due. It is then moved if the row
+was rewritten, or dropped if the row is gone.
 
-Unlike the timer index, this index is not in the changelog, because the rows determine it. It is a
-column family of the task's store, and is written in the same batches as the rows. It also records
-the changelog offset up to which it is complete. If the table was written without the index, the two
-offsets differ, and the index is rebuilt from the rows.
+The index is not in the changelog, because it can be computed from the rows. It is a column family
+of the task's store, and is written in the same batches as the rows. The index also stores the
+changelog offset up to which it is complete. If that offset differs from the table's offset, the
+index is rebuilt from the rows.
 
-A table without ``on_expire`` needs no exact order, so it stores the index keys of one epoch in
-*blocks*. A block is one entry at the time of its oldest key, whose value lists its keys. This saves
-a RocksDB write per row.
+A table without an ``on_expire`` callback does not need to expire rows in exact order. Such a table
+packs the index keys of one transaction into *blocks*. A block is a single index entry whose value
+lists many keys. The block is sorted by the time of its oldest key. Blocks save one RocksDB write
+per row.
 """
 
 from __future__ import annotations
@@ -27,42 +28,58 @@ from rocksdict import ColumnFamily, WriteBatch
 from onceflow.state.ttl_codec import INDEX_END, TIME_DIGITS
 
 CHANGELOG_OFFSET_KEY: Final = INDEX_END
-"""The key under which the index stores the changelog offset up to which it is complete."""
+"""The reserved key under which a TTL index stores a changelog offset.
+
+The index covers all writes to its table before that offset.
+"""
 
 _BLOCK_KEYS_MAX: Final = 256
-"""The number of keys per block. If only some are due, the others are indexed one by one again."""
+"""The maximum number of keys that are packed into one entry (block) of the TTL index.
+
+If a block becomes due before all its keys are due, each remaining key gets a separate entry.
+"""
 
 _decode_block: Final = msgpack.Decoder(list[bytes]).decode
 
 
 class TtlIndexLayout(Enum):
-    """Whether an index may contain blocks. An index is rebuilt when its layout changes."""
+    """Whether a TTL index has one entry per key, or may pack many keys into one entry (block).
+
+    An index is rebuilt when its layout changes.
+    """
 
     SINGLE_KEYS = b"keys"
     BLOCKS = b"blocks"
 
 
 def ttl_index_name(table: str) -> str:
-    """Return the name of a table's index in the store. No table name can contain ``#``."""
+    """Return the name under which a table's TTL index is stored: ``<table>#ttl``.
+
+    The name cannot collide with a table name, because table names cannot contain ``#``.
+    """
     return f"{table}#ttl"
 
 
 def encode_changelog_offset(offset: int | None, layout: TtlIndexLayout) -> bytes:
-    """Return the value of `CHANGELOG_OFFSET_KEY`. ``offset`` is None for an empty changelog."""
+    """Encode the layout of a TTL index, and the changelog offset up to which it is complete.
+
+    The result is stored under `CHANGELOG_OFFSET_KEY`. ``offset`` is None for an empty changelog.
+    """
     return b"%d %b" % (offset or 0, layout.value)
 
 
 def stage_index_keys(batch: WriteBatch, index: ColumnFamily, keys: Iterable[bytes]) -> None:
-    """Add index entries to a batch."""
+    """Add keys to a TTL index through a RocksDB write batch, with one entry per key."""
     put = batch.put
     for key in keys:
         put(key, b"", index)
 
 
 def stage_index_blocks(batch: WriteBatch, index: ColumnFamily, keys: Iterable[bytes]) -> None:
-    """Add index entries to a batch, packed into blocks.
+    """Add keys to a TTL index through a RocksDB write batch, with many keys per entry.
 
-    A block's key ends with a hash of its content, so it never replaces a different block.
+    Such an entry is called a block. A block's RocksDB key ends with a hash of its contents, so a
+    block never overwrites a different block.
     """
     ordered = sorted(keys)
     for start in range(0, len(ordered), _BLOCK_KEYS_MAX):
@@ -72,10 +89,16 @@ def stage_index_blocks(batch: WriteBatch, index: ColumnFamily, keys: Iterable[by
 
 
 def unpack_index_entry(key: bytes, value: bytes) -> list[bytes]:
-    """Return the index keys that a stored entry stands for: its own key, or those of its block."""
+    """Return the TTL index keys that one RocksDB entry of the index holds.
+
+    An entry with an empty value holds only ``key``. Any other value is a packed list of index keys.
+    """
     return _decode_block(value) if value else [key]
 
 
 def stage_index_removal(batch: WriteBatch, index: ColumnFamily) -> None:
-    """Add the deletion of the whole index, including its changelog offset, to a batch."""
+    """Add an operation to a RocksDB write batch that deletes a whole TTL index.
+
+    The changelog offset that is stored in the index is deleted too.
+    """
     batch.delete_range(b"", CHANGELOG_OFFSET_KEY + b"\x00", index)

@@ -1,16 +1,19 @@
-"""The row format of versioned tables, which keep the past values of each key.
+"""Defines how versioned tables, which keep each key's past values, are stored in RocksDB.
 
-The versions of a key form a tree with a head, inner nodes and leaves. Each of these is one row. The
-store keys have the layout of windowed tables (`keys`).
+The versions of a key form a tree. The head holds the latest version, the leaves hold older
+versions, and inner nodes point to other nodes. The head and each node are one row.
+`decisions.event_time.versioned_values` determines the shape of the tree.
 
-`decisions.event_time.versioned_values` determines the rows of a key. Each is a window that begins
-when its last version ends, so that old rows come first in the store. The window's end is a small
-number that stands for the level. The head's window sorts after all real times.
+The store keys have the layout of windowed tables (see `key_encoding`). For a node, the window start
+is the time at which its last version was replaced. So old rows come first in the store. The window
+end is a small number that encodes the node's level in the tree. The head's window sorts after all
+real times.
 
-A row is a line of JSON with times in milliseconds since 1970, and then the encoded values, one
-after the other. A type hint for the key may precede the head.
+A row is a line of JSON, followed by the encoded values. In the JSON, a version is valid from
+``since`` until ``end``, in milliseconds since 1970. ``bytes`` is the length of its value, or null
+if the key was deleted. A type hint for the key may precede the head::
 
-    head    [since, bytes, [end, ...], ...]      bytes: null for a key that is deleted
+    head    [since, bytes, [end, ...], ...]
     leaf    [[end, since, bytes], ...]
     node    [end, ...]
 """
@@ -46,9 +49,10 @@ These rows are the heads of the version trees. All other rows sort before this p
 
 @lru_cache(maxsize=4096)
 def _encode_version_node_address(address: VersionNodeAddress) -> bytes:
-    """Encode the address of a version tree node as the window bounds of a store key.
+    """Encode the end time and level of a version tree node as a 16-byte store key prefix.
 
-    The result is cached, because the nodes of many table keys have the same address.
+    A version tree holds the past values of one table key. The result is cached, because the nodes
+    of many table keys have the same address.
     """
     return encode_window_bounds(address.end_ms / 1000, -1.0 - address.level)
 
@@ -62,7 +66,10 @@ def build_version_node_key(address: VersionNodeAddress, text: bytes) -> bytes:
 
 
 def split_version_node_key(store_key: bytes) -> tuple[VersionNodeAddress, bytes]:
-    """Split the store key of a version tree node into its address and its JSON table key."""
+    """Split the store key of a version tree node into the node's address and the table key.
+
+    A version tree holds the past values of one table key. The table key is returned as JSON.
+    """
     end_s, level = (
         decode_sortable_seconds(store_key[:8]),
         decode_sortable_seconds(store_key[8:BOUNDS_BYTES]),
@@ -76,9 +83,9 @@ _LEVELS: Final = frozenset(
 
 
 def is_version_node_key(store_key: bytes) -> bool:
-    """Return whether a store key belongs to a node of a version tree.
+    """Return whether a store key belongs to a node in the tree of a key's past versions.
 
-    In such a key, the window end encodes a tree level instead of a time.
+    Such a store key has a tree level in the place where a windowed key has the window end.
     """
     return store_key[8:BOUNDS_BYTES] in _LEVELS
 
@@ -88,7 +95,11 @@ def _size_or_none(row: bytes | None) -> int | None:
 
 
 def pack_version_row(content: VersionTreeHead | VersionNode) -> bytes:
-    """Encode the head or a node of a key's version tree as a row."""
+    """Encode one part of a key's version history as a value for the state store.
+
+    The history is a tree. ``content`` is either the head, which holds the latest version, or a node
+    for older versions.
+    """
     if isinstance(content, VersionTreeHead):
         since_ms, row = content.latest
         head = [since_ms, _size_or_none(row), *content.levels]
@@ -104,9 +115,9 @@ def pack_version_row(content: VersionTreeHead | VersionNode) -> bytes:
 
 
 def unpack_version_row(packed: bytes) -> VersionTreeHead | VersionNode:
-    """Decode a row into the head or a node of a key's version tree.
+    """Decode a stored value into the head or a node of the tree of a key's versions.
 
-    A type hint at the start of the row is skipped.
+    The value may begin with whitespace that encodes the key's type. This prefix is skipped.
     """
     first, _, values = packed.lstrip().partition(b"\n")
     entries = orjson.loads(first)

@@ -1,8 +1,10 @@
-"""The embedded coordinator's entry point: ``python -m onceflow.supervisor.coordinator_process``.
+"""The program that runs the embedded coordinator, a single node next to the workers.
 
-With ``--app`` it first imports the application, to find out whether it needs a coordinator and
-where the data directory is. It then re-executes itself without the application's modules, and runs
-a single coordinator node.
+It is started as ``python -m onceflow.supervisor.coordinator_process``.
+
+With ``--app``, the program first imports the application. The import shows whether a coordinator is
+needed, and where its data directory is. The program then re-executes itself to free the
+application's memory, and starts the coordinator node.
 """
 
 from __future__ import annotations
@@ -76,7 +78,10 @@ def _find_coordinator_directory(app_path: str) -> Path | None:
 
 
 def _reexec_without_app(directory: Path, arguments: _CoordinatorArguments) -> None:
-    """Re-execute this program without the application's modules, which use about 100 MB."""
+    """Replace this process with a fresh copy that does not import the application.
+
+    This frees the roughly 100 MB that the application's modules use.
+    """
     options = [f"--dir={directory}", f"--port={arguments.port}", f"--lifeline={arguments.lifeline}"]
     program = "onceflow.supervisor.coordinator_process"
     os.execv(sys.executable, [sys.executable, "-m", program, *options])  # noqa: S606 - our own

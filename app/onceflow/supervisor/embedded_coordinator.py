@@ -1,14 +1,14 @@
-"""Runs a single-node coordinator next to the workers.
+"""Runs a single-node coordinator next to the workers, if no coordinator cluster is configured.
 
-This is done if the application does not configure a coordinator cluster.
+The coordinator runs in a separate process. So it survives worker restarts, and a worker's busy
+event loop does not delay it. Its data is stored on disk next to the application's state. The
+coordinator exits when its parent process exits for any reason.
 
-The coordinator is a separate process, so that workers can come and go, and a worker with a busy
-event loop does not delay it. Its data is stored next to the application's state and outlives the
-process. Its port is chosen once, so that clients find it again after a restart. It exits with the
-process that hosts it, however that process ends.
+A thread in the parent restarts the coordinator if it exits. The port stays the same, so that
+clients find the coordinator again.
 
-A thread waits for the process and restarts it. Nothing blocks on this coordinator: workers resend
-the reports that it missed, and transactions that Kafka committed are valid without it.
+Workers never block on this coordinator. They resend any reports that it missed, and transactions
+that Kafka has committed are valid without it.
 """
 
 from __future__ import annotations
@@ -150,7 +150,7 @@ class _CoordinatorRestarter:
                 self._process.terminate()
 
     def kill(self) -> None:
-        """Kill the process immediately. The transaction log is already on disk."""
+        """Kill the coordinator process. This is safe, because its transaction log is on disk."""
         with self._lock:
             if self._process is not None:
                 self._process.kill()

@@ -1,12 +1,12 @@
-"""Detects import-time values of an application that forked workers must not share.
+"""Detects whether an application computes values at import time that make forking unsafe.
 
-Forked workers inherit everything that was computed during the import. They would all draw the same
-random numbers, have the same generated name, and hold another process's id. After a restart, they
-would still see the time of the first start.
+Forked workers inherit everything that was computed during the import. For example, all workers
+would get the same random numbers, the same generated names, and the parent's process id. A
+restarted worker would still see the time of the first start.
 
 So this module traces the import, and looks for calls that return a different value each time.
-Inspecting the modules after the import would find random generators, but would miss names and
-times.
+Inspecting the modules after the import would find random generators, but would miss stored names
+and times.
 """
 
 from __future__ import annotations
@@ -37,10 +37,11 @@ _PER_PROCESS_CALLS: Final[dict[object, str]] = {
 _HARMLESS_PACKAGES: Final = frozenset(
     {"onceflow", "faust", "mode", "aiohttp", "logging", "prometheus_client", "rich", "_strptime"}
 )
-"""Packages that may read the clock, the process id or random numbers when imported.
+"""Packages that are exempt from the check for values that make forking unsafe.
 
-`reinitialize_after_fork` replaces the values that onceflow, faust and mode computed. Forked workers
-can safely share the values of the other packages.
+These packages may read the clock, the process id or random numbers at import time. For onceflow,
+faust and mode, `reinitialize_after_fork` replaces the resulting values. For the other packages,
+workers can safely share the values.
 """
 
 _RESEEDED_PACKAGES: Final = frozenset({"numpy", *sys.stdlib_module_names})
@@ -64,7 +65,10 @@ class ForkSafetyReport:
     variables: set[str] = field(default_factory=set[str])
 
     def on_profile_event(self, frame: FrameType, event: str, called: Any) -> None:
-        """Inspect a call that `sys.setprofile` reports."""
+        """Record calls that make forking unsafe, and reads of environment variables.
+
+        This method is the `sys.setprofile` callback while the application is imported.
+        """
         if event == "c_call":
             description = "" if self.why else _describe_fork_unsafe_call(called)
             module = _find_importing_module(frame) if description else None
@@ -84,9 +88,10 @@ class ForkSafetyReport:
 
 @contextmanager
 def trace_import_for_fork_safety(app_path: str) -> Generator[ForkSafetyReport]:
-    """Trace the calls in the ``with`` block, to detect values that forks must not share.
+    """Trace an application's import, and report whether workers can be forked afterwards.
 
-    The caller imports the application inside the block. Only the calling thread is traced.
+    The caller imports the application inside the ``with`` block. The yielded report is complete
+    after the block. Only the calling thread is traced.
     """
     report, before = (
         ForkSafetyReport(app_path.partition(":")[0].partition(".")[0]),
@@ -112,9 +117,9 @@ def _was_numpy_random_used(numpy_random: Any) -> bool:
 
 
 def _describe_fork_unsafe_call(called: Any) -> str:
-    """Describe a call of a C function whose result forked workers must not share.
+    """Return why a call to the built-in function ``called`` makes forking unsafe, or "".
 
-    Examples are reading the clock and drawing random numbers. Return "" for all other functions.
+    Example results are "reads the clock" and "draws random numbers".
     """
     owner = called.__self__
     if owner.__class__ is ModuleType:
@@ -126,9 +131,10 @@ def _describe_fork_unsafe_call(called: Any) -> str:
 
 
 def _find_importing_module(frame: FrameType | None) -> FrameType | None:
-    """Return the frame of the module that was being imported when a call was made.
+    """Walk up the stack from ``frame``, and return the frame of the module being imported.
 
-    Return None if forked workers can safely share the result of the call.
+    Return None if there is no such module, or if the call comes from a package that is known to be
+    safe to fork.
     """
     while frame is not None:
         package = _get_package_name(frame)

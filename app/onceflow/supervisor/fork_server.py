@@ -2,13 +2,15 @@
 
 A forked worker starts in milliseconds, and workers share the memory of their imports. The server
 receives each worker's arguments and environment variables through a socket, and responds with the
-process id. Before each fork it checks for anything that a fork would break: a second thread, a file
-that the application opened, or a value that must differ per process (`fork_safety`). In that case
-it reports the reason, and workers are started as separate programs. If a module's file has changed,
-the server re-executes itself.
+process id. If a module's file has changed, the server first re-executes itself.
 
-A worker is forked by an intermediate process, which exits immediately. The supervisor then adopts
-the worker as a child subreaper, and waits for it like any other child. This works only on Linux.
+Before each fork, the server checks that forking is safe. Forking is unsafe if the import started a
+thread, opened a file, or computed a value that must differ per process (`fork_safety`). The server
+then reports the reason, and the supervisor starts the workers as separate programs.
+
+The server forks an intermediate process, which forks the worker and exits immediately. The
+supervisor is a child subreaper, so it adopts the orphaned worker and can wait for it. This works
+only on Linux.
 """
 
 from __future__ import annotations
@@ -46,14 +48,20 @@ _FORK_SAFE_THREADS = frozenset({"jemalloc_bg_thd"})
 
 
 class ForkRequest(Struct):
-    """Requests a worker with these command-line arguments and additional environment variables."""
+    """A message that asks the fork server to fork one worker.
+
+    It holds the worker's command-line arguments and additional environment variables.
+    """
 
     arguments: Sequence[str]
     environ: Mapping[str, str]
 
 
 class ForkResponse(Struct):
-    """The process id of the forked worker, or 0 and the reason why it could not be forked."""
+    """The fork server's reply, with the process id of the new worker.
+
+    If no worker could be forked, ``pid`` is 0 and ``why`` gives the reason.
+    """
 
     pid: int
     why: str = ""
@@ -84,7 +92,10 @@ class ForkedProcess:
 
 
 class ForkServerClient:
-    """The supervisor's handle to the fork server, which it starts and restarts on demand."""
+    """The supervisor's client for the fork server, the process that forks new workers.
+
+    The client starts the server on first use, and restarts the server if it was killed.
+    """
 
     def __init__(self, program: Sequence[str], environ: Mapping[str, str], lifeline: int) -> None:
         self._program = program
@@ -149,7 +160,10 @@ class ForkServerClient:
         return msgspec.json.decode(response, type=ForkResponse) if response else None
 
     def stop(self) -> None:
-        """Stop forking; pending requests return None. Running workers are not affected."""
+        """Kill the fork server, so that no more workers are forked.
+
+        Pending calls of ``fork`` return None. Running workers are not affected.
+        """
         self.unavailable_reason = self.unavailable_reason or "all workers are being stopped"
         if self._process is not None:
             with suppress(ProcessLookupError):
@@ -221,7 +235,7 @@ def run_fork_server(app_path: str, control: int) -> Sequence[str]:
 
 
 def _import_app(app_path: str) -> ForkSafetyReport:
-    """Import the application, and report any values that forks must not share."""
+    """Import the application, and return a report on whether workers can safely be forked."""
     gc.set_threshold(STARTING_OBJECTS_MAX)
     from onceflow.engine.adapter.worker import import_app  # noqa: PLC0415 - slow
 
@@ -236,9 +250,10 @@ def _import_app(app_path: str) -> ForkSafetyReport:
 
 
 def _describe_env_conflict(variables: set[str]) -> str:
-    """Explain that workers cannot be forked because the import read these variables.
+    """Return the message that explains why per-worker environment variables prevent forking.
 
-    ``variables`` are environment variables that differ per worker. Return "" if there are none.
+    ``variables`` are the variables that differ per worker and that the application read at import
+    time. Return "" if the set is empty.
     """
     names = ", ".join(sorted(variables))
     return (

@@ -15,10 +15,10 @@ import time
 
 
 def open_supervisor_liveness_pipe() -> tuple[int, int]:
-    """Create the pipe by which workers detect that their supervisor has exited. Return the workers'
-    read end and the supervisor's write end.
+    """Create the pipe by which workers detect that their supervisor has exited.
 
-    A child process inherits neither end unless it is passed explicitly.
+    Return (read end for the workers, write end for the supervisor). A child process inherits an end
+    only if the end is passed to it explicitly.
     """
     return os.pipe()
 

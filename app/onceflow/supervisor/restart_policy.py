@@ -1,13 +1,16 @@
 """Decides what a supervisor does when a worker exits or a shutdown is requested.
 
-Sans-IO: ``RestartPolicy.handle`` takes an event and returns effects; the time comes with the
-events. The phases and the handling of each event in them are in one table, ``TRANSITIONS``. This
-module must never import anything with side effects: no asyncio, os, signal, subprocess or time.
+``RestartPolicy.handle`` takes an event, and returns the effects that the supervisor must perform.
+The table ``TRANSITIONS`` defines how each phase handles each event. The phases change as follows:
 
-    RUNNING ──stop asked, worker exit 2 or 4, too many restarts──▶ STOPPING
-    RUNNING ──all workers of a bounded run have done their part──▶ STOPPED
-    STOPPING ──drain bound over, stop asked again──▶ KILLING
-    STOPPING, KILLING ──last worker ended──▶ STOPPED
+- RUNNING to STOPPING: a shutdown is requested, a worker exits with code 2 or 4, or a worker was
+  restarted too often.
+- RUNNING to STOPPED: all workers of a bounded run (``--until-end``) have finished.
+- STOPPING to KILLING: the drain timeout expires, or a shutdown is requested again.
+- STOPPING or KILLING to STOPPED: the last worker has exited.
+
+This module does no I/O, and gets the time from the events. It must never import a module with side
+effects, such as asyncio, os, signal, subprocess or time.
 """
 
 from __future__ import annotations
@@ -28,10 +31,10 @@ from onceflow.limits import (
 )
 
 RUN_RESTART_WINDOW_S = 3600.0
-"""The period within which a worker's restarts are counted, in a bounded run.
+"""The period over which a worker's restarts count toward the limit, with ``--until-end``.
 
-A bounded run stops at the end of its input. Its workers fail only after being stalled for five
-minutes. So it needs this longer period instead of `RESTART_WINDOW_S`.
+In that mode, a stalled worker exits only after five minutes. With the shorter `RESTART_WINDOW_S`, a
+worker that keeps stalling would never reach the restart limit.
 """
 
 EXIT_FAILURE = 1
@@ -203,7 +206,7 @@ class RestartPolicy:
     exit_code: int
     """The exit code that the supervisor will return.
 
-    Code 4 means that data is at risk. No other code replaces it.
+    Code 4 means that data is at risk. Once code 4 is set, later worker exits do not change it.
     """
 
     def __init__(
@@ -213,7 +216,7 @@ class RestartPolicy:
         self._reactions = reactions
         self._is_bounded = 0 in reactions
         self._unfinished_workers = processes
-        """Number of workers that have not completed their share of a bounded run."""
+        """The number of workers that have not yet finished their input, with ``--until-end``."""
         self.alive = set(range(processes))
         self.exit_code = 0
         self._restarts: defaultdict[int, deque[float]] = defaultdict(deque)

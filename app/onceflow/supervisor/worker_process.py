@@ -1,9 +1,9 @@
-"""The program of one supervised worker: ``python -m onceflow.supervisor.worker_process``.
+"""The program that a supervisor starts for each worker.
 
-With ``--control`` it runs the fork server instead; see `fork_server`.
+It is started as ``python -m onceflow.supervisor.worker_process``. The process first starts a thread
+that stops the worker if the supervisor exits. The process then runs as an ordinary worker.
 
-The process first starts watching its supervisor, so that no later failure can orphan it, and then
-runs as an ordinary worker.
+With ``--control``, the program runs the fork server instead; see `fork_server`.
 """
 
 from __future__ import annotations
@@ -84,12 +84,12 @@ def main(argv: Sequence[str]) -> int:
 
 
 def assign_worker_port_and_datadir(app: Any, part: int) -> Path:
-    """Give worker ``part`` its own web port, and return its own data directory.
+    """Give a worker a separate web port, and return the path of its data directory.
 
     Args:
-        app: the Faust app. If its web port is set explicitly, ``part`` is added to it; otherwise
-            each worker takes the first free port from the default upward.
-        part: number of the worker under its supervisor, from 0.
+        app: The Faust app. If its web port is set explicitly, ``part`` is added to that port.
+            Otherwise each worker takes the first free port at or above the default.
+        part: The worker's number within its supervisor, starting at 0.
     """
     from onceflow.engine.adapter.faust_settings import is_setting_explicit  # noqa: PLC0415 - as above
     from onceflow.engine.adapter.web_server import set_web_port  # noqa: PLC0415

@@ -1,12 +1,14 @@
-"""Carries out the decisions of ``restart_policy``: starts workers, forwards signals and waits.
+"""Starts, restarts and stops worker processes, as ``restart_policy`` decides.
 
-The loop of ``supervise`` takes one event after the other from a queue, which signal handlers and
-waiting tasks fill; nothing else touches the policy. Workers run in sessions of their own, so that a
-Ctrl-C in the terminal reaches them once, through the supervisor.
+Signal handlers and worker exits put events on a queue. The loop in ``supervise`` passes these
+events to the policy, one at a time. No other code calls the policy.
 
-Workers of one supervisor must not share an HTTP port, a static membership or a data directory; the
-first two are set in the environment, the directory by the worker's number
-(``worker_process``).
+Each worker runs in its own process session. So a Ctrl-C in the terminal reaches only the
+supervisor, which then signals each worker once.
+
+Each worker needs a separate HTTP port, static membership id and data directory. The supervisor sets
+the port and the id through environment variables. ``worker_process`` derives the directory from the
+worker's number.
 """
 
 from __future__ import annotations
@@ -67,7 +69,7 @@ class WorkerPoolConfig:
     environ: Mapping[str, str]
     """The supervisor's own environment."""
     program: tuple[str, ...] = WORKER_PROGRAM
-    """The program of a worker; the arguments of ``build_worker_command`` follow it."""
+    """The command that starts a worker. ``build_worker_command`` appends the arguments."""
     coordinator: str | None = None
     """The address of the embedded coordinator.
 
@@ -75,7 +77,10 @@ class WorkerPoolConfig:
     """
 
     broker: str | None = None
-    """The workers' Kafka as ``host:port``; None uses the application's broker setting."""
+    """The Kafka broker for the workers, as ``host:port``.
+
+    With None, the workers use the application's broker setting.
+    """
 
     is_bounded: bool = False
     """Whether the workers exit once they have read all input.
@@ -156,7 +161,7 @@ class _WorkerProcessSupervisor:
         self._processes: dict[int, Process | ForkedProcess] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._pending_signals: dict[int, signal.Signals] = {}
-        """The signal to send to each worker whose process has not started yet."""
+        """Maps worker numbers to a signal that must be sent once the worker's process starts."""
         self._restarted: set[int] = set()
         """The numbers of the workers that have been restarted.
 

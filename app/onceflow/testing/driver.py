@@ -1,16 +1,18 @@
-"""Runs an app without a broker: feed topics, wait until all is processed, read the results.
+"""A test driver that runs an app without a Kafka broker.
 
-The app runs on the engine itself: streams, tables with their stores on disk, epochs, failures. Only
-the Kafka clients are replaced, by an in-memory log that never fails. So this tests what an app
-*computes*. It proves nothing about exactly-once on a broker: no process is killed, no other worker
-takes partitions over, no outcome is unknown, and one worker owns everything. It measures no speed.
+A test feeds records to topics, waits until they are processed, and reads the results.
 
-Databases and files are not changed: a row that an app yields to a sink becomes a record of the
-topic ``sink-TABLE``, unless the test asks for the real sinks.
+The app runs on the real engine, with state stores on disk, commits and error handling. Only the
+Kafka clients are replaced, by an in-memory log that never fails. So the driver tests what an app
+computes. It does not test exactly-once processing or performance: a single worker owns all
+partitions, is never killed, and always learns the outcome of its commits.
 
-Event time comes from the records; `TopologyDriver.advance` moves it forward for tables with
-``grace`` and for ``app.Timers``. Faust's timers, ``take``'s ``within`` and timeouts use the wall
-clock, which cannot be advanced.
+By default, sinks do not write to databases or files. Each row that the app yields to a sink becomes
+a record in the topic ``sink-TABLE``.
+
+Event time comes from the records. `TopologyDriver.advance` moves event time forward for tables with
+``grace`` and for ``app.Timers``. Faust's timers, ``take(within=...)`` and timeouts use the wall
+clock, which a test cannot advance.
 """
 
 from __future__ import annotations
@@ -52,10 +54,11 @@ machine.
 
 _STEP_S = 0.001
 _IDLE_STEPS_MAX = 20
-"""The number of polls without progress after which the driver commits anyway.
+"""The number of polls without progress after which the test driver forces a commit.
 
-The remaining records may be waiting for that commit. Polls are counted instead of seconds, because
-a busy machine can stall.
+The driver normally commits only after all records are processed. But the remaining records may
+themselves be waiting for a commit. Polls are counted instead of seconds, because a busy machine can
+stall.
 """
 
 _CHECK_INTERVAL_S = 0.02
@@ -69,10 +72,10 @@ Only the test driver triggers commits, which keeps tests repeatable.
 
 
 class WorkerFailed(OnceflowError):  # noqa: N818 - named like the other errors
-    """A real worker would have exited, for example after a failure with `on_error="stop"`.
+    """Raised by `TopologyDriver` when an error would have made a real worker exit.
 
-    The original error is the `__cause__`. If that is a `ConfigError`, this exception is also an
-    instance of `ConfigError`.
+    An example is a record that fails with `on_error="stop"`. The original error is the `__cause__`.
+    If the original error is a `ConfigError`, this exception is also an instance of `ConfigError`.
 
     Attributes:
         exit_code: The code with which the worker would have exited.
@@ -346,8 +349,8 @@ class TopologyDriver:
         """Wait until every record in the app's input topics is processed and committed.
 
         This includes records that the app sends to its own input topics. Records that were fed
-        together are committed together, unless one of them fails. An incomplete list of
-        `Stream.take` delays the call until its `within` has passed on the wall clock.
+        together are committed together, unless one of them fails. If `Stream.take` is waiting to
+        fill a list, this call waits until its `within` timeout has passed on the wall clock.
 
         Raises:
             WorkerFailed: A real worker would have exited.
@@ -365,14 +368,15 @@ class TopologyDriver:
             raise TimeoutError(self._format_timeout_message()) from error
 
     async def advance(self, seconds: float) -> None:
-        """Advance the driver's clock to close windows and fire timers, and then `settle`.
+        """Move the test clock forward, so that windows close and event-time timers fire.
 
-        The call simulates a period in which all topics are idle. Records that are fed later without
-        a timestamp get the advanced time. `@app.timer` and `Stream.take` are not affected.
+        The call simulates a period in which all topics are idle. It then waits until all results
+        are committed, as `settle` does. Records that are fed later without a timestamp get the
+        advanced time. `@app.timer` and `Stream.take` are not affected.
 
         Args:
-            seconds: The length of the period. Event time advances only if it is at least the
-                setting `idle_after_ms`.
+            seconds: The length of the idle period. Event time advances only if the period is at
+                least as long as the setting `idle_after_ms`.
 
         Raises:
             ConfigError: `seconds` is negative.
@@ -396,7 +400,9 @@ class TopologyDriver:
         await self.settle()
 
     async def finish(self) -> None:
-        """Close all windows with a grace period and fire timers, as `worker --until-end` does.
+        """Simulate the end of the input, as `worker --until-end` does.
+
+        This closes all windows of tables that have a grace period, and fires timers.
 
         Raises:
             WorkerFailed: A real worker would have exited.
@@ -468,10 +474,9 @@ class TopologyDriver:
         return [task.watermarks for _, task in sorted(self._runtime.tasks.open.items())]
 
     async def _commit_epoch_with_retries(self) -> None:
-        """Process all pending records, and then commit one more transaction.
+        """Process and commit all pending records, then commit once more to advance watermarks.
 
-        An aborted transaction discards its watermarks. After an abort, both steps are therefore
-        repeated.
+        If that last transaction is aborted, its watermarks are lost, so the method starts over.
         """
         machine = self._runtime.inbox.machine
         while True:

@@ -17,7 +17,11 @@ if TYPE_CHECKING:
 
 
 def backdate_idle_partitions(watermarks: TaskWatermarks, graph: DataflowGraph) -> None:
-    """Move the start of each partition's idle period back to its last record."""
+    """Make each idle partition count as idle since the timestamp of its last record.
+
+    A test feeds all records at once, so no real time passes between them. This function assumes
+    that the newest record of the related topics has just arrived.
+    """
     latest_ms: dict[str, int] = {}
     for feeds in {
         watermarks.feeding_topics(table, task)

@@ -183,9 +183,10 @@ class MemoryLog:
     def read(
         self, partition: Partition, offset: int, records_max: int, fetch: int
     ) -> RecordRun | None:
-        """Return consecutive records of a partition, starting at ``offset``.
+        """Return up to ``records_max`` consecutive records of a partition, from ``offset`` on.
 
-        Return None if there are no such records.
+        Return None if there are no such records. ``fetch`` is copied into the result; the consumer
+        uses it to recognise stale records.
         """
         first = max(0, offset - self._starts.get(partition, 0))
         records = self._records[partition][first : first + records_max]
@@ -204,7 +205,7 @@ class MemoryLog:
         )
 
     def open_reader(self, positions: Mapping[Partition, int]) -> MemoryReader:
-        """Return a reader of these partitions."""
+        """Return a reader that starts at the given offset of each partition."""
         return MemoryReader(self, positions)
 
     def committed(self, partition: Partition) -> OffsetAndMetadata:
@@ -386,7 +387,10 @@ class MemoryOffsetReader:
         """Do nothing: there is no coordinator to find."""
 
     async def replace_invalid_probe(self, *_witness: object) -> None:
-        """Do nothing: only logs written by earlier onceflow versions need this repair."""
+        """Do nothing: the in-memory log has no invalid offsets to repair.
+
+        The real reader repairs a test offset that an earlier onceflow version committed.
+        """
 
     def close(self) -> None:
         """Do nothing: there are no threads to stop."""
@@ -445,7 +449,7 @@ class MemoryTransactionalProducer:
         values: Sequence[bytes | None],
         timestamps_ms: Sequence[int] | None = None,
     ) -> int:
-        """Add many records; return their number, since all are accepted."""
+        """Add several records to the open transaction, and return their number."""
         times_ms = [-1] * len(keys) if timestamps_ms is None else timestamps_ms
         for key, value, at_ms in zip(keys, values, times_ms, strict=True):
             self._entries.append(
@@ -555,7 +559,7 @@ class MemoryReaderFactory:
         """Do nothing: there is no consumer to create."""
 
     def open(self, positions: Mapping[Partition, int], _watermarks: object) -> MemoryReader:
-        """Return a reader of these partitions."""
+        """Return a reader that starts at the given offset of each partition."""
         return self._log.open_reader(positions)
 
     def close(self) -> None:
@@ -639,7 +643,10 @@ class MemoryConsumer:
         log.on_change = self._on_log_change
 
     def commit_probe(self, probe: object) -> None:
-        """Do nothing: the in-memory log has no group coordinator to probe."""
+        """Do nothing: the in-memory consumer needs no test commit.
+
+        The real consumer commits a test offset to Kafka's group coordinator.
+        """
 
     async def subscribe(self, topics: Iterable[str]) -> None:
         """Assign the partitions of these topics, except any that a test has revoked."""
@@ -655,8 +662,8 @@ class MemoryConsumer:
     def start_at(self, offsets: Mapping[Partition, int]) -> Coroutine[object, object, int]:
         """Start delivering the records of partitions from the given offsets.
 
-        The call begins a new fetch generation: records from earlier fetches of these partitions
-        become stale.
+        Records from earlier fetches of these partitions become stale. The returned coroutine gives
+        the new fetch generation, a number that distinguishes fresh records from stale records.
         """
         generation = next(self._generations)
         for partition, offset in offsets.items():
@@ -671,7 +678,7 @@ class MemoryConsumer:
 
     @property
     def started_partitions(self) -> frozenset[Partition]:
-        """The partitions that are started and not paused."""
+        """The partitions that deliver records: started by ``start_at`` and not paused since."""
         return frozenset(self._started)
 
     def is_at_end(self, partition: Partition) -> bool:
@@ -698,7 +705,7 @@ class MemoryConsumer:
         self._schedule_record_delivery()
 
     async def leave_group(self) -> None:
-        """Do nothing: stopping leaves the group, as it does for a dynamic member."""
+        """Do nothing: ``stop`` already gives up all partitions."""
 
     async def stop(self, _bound_s: float) -> None:
         """Stop delivering, and revoke all partitions."""

@@ -1,4 +1,4 @@
-"""The contract of outbox sinks as tests: run it with pytest against a sink of your own.
+"""A reusable pytest suite that checks a custom transactional outbox sink.
 
     from onceflow.testing.outbox_contract import OutboxContract, TargetSystem
 
@@ -9,8 +9,8 @@
         def target(self):
             return MyTarget(...)
 
-Every test checks one rule of ``onceflow.sinks.outbox``. The engine may trust a sink that passes.
-How a sink maps values, and what it rejects at startup, needs tests of its own.
+Each test checks one rule of ``onceflow.sinks.outbox``. The engine can rely on a sink that passes.
+The suite does not test how a sink converts values, or what the sink rejects at startup.
 """
 
 from __future__ import annotations
@@ -41,10 +41,12 @@ _PAUSE_S: Final = 0.02
 
 
 class TargetSystem(ABC):
-    """The external system that `OutboxContract` tests against. Each test starts empty.
+    """A test's access to the external system, such as a database, that a sink writes to.
+
+    Implement this class for `OutboxContract`. The system must be empty at the start of each test.
 
     Attributes:
-        scope: A `Scope` that no other test uses.
+        scope: The `Scope` (namespace) with which sinks are opened. No other test may use it.
     """
 
     scope: Scope
@@ -61,26 +63,29 @@ class TargetSystem(ABC):
 
     @abstractmethod
     def visible(self) -> list[int]:
-        """Return the sorted numbers of all rows that readers of the system can see."""
+        """Return the numbers of the test rows that a reader of the system can see, sorted.
+
+        A row's number is the value that was passed to `row`.
+        """
 
     @abstractmethod
     def break_connections(self) -> None:
         """Terminate the connections of all sinks from the server side, if there are any."""
 
     def row(self, number: int) -> object:
-        """Return the value that an agent would yield for a row. The default is `{"id": number}`.
+        """Build a valid test row, as an agent would yield it. The default is `{"id": number}`.
 
         Args:
-            number: The number of the row, starting at 1.
+            number: The number that identifies the row, starting at 1.
         """
         return {"id": number}
 
     @abstractmethod
     def refused(self, number: int) -> object:
-        """Return a row that `encode` accepts but the target rejects.
+        """Build a test row that the sink's `encode` accepts but the target system rejects.
 
         Args:
-            number: The number of the row, starting at 1.
+            number: The number that identifies the row, starting at 1.
         """
 
 

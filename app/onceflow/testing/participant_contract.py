@@ -1,4 +1,4 @@
-"""The contract of two-phase sinks as tests: run it with pytest against a participant of your own.
+"""A reusable pytest suite that checks a custom two-phase commit sink (a participant).
 
     from onceflow.testing.participant_contract import ForeignSystem, ParticipantContract
 
@@ -9,10 +9,10 @@
         def system(self):
             return MySystem(...)
 
-Every test checks one rule of ``onceflow.sinks.participant``. The tests break connections and the
-whole system from outside, at many moments, because that is when rows get lost or duplicated. The
-engine may trust a participant that passes. How a participant maps values, and what it rejects at
-startup, needs tests of its own.
+Each test checks one rule of ``onceflow.sinks.participant``. The tests break connections and restart
+the external system at many moments, because such failures can lose or duplicate rows. The engine
+can rely on a sink that passes. The suite does not test how a sink converts values, or what the sink
+rejects at startup.
 """
 
 from __future__ import annotations
@@ -53,10 +53,13 @@ They are chosen so that the break comes before, during or after a prepare call.
 
 
 class ForeignSystem(ABC):
-    """The external system that `ParticipantContract` tests against. Each test starts empty.
+    """A test's access to the external system, such as a database, that a sink writes to.
+
+    Implement this class for `ParticipantContract`. The system must be empty at the start of each
+    test.
 
     Attributes:
-        scope: A `Scope` that no other test uses.
+        scope: The `Scope` (namespace) with which sinks are opened. No other test may use it.
     """
 
     scope: Scope
@@ -73,7 +76,10 @@ class ForeignSystem(ABC):
 
     @abstractmethod
     def visible(self) -> list[int]:
-        """Return the sorted numbers of all rows that readers of the system can see."""
+        """Return the numbers of the test rows that a reader of the system can see, sorted.
+
+        A row's number is the value that was passed to `row`.
+        """
 
     @abstractmethod
     def break_connections(self) -> None:
@@ -84,18 +90,20 @@ class ForeignSystem(ABC):
         """Stop the system as a power failure would, and start it again."""
 
     def row(self, number: int) -> object:
-        """Return the value that an agent would yield for a row. The default is `{"id": number}`.
+        """Build a valid test row, as an agent would yield it. The default is `{"id": number}`.
 
         Args:
-            number: The number of the row, starting at 1.
+            number: The number that identifies the row, starting at 1.
         """
         return {"id": number}
 
     def refused(self, number: int) -> object | None:
-        """Return a row that `encode` accepts but the system rejects, or None if there is none.
+        """Build a test row that the sink's `encode` accepts but the external system rejects.
+
+        Return None if the system never rejects such a row.
 
         Args:
-            number: The number of the row, starting at 1.
+            number: The number that identifies the row, starting at 1.
         """
         del number
         return None
@@ -518,7 +526,7 @@ class _FencingTests:
 
 
 class _RowHandlingTests:
-    """Tests of accepted and rejected rows, and of several workers."""
+    """Tests of how a sink handles valid rows, invalid rows and concurrent workers."""
 
     def test_workers_write_side_by_side(self, system: ForeignSystem) -> None:
         def run_worker(number: int) -> None:

@@ -65,9 +65,9 @@ _PAUSE_MIN_S, _PAUSE_MAX_S = 0.005, 0.1
 """Range of the reconnect backoff. It is short because a leader may be elected at any time."""
 
 _NODE_TIMEOUT_FACTOR_MAX = 8
-"""The maximum factor by which the response timeout grows while no node responds.
+"""The cap on the response timeout, as a multiple of ``ClientOptions.silence_s``.
 
-The initial timeout is ``ClientOptions.silence_s``.
+The client doubles the timeout each time a node fails to respond, up to this cap.
 """
 
 _PERMANENT_REFUSALS = frozenset(
@@ -79,9 +79,9 @@ _PERMANENT_REFUSALS = frozenset(
         RefusalReason.NOT_TAKEN_OVER,
     }
 )
-"""The rejection reasons for which the client fails a request instead of retrying.
+"""The rejection reasons that are permanent, such as a failed authentication.
 
-Neither an immediate retry nor another node would accept such a request.
+The client fails such a request immediately. Retrying it, even on another node, would not help.
 """
 
 _PERMANENT_REFUSAL_NAMES = frozenset(refusal.name for refusal in _PERMANENT_REFUSALS)
@@ -117,7 +117,7 @@ class ClientOptions:
 
 @dataclass(slots=True)
 class _PendingRequest:
-    """A request that waits for its response, with the future that receives the response.
+    """A query, registration or administrative request that waits for its response.
 
     State machine commands are tracked separately, in ``PendingCommands``.
     """
@@ -128,12 +128,14 @@ class _PendingRequest:
 
 
 class GroupClient:
-    """A cluster client. Use it as an async context manager, or call `open` and `close`.
+    """A client that sends commands and queries to a consensus cluster.
+
+    Use it as an async context manager, or call `open` and `close`.
 
     Attributes:
-        seen_index: the highest log index that any response has reflected. ``SESSION`` reads reflect
-            at least this index.
-        reasons: for each address, why the last connection to it ended or failed.
+        seen_index: the highest log index that any response has reported. A ``SESSION`` read never
+            returns state from before this index.
+        reasons: maps each address to the reason why the last connection to it ended or failed.
     """
 
     def __init__(self, options: ClientOptions) -> None:
@@ -375,7 +377,10 @@ class GroupClient:
             link.abort()
 
     def _register_session(self) -> None:
-        """Request a session, unless a registration is pending. Queries need no session."""
+        """Ask the cluster for a client session, unless such a request is already pending.
+
+        Commands need a session so that retries can be deduplicated. Queries need no session.
+        """
         timeout_ms = int(self._options.session_timeout_s * 1000)
         payload = encode_registration(timeout_ms)
 

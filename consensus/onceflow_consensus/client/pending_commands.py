@@ -1,11 +1,11 @@
-"""The pending commands of one session: sequence numbers, ordering and retries.
+"""Numbers a client's commands, and tracks them until the cluster responds.
 
-Commands are numbered and sent in the order of ``add``. Whenever a node may not have received them
-in order (after a reconnect, a rejection or a gap), *all* pending commands are resent from the
-first. That is safe because the cluster applies each sequence number once. A command whose caller
-has timed out keeps its number and is still resent, because later commands wait for it.
+Commands are numbered and sent in the order in which they were added. After a reconnect, a rejection
+or a sequence gap, all pending commands are resent in order. That is safe because the cluster
+applies each sequence number only once. A command is still resent after its caller has timed out,
+because the cluster cannot skip a sequence number.
 
-The module is sans-IO: it resolves futures but sends nothing.
+The module does no I/O: it resolves futures but sends nothing.
 """
 
 from __future__ import annotations
@@ -30,10 +30,11 @@ _OK = int(CommandStatus.OK)
 _RETRIABLE_STATUSES = frozenset({CommandStatus.SEQUENCE_GAP, CommandStatus.TOO_MANY_UNANSWERED})
 _SESSION_LOST_STATUSES = frozenset({CommandStatus.SESSION_EXPIRED, CommandStatus.SESSION_UNKNOWN})
 _WINDOW = MAX_UNANSWERED_COMMANDS // 2
-"""The maximum number of commands in flight.
+"""The maximum number of commands that a client has in flight.
 
-The cluster stores twice as many command results per session. The cluster needs this margin because
-it drops a stored result late: only the client's next command shows which responses have arrived.
+This is half the number of results that the cluster stores per session. The margin is needed because
+the cluster also stores results that the client already has, until the client's next command
+acknowledges them.
 """
 
 
@@ -116,7 +117,8 @@ class PendingCommands:
     def resolve_outcomes(self, first_sequence: int, outcomes: list[bytes]) -> bool:
         """Complete the futures of commands with the outcomes that the cluster returned.
 
-        Return False if some of the commands must be resent.
+        Return False if the cluster rejected a command temporarily. The caller must then resend the
+        pending commands.
         """
         in_flight = self._in_flight
         is_complete = True
@@ -151,7 +153,11 @@ class PendingCommands:
         return True
 
     def fail_timed_out_commands(self, now_s: float) -> None:
-        """Fail the futures of commands past their deadline. The commands are still resent."""
+        """Raise a timeout error to the callers whose commands are past their deadline.
+
+        The commands stay queued and are still resent, because the cluster cannot skip a sequence
+        number.
+        """
         for waiting in (*self._in_flight.values(), *self._backlog):
             if waiting.deadline_s > now_s:
                 break

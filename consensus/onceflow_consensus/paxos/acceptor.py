@@ -1,7 +1,7 @@
-"""The Paxos acceptor: handles the messages of the proposer that it has promised.
+"""The Paxos acceptor: promises ballots, and accepts log entries from the proposer.
 
-``step`` checks that the message's ballot is high enough before it calls a handler here. Promises
-and acceptances are sent only after the state that they depend on is durable.
+``step`` checks that a message's ballot is high enough before it calls a handler here. Promises and
+acceptances are sent only after the state that they depend on is durable.
 """
 
 from __future__ import annotations
@@ -82,8 +82,8 @@ def handle_accept(state: PaxosState, message: PaxosMessage) -> None:
 
     The entries are rejected if the local log lacks the entry that precedes them.
 
-    This function also handles DECIDE messages. A successful DECIDE gets a response only if it is
-    delayed, which means that its log position is below the decided index.
+    This function also handles DECIDE messages. A successful DECIDE normally gets no response. The
+    exception is a delayed DECIDE, whose log position is below the local decided index.
     """
     previous = message.position
     if not is_contiguous(previous, message.entries, message.term):

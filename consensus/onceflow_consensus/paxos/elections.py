@@ -1,15 +1,18 @@
-"""Ballot leader election: tracks quorum connectivity and decides who may take a higher ballot.
+"""Leader election for Paxos: decides when a replica may try to become the leader.
 
-Every replica sends heartbeats to all others. A reply contains the peer's own ballot, the ballot
-that it considers elected, and whether it is *content* with that leader. A follower is content if
-the leader reports that it is content; the leader is content if a responsive quorum has promised no
-higher ballot. A replica takes a higher ballot only if it is connected to a quorum and neither it
-nor any responsive peer is content. So a leader that loses its quorum is replaced by a replica that
-has one, and a replica that merely lost its link to a working leader causes no disruption (Ng,
-Haridi and Carbone, EuroSys'23; contentment as in their omnipaxos 0.2). Logs play no part, because
-the elected replica fetches the entries that it lacks.
+Every replica sends heartbeats to all other replicas. A reply contains the peer's own ballot, the
+ballot that the peer considers elected, and whether the peer is *content*. Content means that the
+leader appears to work. The leader is content if a responsive quorum has promised no higher ballot.
+A follower is content if the leader reports being content.
 
-A reply's age counts from the tick of its request, so delayed or duplicated replies prove nothing.
+A replica starts a higher ballot only if it reaches a quorum, and neither it nor any responsive peer
+is content. A leader that loses its quorum is therefore replaced. A replica that has only lost its
+link to a working leader causes no election. Logs play no part, because the elected replica fetches
+the entries that it lacks.
+
+A reply's age counts from the tick of its request, so delayed or duplicated replies do not look
+recent. The algorithm is Ballot Leader Election (Ng, Haridi and Carbone, EuroSys'23), with
+contentment as in omnipaxos 0.2.
 """
 
 from __future__ import annotations
@@ -32,15 +35,15 @@ class HeartbeatReply:
 
 
 class BallotElection:
-    """One replica's view of the ballot leader election.
+    """One replica's view of the Paxos leader election, built from heartbeat replies.
 
     Attributes:
-        own: the ballot that this replica last claimed; its number is zero if it has claimed none
-            since it started.
-        elected: the highest ballot seen, promised or reported. Invariant: never decreases.
-        is_content: whether the elected ballot appears to have a working leader. A new ballot is
-            trusted until its owner has had time to reply.
-        now: ticks since the start.
+        own: the last ballot with which this replica tried to become the leader. Its number is zero
+            if the replica has not tried since it started.
+        elected: the highest ballot that this replica knows of. Invariant: it never decreases.
+        is_content: whether the elected ballot appears to have a working leader. A new ballot counts
+            as working until its leader has had time to reply.
+        now: the number of ticks since the replica started.
     """
 
     def __init__(self, own_id: PeerId, promised: Ballot, window_ticks: int) -> None:
@@ -65,7 +68,10 @@ class BallotElection:
             self.is_content = True
 
     def claim(self, ballot: Ballot) -> None:
-        """Set this replica's own ballot, which must be higher than all known ballots."""
+        """Record the ballot with which this replica now tries to become the leader.
+
+        The ballot must be higher than all known ballots.
+        """
         self.own = ballot
         self.observe(ballot)
 

@@ -35,9 +35,10 @@ def handle_read_request(state: PaxosState, message: PaxosMessage) -> None:
 
 
 def release_early_reads(state: PaxosState) -> None:
-    """Ask a quorum to confirm the queued reads.
+    """Ask a quorum to confirm this leader, so that the queued reads can be served.
 
-    Do nothing until the proposer has decided an entry of its own ballot.
+    Do nothing until this leader has committed an entry of its own ballot. Before that, its commit
+    index may be out of date.
     """
     index = state.log.commit_index
     if not state.early_reads or state.log.term_at(index) != state.promised.number:
@@ -51,7 +52,7 @@ def release_early_reads(state: PaxosState) -> None:
 
 
 def request_leadership_confirmation(state: PaxosState) -> None:
-    """Ask every other voter whether it still follows this ballot."""
+    """Ask every other voter to confirm that this replica is still the leader."""
     context = state.reads.build_confirm_context()
     for peer_id in sorted(state.tracker.voters - {state.peer_id}):
         state.post(
@@ -66,7 +67,7 @@ def request_leadership_confirmation(state: PaxosState) -> None:
 
 
 def handle_confirm_request(state: PaxosState, message: PaxosMessage) -> None:
-    """Confirm that the sender's ballot is still the highest that this replica has promised."""
+    """Reply to the sender that this replica still accepts it as the leader."""
     state.leader_id = message.sender
     state.post(
         PaxosMessage(
@@ -80,7 +81,10 @@ def handle_confirm_request(state: PaxosState, message: PaxosMessage) -> None:
 
 
 def handle_confirm_response(state: PaxosState, message: PaxosMessage) -> None:
-    """Count a confirmation, and release the reads that a quorum has confirmed."""
+    """Count a peer's confirmation that this replica is still the leader.
+
+    Reads that a quorum has now confirmed get their read index, and can be served.
+    """
     state.reads.acknowledge(message.sender, message.context)
     _release_confirmed_reads(state)
 
@@ -104,5 +108,9 @@ def _release_confirmed_reads(state: PaxosState) -> None:
 
 
 def handle_read_index_response(state: PaxosState, message: PaxosMessage) -> None:
-    """Store the read index that the leader returned for a read on this replica."""
+    """Store the leader's response to a read that this replica forwarded.
+
+    The response contains the read index. The read can be served once the log is applied up to that
+    index.
+    """
     state.read_states.append(ConfirmedRead(message.index, message.context))

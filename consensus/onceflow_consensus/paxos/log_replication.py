@@ -1,11 +1,13 @@
-"""The proposer's accept phase: replicates its log to the acceptors and decides entries.
+"""The Paxos accept phase: the leader replicates its log and decides (commits) entries.
 
-Only entries of the proposer's own ballot are decided by counting acceptances; older entries are
-decided along with them.
+An entry of the leader's own ballot is decided once a quorum has accepted it. Entries of older
+ballots are decided only together with such an entry.
 
-To transfer leadership, the proposer stops accepting proposals, brings the target up to date, and
-then has it take a higher ballot. If that does not succeed within an election timeout, the proposer
-resumes. This module must not import anything that does I/O.
+To transfer leadership, the leader stops accepting proposals and brings the target's log up to date.
+It then asks the target to start a higher ballot. If that does not succeed within an election
+timeout, the leader resumes.
+
+This module must not import anything that does I/O.
 """
 
 from __future__ import annotations
@@ -141,10 +143,12 @@ def handle_unreachable_acceptor(state: PaxosState, peer_id: PeerId) -> None:
 
 
 def handle_leadership_transfer(state: PaxosState, message: PaxosMessage) -> None:
-    """Start a leadership transfer to the message's sender, or forward the request to the leader.
+    """Handle a request to transfer the leadership to another replica.
 
-    The request is ignored if the target is not a voter or a transfer to it is already in progress.
-    If the target is the proposer itself, the current transfer is cancelled.
+    The message's ``sender`` is the target of the transfer. A replica that is not the leader
+    forwards the request to the leader. The leader ignores the request if the target is not a voter,
+    or if a transfer to that target is already in progress. If the target is the leader itself, the
+    current transfer is cancelled.
     """
     transferee = message.sender
     if state.phase is not ProposerPhase.ACCEPT:
@@ -162,5 +166,5 @@ def handle_leadership_transfer(state: PaxosState, message: PaxosMessage) -> None
 
 
 def handle_take_over_request(state: PaxosState, _message: PaxosMessage) -> None:
-    """Take a higher ballot immediately, at the request of the current leader."""
+    """Try to become the leader now, because the current leader is handing over."""
     start_new_ballot(state)

@@ -1,7 +1,8 @@
 """Dispatches Paxos messages to their handlers, and processes ticks.
 
-A message's ballot is checked only here, before dispatch: a higher ballot is promised, a lower one
-is rejected, and a response to another ballot is dropped.
+Ballots are checked only here, before dispatch. A proposer's message with a higher ballot makes the
+replica promise that ballot. A proposer's message with a lower ballot is rejected. A response that
+belongs to an earlier ballot is dropped.
 """
 
 from __future__ import annotations
@@ -83,7 +84,11 @@ HANDLERS: dict[PaxosKind, Handler] = {
     PaxosKind.STORAGE_APPEND_RESP: learner.handle_persisted,
     PaxosKind.STORAGE_APPLY_RESP: learner.handle_entries_applied,
 }
-"""The handler of each message kind. The driver executes requests to local threads."""
+"""Maps each message kind to its handler.
+
+Requests to write or apply entries have no handler here, because the caller of the engine executes
+them.
+"""
 
 
 def step(state: PaxosState, message: PaxosMessage) -> None:
@@ -117,9 +122,9 @@ def tick(state: PaxosState, fresh_timeout_ticks: int) -> None:
 
     Args:
         state: the replica.
-        fresh_timeout_ticks: a new randomized election timeout. It must be at least
-            ``election_ticks``, with a random part that differs between replicas. Only the first
-            tick after a change of the phase or the promise uses it.
+        fresh_timeout_ticks: a randomized election timeout of at least ``election_ticks``. The
+            random part must differ between replicas. The value is used only on the first tick after
+            the replica has promised a ballot or stepped down.
     """
     if state.election_timeout_ticks is None:
         state.election_timeout_ticks = fresh_timeout_ticks

@@ -1,8 +1,8 @@
 """Ballots and messages of the Paxos engine.
 
-The kinds are those of Sequence Paxos and of its ballot leader election. Entries, hard state and
-snapshots are shared with the Raft engine, and so are the names of a message's fields; a *term* is
-the number of a ballot. Zero is "none" for numbers, peers and indices.
+The message kinds come from Sequence Paxos and its ballot leader election. The types for entries,
+hard state and snapshots are shared with the Raft engine. Message fields also keep their Raft names,
+so ``term`` holds a ballot number. Zero means "none" for ballot numbers, peer ids and indices.
 """
 
 from __future__ import annotations
@@ -18,10 +18,9 @@ from onceflow_consensus.raft.messages import NO_PEER, Entry, EntryId, LogIndex, 
 class Ballot(msgspec.Struct, frozen=True, gc=False, order=True):
     """A Paxos ballot: one replica's attempt to become the leader.
 
-    Ballots are ordered by number, and then by the id of the replica that owns them. An acceptor
-    promises each number to only one owner, so at most one owner gets a quorum for a number. The
-    number alone therefore identifies the leader that wrote an entry, and serves as the entry's
-    term.
+    Ballots are ordered by ``number`` and then by ``owner``, the id of that replica. At most one
+    replica wins a quorum for each number, because an acceptor promises each number only once. The
+    number therefore works like a Raft term, and is stored as the term of log entries.
     """
 
     number: Term = 0
@@ -118,19 +117,23 @@ AFTER_PERSIST_KINDS = frozenset({PaxosKind.PROMISE, PaxosKind.ACCEPTED})
 
 
 class PaxosMessage(msgspec.Struct, frozen=True, gc=False):
-    """A message between replicas, or to or from a local thread.
+    """A message between two replicas, or between a replica and its storage threads.
 
     Fields:
-        term: the number of the message's ballot. In heartbeats it is that of the sender's own
-            ballot, and in REFUSE that of the ballot promised instead, whose owner is ``vote``.
-        log_term, index: a log position. It is the end of the proposer's log in PREPARE and FETCH,
-            the end of the acceptor's log in PROMISE, the entry before ``entries`` in ACCEPT_SYNC,
-            ACCEPT and DECIDE, and the accepted or rejected entry in ACCEPTED. In REFUSE, ``index``
-            is the rejected ballot number. In heartbeats, ``index`` is the round, and a reply
-            carries the elected ballot in ``log_term`` and ``vote``.
-        rejected: in ACCEPTED, whether the entries were rejected. In a heartbeat reply, whether the
-            sender is not content.
-        reject_hint: the highest index at which the logs may match.
+        term: a ballot number, normally of the proposer's ballot. In a heartbeat, it is the number
+            of the sender's own ballot. In REFUSE, ``term`` and ``vote`` give the ballot that the
+            acceptor has promised.
+        log_term, index: a log position, whose meaning depends on ``kind``:
+            - PREPARE, FETCH: the end of the proposer's log.
+            - PROMISE: the end of the acceptor's log.
+            - ACCEPT_SYNC, ACCEPT, DECIDE: the entry before ``entries``.
+            - ACCEPTED: the accepted or rejected entry.
+            - REFUSE: no position. ``index`` is the rejected ballot number.
+            - Heartbeats: no position. ``index`` is the tick of the request. In a reply,
+              ``log_term`` and ``vote`` give the elected ballot.
+        rejected: in ACCEPTED, whether the entries were rejected. In a heartbeat reply, true if the
+            sender knows of no working leader.
+        reject_hint: in a rejection, the highest index at which the two logs may match.
         responses: the messages to deliver once a storage request is complete.
     """
 

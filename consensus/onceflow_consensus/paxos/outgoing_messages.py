@@ -22,7 +22,10 @@ def send_prepare(state: PaxosState, to: PeerId) -> None:
 
 
 def send_fetch(state: PaxosState) -> None:
-    """Request more entries from the acceptor whose log the proposer is copying."""
+    """Request more log entries from the acceptor that has the most up-to-date log.
+
+    A proposer must copy that log before it can lead.
+    """
     proposal = state.proposal
     _post_ballot_message(state, proposal.source, PaxosKind.FETCH, proposal.fetched)
 
@@ -30,9 +33,8 @@ def send_fetch(state: PaxosState) -> None:
 def start_acceptor_sync(state: PaxosState, to: PeerId) -> None:
     """Start replicating the log to an acceptor that has sent its promise.
 
-    Replication starts after the last entry that both logs are known to share. That is the
-    acceptor's last entry if the local log contains it. Otherwise it is the acceptor's last decided
-    entry.
+    If the local log contains the acceptor's last entry, replication starts after that entry.
+    Otherwise it starts after the acceptor's last decided (committed) entry.
     """
     promise = state.proposal.promises[to]
     agreed = promise.last.index if state.log.matches(promise.last) else promise.commit_index

@@ -1,13 +1,13 @@
-"""The proposer's prepare phase, and the handling of proposals.
+"""The Paxos proposer: runs the prepare phase to become leader, and handles proposals.
 
-In the prepare phase a proposer takes a ballot, collects promises, and adopts all entries that may
-have been chosen. Its own log may be behind, because the promises carry the missing entries. It
-adopts the most up-to-date promised log, compared by the term of the last entry and then by length.
-Among a quorum's promises, that log contains everything that lower ballots have chosen or ever will.
-Conflicting entries of the proposer's own log therefore cannot be chosen, and are replaced.
+In the prepare phase, a proposer starts a ballot and collects promises from a quorum. It then copies
+the most up-to-date log among these acceptors. Logs are compared by the term of the last entry, and
+then by length. That log contains every entry that a lower ballot has chosen or can still choose.
+Conflicting entries in the proposer's own log therefore cannot be chosen, and are replaced.
 
-A membership change *seals* the log: nothing is proposed after it until it is applied. The old
-configuration thus decides all entries up to the change, and the new one all later entries.
+After a membership change is appended, nothing more is proposed until the change is applied. The old
+configuration thus decides all entries up to the change, and the new configuration decides all later
+entries.
 """
 
 from __future__ import annotations
@@ -172,7 +172,12 @@ def handle_promise(state: PaxosState, message: PaxosMessage) -> None:
 
 
 def handle_ballot_refusal(state: PaxosState, message: PaxosMessage) -> None:
-    """Record that an acceptor promised another ballot, and step down if the quorum is lost."""
+    """Handle an acceptor's rejection of this replica's ballot.
+
+    The replica steps down if too few acceptors remain for a quorum, or if it was copying that
+    acceptor's log. If a replica with a lower id chose the same ballot number, this replica starts a
+    higher ballot instead.
+    """
     other = Ballot(message.term, message.vote)
     state.elections.observe(other)
     if state.phase is ProposerPhase.FOLLOW or message.index != state.promised.number:
@@ -216,7 +221,10 @@ def advance_preparation(state: PaxosState) -> None:
 
 
 def _fetch_best_log(state: PaxosState) -> None:
-    """Take the next step in adopting the most up-to-date promised log."""
+    """Start or continue copying the most up-to-date log among the acceptors that promised.
+
+    If a still more up-to-date log appears during the copy, start a new ballot instead.
+    """
     proposal = state.proposal
     if proposal.source == NO_PEER:
         proposal.source = proposal.best_acceptor()
@@ -274,7 +282,10 @@ def _adopt_promised_entries(state: PaxosState, message: PaxosMessage) -> None:
 
 
 def _start_accept_phase(state: PaxosState) -> None:
-    """Enter the accept phase: append an empty entry and synchronise the acceptors that promised."""
+    """Become the leader, append an empty entry, and start replicating the log.
+
+    Only the acceptors that have sent their promise receive entries.
+    """
     proposal = state.proposal
     last = state.log.last_id
     invariant(

@@ -1,19 +1,19 @@
-"""The state of one Paxos replica, and the transitions of its phase and promise.
+"""The state of one Paxos replica, and the methods that change its phase and promise.
 
-The sibling modules (``proposer``, ``acceptor``, ``learner`` and their helpers) decide *when* a
-transition happens. All messages leave through ``post``, which alone decides whether a message must
-wait until the state is durable.
+The modules ``proposer``, ``acceptor`` and ``learner`` decide when to call these methods. All
+outgoing messages go through ``post``, which decides whether a message must wait until the state is
+durable.
 
-Every replica accepts and learns in every phase; the phase describes its activity as a proposer.
-``TRANSITIONS`` lists every legal phase change with its cause. Any other change is a bug and stops
-the replica. The diagram in the package's README is generated from this table.
+The phase describes only the replica's activity as a proposer. A replica accepts and learns entries
+in every phase. ``TRANSITIONS`` lists every legal phase change. Any other change is a bug and stops
+the replica. The diagram in the package's README is generated from that table.
 
-The durable state is the promised ballot (term and vote of the hard state), the log and the decided
-index. The accepted ballot, which Sequence Paxos also stores, is the term of the last log entry,
-because a proposer opens its ballot with an entry of its own. A replica that accepted anything in a
-ballot thus has either an entry of that ballot, or only some of the older entries, which counts as
-the older ballot. This module must not import anything that does I/O, nor its sibling modules that
-make decisions.
+The durable state is the log, the decided index and the promised ballot. The ballot is stored as the
+term and vote of the hard state. Sequence Paxos also needs the accepted ballot, which here is the
+term of the last log entry. This works because a proposer begins each ballot with a new entry. A
+replica that has received only older entries counts as being in the older ballot.
+
+This module must not import anything that does I/O, nor the modules that call it.
 """
 
 from __future__ import annotations
@@ -94,16 +94,21 @@ class AcceptorPromise:
 
 
 class BallotProgress:
-    """A proposer's progress in its current ballot; empty on a follower.
+    """What a proposer has collected for its ballot: promises, rejections and log entries.
+
+    Before it can lead, a proposer copies the most up-to-date log among the acceptors. On a
+    follower, this object is empty.
 
     Attributes:
-        promises: the promises by acceptor. This replica's own is included once it is durable.
-        refusals: the acceptors that promised another ballot instead.
-        best_promise: the promise with the most up-to-date log so far. Its entries are adopted once
-            a quorum has promised.
-        source, fetched: the acceptor whose log is being adopted, and the last entry adopted.
+        promises: maps each acceptor to its promise. This replica's own promise is included once it
+            is durable.
+        refusals: the acceptors that rejected the ballot.
+        best_promise: the promise with the most up-to-date log so far. Its entries are copied once a
+            quorum has promised.
+        source: the acceptor whose log is being copied.
+        fetched: the last entry that was copied.
         requested: the value of ``fetched`` when more entries were last requested.
-        stalled_ticks: ticks since fetching last made progress.
+        stalled_ticks: the number of ticks since copying last made progress.
     """
 
     def __init__(self) -> None:
@@ -116,7 +121,7 @@ class BallotProgress:
         self.stalled_ticks = 0
 
     def best_acceptor(self) -> PeerId:
-        """Return the acceptor that promised with the most up-to-date log."""
+        """Return the acceptor with the most up-to-date log, among those that promised."""
         return max(self.promises, key=lambda peer: _get_log_rank(self.promises[peer].last))
 
 
@@ -136,25 +141,29 @@ class PaxosState:
     """The complete state of one Paxos replica.
 
     Attributes:
-        promised: the highest ballot promised. Invariant: never decreases, has one owner per number,
-            and is durable before any promise or acceptance in it is sent.
+        promised: the highest ballot that this replica has promised. Invariant: it never decreases,
+            and each number is promised to only one proposer. It is durable before any promise or
+            acceptance for it is sent.
         phase: the replica's activity as a proposer.
-        leader_id: the owner of the promised ballot, if it was recently heard from as leader.
-        elections: the state of the ballot leader election.
-        log, cursor: the log, and the state machine's position in it.
-        tracker: the active configuration, and the proposer's view of each acceptor's log.
-        configuration_index: the index of the entry or snapshot that set the active configuration.
-        proposal: see ``BallotProgress``.
-        seal_index: the last membership change in the proposer's log. Nothing is proposed after it
-            until it is applied: entries up to it belong to the old configuration, later ones to the
-            new.
-        transferee, transfer_ticks: the target of a leadership transfer, and its age.
-        uncommitted_bytes: payload bytes that this proposer has proposed but not yet applied.
-        reads, early_reads: reads that wait for confirmation, or for the ballot's first decision.
-        next_snapshot_tick: the earliest tick for sending another snapshot to a fetching proposer.
-        silence_ticks: ticks since the last message from the owner of the promised ballot.
-        contested_ticks: for how many ticks this replica has had reason to take a higher ballot.
-        election_timeout_ticks: the current election timeout; None until a tick supplies one.
+        leader_id: the leader of the promised ballot, if that leader was active recently.
+        elections: the state of the leader election.
+        log: the replica's log.
+        cursor: tracks how far the state machine has applied the log.
+        tracker: the cluster membership, and the proposer's view of each acceptor's log.
+        configuration_index: the index of the entry or snapshot that set the current membership.
+        proposal: the promises and rejections for this replica's ballot; see ``BallotProgress``.
+        seal_index: the index of the last membership change in the proposer's log. Nothing more is
+            proposed until that change is applied.
+        transferee: the target of the current leadership transfer.
+        transfer_ticks: the number of ticks since that transfer began.
+        uncommitted_bytes: the payload bytes that this proposer has proposed but not yet applied.
+        reads: the reads that wait for a quorum to confirm the leadership.
+        early_reads: the reads that wait for the ballot's first entry to be decided.
+        next_snapshot_tick: the earliest tick at which another snapshot may be sent to a proposer.
+        silence_ticks: the number of ticks since the last message from the promised ballot's
+            proposer.
+        contested_ticks: for how many ticks this replica has had a reason to start a higher ballot.
+        election_timeout_ticks: the current election timeout, or None until the next tick sets it.
     """
 
     def __init__(self, options: RaftOptions, stable: StableLog, applied_index: LogIndex) -> None:

@@ -1,11 +1,12 @@
-"""Decisions of a majority, and of a joint quorum, in which two majorities must agree.
+"""Pure functions that count votes and acknowledgements to find a majority.
 
-Pure functions over a set of voters. An empty set imposes no constraint: every vote is
-won and every index is committed, which makes it the neutral half of a joint quorum.
+During a membership change, a decision needs a *joint quorum*: a majority of the old voters and a
+majority of the new voters (Raft thesis, section 4.3). The two sets are counted separately. Counting
+their union would let two disjoint majorities decide differently.
 
-A joint quorum decides while the membership changes (Raft thesis, section 4.3). Its halves are
-counted separately. Counting a majority of their union instead would let two disjoint majorities
-decide differently. Must never import anything that does I/O, nor any engine.
+An empty set of voters agrees to everything, so it has no effect in a joint quorum.
+
+This module must not import an engine, or anything that does I/O.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""The Raft engine: messages and ticks in, messages and writes out.
+"""The Raft engine: takes messages and clock ticks, and returns messages and disk writes.
 
-``raft/node.py`` is the interface: it takes messages and returns the work to do. Each other module
-has one concern. Nothing here reads a clock, draws a number, sleeps or does I/O: the same state and
-the same event give the same effects, which is what makes a simulation reproducible.
+``raft/node.py`` is the public interface. The engine does not read a clock, draw random numbers,
+sleep or do I/O. The same state and the same event therefore always give the same result, which
+makes simulations reproducible.
 """

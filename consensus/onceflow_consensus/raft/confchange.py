@@ -1,13 +1,13 @@
 """Cluster configurations and membership changes.
 
-A ``MembershipConfiguration`` holds the voters, the learners and the state of a joint configuration.
-The module ``proposals`` decides when it takes effect.
+A ``MembershipConfiguration`` lists the voters and the learners (non-voting members). The module
+``proposals`` decides when a new configuration takes effect.
 
-Changes are pure functions (Raft thesis, chapter 4; etcd-raft's confchange) that return the next
-configuration or raise an error. At most one voter may change directly, because then any old and any
-new majority share a member. Larger changes go through a joint configuration, in which both
-majorities decide. A change that is already in effect is not an error, because a retry may propose
-it again.
+Changes are pure functions that return the next configuration or raise an error (Raft thesis,
+chapter 4; etcd-raft's confchange). A single voter can be added or removed directly, because every
+old majority then overlaps every new majority. Larger changes go through a joint configuration,
+which needs a majority of the old voters and a majority of the new voters. Repeating a change is not
+an error, because a retry may propose it again.
 """
 
 from __future__ import annotations
@@ -116,7 +116,10 @@ class ConfChangeTransition(Enum):
 
 @dataclass(frozen=True, slots=True)
 class SinglePeerChange:
-    """A membership operation on one peer. Peer id 0 marks a cancelled operation."""
+    """One step of a membership change, such as adding or removing one peer.
+
+    A step whose ``peer_id`` is 0 is ignored.
+    """
 
     op: MembershipChangeOp
     peer_id: PeerId
@@ -144,7 +147,7 @@ class ConfChange:
 
 
 LEAVE_JOINT = ConfChange()
-"""The change that leaves a joint configuration."""
+"""The membership change that ends a joint configuration, so that only the new voters remain."""
 
 _OPS = tuple(MembershipChangeOp)
 
@@ -273,10 +276,10 @@ def apply_single_voter_change(
 def enter_joint_configuration(
     before: MembershipConfiguration, changes: tuple[SinglePeerChange, ...], *, auto_leave: bool
 ) -> ConfChangeResult:
-    """Enter a joint configuration.
+    """Start a membership change in which the old and the new voters decide together.
 
-    The current voters become the outgoing voters. The incoming voters are the current voters with
-    the changes applied.
+    The current voters become the outgoing (old) set. Applying ``changes`` to them gives the
+    incoming (new) set.
     """
     if before.is_joint:
         raise ConfChangeRefused(ConfChangeRefusalReason.ALREADY_JOINT)

@@ -55,11 +55,10 @@ def handle_timeout_now(state: RaftState, _message: Message) -> None:
 
 
 def maybe_campaign(state: RaftState, campaign: CampaignType) -> None:
-    """Start an election if this replica is allowed to.
+    """Start an election, unless this replica is the leader or may not be elected.
 
-    The leader does not start an election, and neither does a replica for which ``is_promotable`` is
-    false. A replica also waits until it has applied all committed membership changes, because a
-    change may remove the replica or alter the quorum.
+    ``is_promotable`` says whether the replica may be elected. The replica must also have applied
+    all committed membership changes, because a change may remove the replica or alter the quorum.
     """
     if state.role is Role.LEADER or not state.is_promotable or _has_unapplied_change(state):
         return
@@ -106,12 +105,11 @@ def handle_vote_request(state: RaftState, message: Message) -> None:
     """Grant or reject a candidate's vote request.
 
     A replica grants one vote per term. The candidate's log must be at least as up to date as the
-    local log.
+    local log. A learner votes too, because it may have been promoted to a voter without knowing it
+    yet.
 
-    A learner votes too, because it may have been promoted to a voter without knowing it yet.
-
-    A rejection carries the local commit index, from which the candidate can learn that this voter's
-    removal is committed. Otherwise that candidate could never be elected.
+    A rejection carries the local commit index. A candidate may need that index to learn that this
+    voter was removed from the cluster. Otherwise the candidate would keep waiting for this vote.
     """
     can_vote = (
         state.vote == message.sender
@@ -133,7 +131,7 @@ def handle_vote_request(state: RaftState, message: Message) -> None:
 
 
 def reject_vote(state: RaftState, message: Message) -> None:
-    """Reject a vote request, in this replica's term."""
+    """Send a vote rejection that carries this replica's current term."""
     committed = EntryId()
     if state.options.refusals_tell_commit:
         commit_index = state.log.commit_index
@@ -189,7 +187,7 @@ def _adopt_commit_index_from_rejection(state: RaftState, committed: EntryId) -> 
 
 
 def handle_check_quorum(state: RaftState, _message: Message) -> None:
-    """Step down if no quorum has been active since the last check."""
+    """Make the leader step down if it has not heard from a quorum since the last check."""
     if not state.tracker.is_quorum_active():
         state.become_follower(RoleChangeCause.QUORUM_LOST, state.term, NO_PEER)
     state.tracker.clear_activity(state.peer_id)

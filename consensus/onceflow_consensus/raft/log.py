@@ -1,27 +1,27 @@
-"""The replica's log: the stable part and the unstable tail as one sequence.
+"""A replica's Raft log: the durable entries, followed by the entries not yet on disk.
 
-The log owns the commit index, which never decreases and never exceeds the last index. Which entries
-a leader may count as committed is decided in ``replication``.
+``RaftLog`` presents both parts as one sequence, and holds the commit index. The commit index never
+decreases and never exceeds the last index. The module ``replication`` decides when a leader may
+advance it.
 
-``StableLog`` is the engine's whole interface to the durable log. The engine only reads;
-it writes by handing entries, hard state and snapshots to its driver. Reads happen inside a step and
-must therefore not block for long: recent entries belong in memory. One implementation is in memory,
-for tests and simulation, and one in segments on disk.
+``StableLog`` is the engine's read-only interface to the durable part. To write, the engine hands
+entries, hard state and snapshots to its caller. Reads must not block for long, so recent entries
+should be kept in memory. There is an in-memory implementation for tests and simulation, and an
+implementation with segment files.
 
-``UnstableLog`` is the tail that is not yet known to be durable. Entries at and above ``offset``
-live there until the writer reports them durable. ``in_progress_offset`` separates the entries
-already passed to the writer from the rest. A snapshot received from the leader also waits there,
-and replaces everything below ``offset``. Truncation moves both offsets back, so that a report for
-entries that were meanwhile replaced is recognised by its term and ignored.
+``UnstableLog`` buffers entries, and a snapshot from the leader, until the log writer reports them
+as durable. A report for entries that were replaced during the write is recognised by its term, and
+ignored.
 
-Module-level functions implement the log checks of AppendEntries and RequestVote (Raft paper, 5.3
-and 5.4.1). An append is accepted only if its previous entry matches; only entries that conflict
-are replaced, because a delayed append must not cut off newer ones; a position is compared
-lexicographically by (term, index).
+``AppliedIndexTracker`` tracks which committed entries were handed to the state machine, and which
+were applied. It limits the bytes in between, so that a slow state machine is not flooded.
 
-``AppliedIndexTracker`` says how far committed entries were handed to the state machine, and how far
-it has applied them. It is bounded in bytes, so that a state machine that falls behind is not
-flooded. Must never import anything that does I/O.
+The functions implement the log checks of AppendEntries and RequestVote (Raft paper, 5.3 and 5.4.1).
+An append is accepted only if its previous entry matches. Only conflicting entries are replaced, so
+that a delayed append does not delete newer entries. Positions are compared by term and then by
+index.
+
+This module must not import anything that does I/O.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ class InMemoryEntries:
 
     @property
     def base(self) -> EntryId:
-        """The position before the first entry."""
+        """The index and term of the dropped entry that precedes the first stored entry."""
         return self._base
 
     @property
@@ -126,7 +126,7 @@ class InMemoryEntries:
         return truncate_entries_to_size(tuple(self._entries[low - first : high - first]), max_bytes)
 
     def put(self, entries: tuple[Entry, ...]) -> None:
-        """Store entries at their indices, replacing all entries from the first index on.
+        """Store entries at their indices, after deleting the old entries from there on.
 
         Entries at or before ``base`` are skipped, because a snapshot already covers them.
         """
@@ -162,12 +162,13 @@ class InMemoryEntries:
 
 
 class UnstableLog:
-    """The entries and the snapshot that are not yet durable.
+    """A buffer for the log entries and the snapshot that are not yet durable.
 
-    offset: index of the first entry held here; everything below is in the stable log or covered
-        by the snapshot.
-    in_progress_offset: index of the first entry not handed to the writer.
-        Invariant: ``offset <= in_progress_offset <= offset + len(entries)``.
+    Attributes:
+        offset: the index of the first buffered entry. Earlier entries are durable, or are covered
+            by the snapshot.
+        in_progress_offset: the index of the first entry that has not been passed to the log writer.
+            Invariant: ``offset <= in_progress_offset <= offset + len(entries)``.
     """
 
     def __init__(self, offset: LogIndex) -> None:
@@ -178,14 +179,17 @@ class UnstableLog:
         self.is_snapshot_in_progress = False
 
     def last_index(self) -> LogIndex | None:
-        """Return the index of the last unstable entry or snapshot, or None if there is none."""
+        """Return the index of the last buffered entry, or of the buffered snapshot.
+
+        Return None if the buffer is empty.
+        """
         if self.entries:
             return self.offset + len(self.entries) - 1
         return self.raft_snapshot.index if self.raft_snapshot is not None else None
 
     @property
     def last_id(self) -> EntryId:
-        """The term and index of the last unstable entry; both zero if there is none."""
+        """The term and index of the last buffered entry, or zeros if no entry is buffered."""
         if not self.entries:
             return EntryId()
         return EntryId(self.entries[-1].term, self.entries[-1].index)
@@ -216,8 +220,8 @@ class UnstableLog:
     def stable_to(self, written: EntryId) -> None:
         """Drop the entries up to ``written`` from this buffer, because they are now durable.
 
-        The call is ignored if an entry of another term replaced the entry ``written`` during the
-        write.
+        Do nothing if ``written`` is no longer in the buffer. A new leader may have replaced it
+        during the write.
         """
         position = written.index - self.offset
         if not 0 <= position < len(self.entries):
@@ -229,7 +233,10 @@ class UnstableLog:
         self.in_progress_offset = max(self.in_progress_offset, self.offset)
 
     def mark_snapshot_durable(self, index: LogIndex) -> None:
-        """Drop the snapshot at ``index``, which is now durable. Ignore any other index."""
+        """Drop the snapshot from this buffer, because it is now durable.
+
+        Do nothing unless the buffered snapshot has the given ``index``.
+        """
         if self.raft_snapshot is not None and self.raft_snapshot.index == index:
             self.raft_snapshot = None
             self.is_snapshot_in_progress = False
@@ -243,7 +250,7 @@ class UnstableLog:
         self.is_snapshot_in_progress = False
 
     def truncate_and_append(self, entries: tuple[Entry, ...]) -> None:
-        """Store entries at their indices, replacing all entries from the first index on."""
+        """Delete the entries from index ``entries[0].index`` on, then append ``entries``."""
         first = entries[0].index
         invariant(
             first <= self.offset + len(self.entries),
@@ -263,7 +270,7 @@ class UnstableLog:
         self.in_progress_offset = min(self.in_progress_offset, first)
 
     def slice(self, low: LogIndex, high: LogIndex) -> tuple[Entry, ...]:
-        """Return the entries in ``[low, high)``, which must all be unstable."""
+        """Return the entries in ``[low, high)``. All of them must be in this buffer."""
         return tuple(self.entries[low - self.offset : high - self.offset])
 
 
@@ -315,8 +322,9 @@ class RaftLog:
         return self.term_at(entry_id.index) == entry_id.term
 
     def entries_from(self, index: LogIndex, max_bytes: int) -> tuple[Entry, ...]:
-        """Return the entries from ``index`` on, up to ``max_bytes``; see
-        `truncate_entries_to_size`.
+        """Return the entries from ``index`` on, limited to ``max_bytes`` in total.
+
+        The first entry may exceed the limit; see `truncate_entries_to_size`.
         """
         unstable = self.unstable
         if index >= unstable.offset:
@@ -326,8 +334,9 @@ class RaftLog:
         return self.slice(index, self.last_index + 1, max_bytes)
 
     def slice(self, low: LogIndex, high: LogIndex, max_bytes: int) -> tuple[Entry, ...]:
-        """Return the entries in ``[low, high)``, up to ``max_bytes``; see
-        `truncate_entries_to_size`.
+        """Return the entries in ``[low, high)``, limited to ``max_bytes`` in total.
+
+        The first entry may exceed the limit; see `truncate_entries_to_size`.
         """
         first_index, last_index = self.first_index, self.last_index
         invariant(

@@ -92,10 +92,11 @@ def step(state: RaftState, message: Message) -> None:
 
 
 def _admit_term(state: RaftState, message: Message) -> bool:
-    """Compare a message's term with the local term, and step down if it is higher.
+    """Check a message's term, and return whether the message should be handled.
 
-    Some election messages do not cause a step-down. Return whether the message should be passed on
-    to its handler.
+    A higher term makes this replica a follower. The exceptions are pre-vote requests, granted
+    pre-votes, and vote requests that are ignored because a leader is active. A message with a lower
+    term is not passed on, but may get a response.
     """
     if message.term > state.term:
         return _admit_higher_term(state, message)

@@ -1,13 +1,14 @@
 """Entries, snapshots and messages of the Raft engine.
 
-The message kinds are those of etcd-raft, so that its cases and its documentation apply. One
-message type serves all of them, local events included, and unused fields keep their defaults.
-Peer ids, terms and indices are plain integers, because every step does arithmetic on them and
-wrapper types would add no checks. Zero is "none" for each of them; the log's first entry has index
-1, so that a previous index of zero is unambiguous. The values are structs and not dataclasses: each
-node creates several per entry, and creating a frozen dataclass of a message's size takes a tenth as
-long as a fast disk sync. Nothing that they hold can refer back to them, so the garbage collector
-need not track them.
+The message kinds match etcd-raft, so its test cases and documentation apply. A single ``Message``
+type covers all kinds, including local events. Unused fields keep their defaults.
+
+Peer ids, terms and indices are plain integers, because the engine constantly does arithmetic on
+them. Zero means "none" for each of them, so the log's first entry has index 1.
+
+The types are msgspec structs for speed. A node creates several objects per entry, and creating one
+frozen dataclass of this size takes a tenth as long as a fast disk sync. The structs cannot form
+reference cycles, so the garbage collector does not track them.
 """
 
 from __future__ import annotations
@@ -35,13 +36,19 @@ It also stands for no vote, and for no target of a leadership transfer.
 """
 
 APPEND_THREAD: PeerId = 2**64 - 1
-"""Address of the replica's own log writer, when storage writes are asynchronous."""
+"""The reserved peer id under which a replica sends messages to its own log writer.
+
+It is used when storage writes are asynchronous.
+"""
 
 APPLY_THREAD: PeerId = 2**64 - 2
-"""Address of the replica's own state machine, when storage writes are asynchronous."""
+"""The reserved peer id under which a replica sends messages to its own state machine.
+
+It is used when storage writes are asynchronous.
+"""
 
 LOCAL_THREADS = frozenset({APPEND_THREAD, APPLY_THREAD})
-"""The addresses of the replica's own threads, as opposed to peers."""
+"""The reserved peer ids of a replica's own log writer and state machine."""
 
 
 class EntryKind(Enum):
@@ -115,10 +122,10 @@ class EntryId(msgspec.Struct, frozen=True, gc=False):
 
 
 class RaftSnapshot(msgspec.Struct, frozen=True, gc=False):
-    """A snapshot of the state machine and the configuration as of ``index``.
+    """A snapshot of the state machine and the cluster membership as of log ``index``.
 
-    ``data`` is opaque to the engine. A server that streams large states stores only a reference to
-    the state in it.
+    The engine does not interpret ``data``. For a large state, ``data`` holds only a reference, and
+    the server streams the state separately.
     """
 
     index: LogIndex = 0
@@ -186,7 +193,7 @@ LOCAL_KINDS = frozenset(
         MessageKind.STORAGE_APPLY_RESP,
     }
 )
-"""Events from a replica's own driver. They are rejected from the network."""
+"""The message kinds that are internal to a replica. They are rejected if a peer sends them."""
 
 RESPONSE_KINDS = frozenset(
     {
@@ -219,13 +226,15 @@ Such requests are granted even though a leader is active.
 
 
 class Message(msgspec.Struct, frozen=True, gc=False):
-    """A message between peers, to or from a local thread, or a local event.
+    """A Raft message between peers, or an event inside one replica.
 
     Fields:
-        log_term, index: a log position. It is the entry before ``entries`` in an append, the
-            acknowledged or rejected entry in an append response, the candidate's last entry in a
-            vote request, and the last committed entry in a vote rejection.
-        reject_hint: the highest index at which the logs may match.
+        log_term, index: a log position, whose meaning depends on ``kind``:
+            - Append: the entry before ``entries``.
+            - Append response: the acknowledged or rejected entry.
+            - Vote request: the candidate's last entry.
+            - Vote rejection: the last committed entry.
+        reject_hint: in a rejected append, the highest index at which the two logs may match.
         responses: the messages to deliver once a storage request is complete.
     """
 

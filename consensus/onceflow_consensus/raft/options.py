@@ -15,11 +15,11 @@ from onceflow_consensus.raft.messages import APPLY_THREAD
 
 
 class StorageMode(Enum):
-    """The way in which the engine passes disk writes to its driver.
+    """Selects whether the engine's caller writes to disk synchronously or asynchronously.
 
-    With READY they are part of each ``Ready``, and must be done before ``advance``. With MESSAGES
-    they are sent to the local writer and state machine, which may lag behind. A leader's own write
-    then runs in parallel with those of its followers.
+    With READY, the writes are part of each ``Ready``, and must be finished before ``advance`` is
+    called. With MESSAGES, the engine sends the work as messages to the local log writer and state
+    machine, which may lag behind. The leader then writes in parallel with its followers.
     """
 
     READY = "ready"

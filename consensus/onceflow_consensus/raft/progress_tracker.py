@@ -1,15 +1,18 @@
-"""Tracks the active configuration, and each member's replication progress and vote.
+"""Tracks the cluster membership, and each member's replication progress and vote.
 
-``ProgressTracker`` is the single place that answers "does a quorum agree". Whether a member is a
-learner is read from the configuration alone, never kept beside it.
+``ProgressTracker`` determines whether a quorum agrees. Only its configuration records which members
+are learners.
 
-``FollowerProgress`` is the leader's view of one follower, and has three states. PROBE: it is
-unknown where the logs match, so one append is sent per heartbeat interval. REPLICATE: the match is
-known, so appends are pipelined within the in-flight window. SNAPSHOT: the entries the follower
-needs are compacted, so nothing is sent until a snapshot arrived.
+``FollowerProgress`` is the leader's view of one follower. It has three states:
 
-``InflightAppends`` limits the number and size of unacknowledged appends. This limits the memory
-that a slow follower costs, and the data that is resent after a loss.
+- PROBE: the leader does not know how much of the follower's log matches. It sends one append per
+  heartbeat interval.
+- REPLICATE: the leader knows how much matches, and pipelines its appends.
+- SNAPSHOT: the entries that the follower needs are compacted. No appends are sent until the
+  follower has a snapshot.
+
+``InflightAppends`` limits the number and size of unacknowledged appends. This bounds the memory for
+a slow follower, and the data that is resent after a loss.
 """
 
 from __future__ import annotations
@@ -28,11 +31,10 @@ from onceflow_consensus.raft.messages import LogIndex
 
 
 class InflightAppends:
-    """The append messages that a follower has not yet acknowledged, oldest first.
+    """Tracks and limits the append messages that a follower has not yet acknowledged.
 
-    Each message is stored as its last log index and its size in bytes. The newest message may take
-    the total above the byte limit. Otherwise an entry that is larger than the limit could never be
-    sent.
+    Each message is stored as its last log index and its size in bytes, oldest first. The newest
+    message may exceed the byte limit, so that even a very large entry can be sent.
 
     Attributes:
         inflight_bytes: the total size of the in-flight messages.
@@ -49,11 +51,14 @@ class InflightAppends:
 
     @property
     def is_full(self) -> bool:
-        """Whether the window is full, so that sending must wait for an acknowledgement."""
+        """Whether the limit on unacknowledged messages or bytes is reached."""
         return len(self._window) >= self._max_messages or self.inflight_bytes >= self._max_bytes
 
     def add(self, last_index: LogIndex, message_bytes: int) -> None:
-        """Record a sent message. Its last index must exceed those of all in-flight messages."""
+        """Record a sent append message by the index of its last entry and its size.
+
+        ``last_index`` must be higher than for all earlier in-flight messages.
+        """
         invariant(
             not self.is_full,
             "INV-RAFT-6: nothing is sent into a full window",
@@ -69,7 +74,7 @@ class InflightAppends:
             self.inflight_bytes -= self._window.popleft()[1]
 
     def clear(self) -> None:
-        """Forget all in-flight messages. The follower's state determines what is resent."""
+        """Stop tracking all in-flight messages. This does not resend them."""
         self._window.clear()
         self.inflight_bytes = 0
 
@@ -83,16 +88,18 @@ class FollowerReplicationMode(Enum):
 
 
 class FollowerProgress:
-    """The leader's view of a follower's replication progress.
+    """The leader's view of one follower's replication progress.
 
-    match_index: the highest index known to be durable at the follower. Raised by acknowledgements.
-    next_index: the next entry to send. Invariant: ``match_index < next_index``; equal to
-        ``match_index + 1`` when probing starts.
-    sent_commit_index: the highest commit index sent in a message that may have arrived; shows
-        whether an empty append is worth sending.
-    pending_snapshot_index: the index of the snapshot in flight; zero outside SNAPSHOT.
-    is_recently_active: whether the follower has responded since the last quorum check.
-    is_flow_paused: whether sending waits for an append or heartbeat response.
+    Attributes:
+        match_index: the highest log index that the follower has acknowledged as durable.
+        next_index: the index of the next entry to send. Invariant: ``match_index < next_index``. It
+            is ``match_index + 1`` when the PROBE state begins.
+        sent_commit_index: the highest commit index that the follower may have received. It shows
+            whether an empty append would give the follower a newer commit index.
+        pending_snapshot_index: the index of the snapshot that is being sent, or zero.
+        is_recently_active: whether the follower has responded since the last quorum check.
+        is_flow_paused: whether sending is paused until the follower responds to an append or
+            heartbeat.
     """
 
     def __init__(
@@ -115,7 +122,7 @@ class FollowerProgress:
 
     @property
     def is_paused(self) -> bool:
-        """Whether no append with entries may be sent at present."""
+        """Whether the leader must wait before it sends more entries to this follower."""
         return self.is_flow_paused or self.state is FollowerReplicationMode.SNAPSHOT
 
     def become_probe(self) -> None:
@@ -144,15 +151,18 @@ class FollowerProgress:
         self.sent_commit_index = snapshot_index
 
     def abandon_snapshot(self) -> None:
-        """Return to probing from the match index, because the snapshot transfer failed."""
+        """Switch back to the PROBE state, because the snapshot transfer failed.
+
+        The leader then searches for the follower's log position, starting after ``match_index``.
+        """
         self.pending_snapshot_index = 0
         self.become_probe()
 
     def handle_snapshot_report(self, *, is_delivered: bool) -> None:
-        """Resume probing the follower after a snapshot transfer has ended.
+        """Switch from the SNAPSHOT to the PROBE state, because a snapshot transfer has ended.
 
-        Probing starts after the snapshot if the snapshot was delivered. Otherwise it starts at the
-        match index.
+        If the snapshot was delivered, replication continues after the snapshot. Otherwise it
+        continues after ``match_index``. Sending stays paused until the follower responds.
         """
         if self.state is FollowerReplicationMode.SNAPSHOT:
             if is_delivered:
@@ -198,7 +208,10 @@ class FollowerProgress:
         )
 
     def acknowledged(self, index: LogIndex) -> bool:
-        """Advance ``match_index`` to ``index``. Return False if the response is stale."""
+        """Record that the follower has stored the log up to ``index``.
+
+        Return False, and change nothing, if the follower had already acknowledged that index.
+        """
         if index <= self.match_index:
             return False
         self.match_index = index
@@ -261,10 +274,10 @@ class ProgressTracker:
         return len(self.voters) == 1 and not self.configuration.is_joint
 
     def install(self, outcome: ConfChangeResult, last_index: LogIndex) -> None:
-        """Activate a changed configuration, keeping the progress of the remaining members.
+        """Switch to a new cluster membership, keeping the progress of the remaining members.
 
-        A new member counts as recently active, because it has had no time to respond. Otherwise it
-        could make a healthy leader fail its quorum check.
+        A new member counts as recently active, because it has had no time to respond. Otherwise the
+        leader could wrongly conclude that it has lost its quorum.
         """
         known = self.progress
         self.configuration = outcome.configuration
@@ -276,7 +289,7 @@ class ProgressTracker:
         }
 
     def restore(self, configuration: MembershipConfiguration, last_index: LogIndex) -> None:
-        """Reset all progress for a configuration from storage or from a snapshot."""
+        """Set the cluster membership from storage or a snapshot, and reset all progress."""
         self.configuration = configuration.validate()
         self.progress = {
             peer_id: self._create_progress(last_index) for peer_id in sorted(configuration.peer_ids)
@@ -297,7 +310,10 @@ class ProgressTracker:
         return self.configuration.voters.committed_index(acked)
 
     def record_vote(self, peer_id: PeerId, *, is_granted: bool) -> VoteResult:
-        """Record a peer's first vote, and return the election's current result."""
+        """Record a peer's vote, and return whether the election is won, lost or pending.
+
+        Only the first vote of each peer counts.
+        """
         self.votes.setdefault(peer_id, is_granted)
         return self.configuration.voters.vote_result(self.votes)
 

@@ -1,12 +1,14 @@
 """Appends proposals to the leader's log, and applies membership changes.
 
-A leader drops proposals beyond its limit on uncommitted bytes. Only one configuration change is in
-progress at a time. An invalid change is replaced with an empty entry, so its proposer can see that
-it had no effect.
+A leader drops proposals that exceed its limit on uncommitted bytes. Only one membership change is
+in progress at a time. An invalid change is replaced with an empty entry, so its proposer can see
+that it had no effect.
 
-A change takes effect when its entry is applied, as in etcd-raft, not when it is appended as in the
-thesis. Therefore no replica campaigns with a committed change left to apply. Must never import
-anything that does I/O.
+A change takes effect when its entry is applied, as in etcd-raft. (In the Raft thesis, it takes
+effect when it is appended.) A replica must therefore apply all committed changes before it starts
+an election.
+
+This module must not import anything that does I/O.
 """
 
 from __future__ import annotations
@@ -178,8 +180,8 @@ def _adjust_leader_to_config(state: RaftState) -> None:
 def applied_to(state: RaftState, index: LogIndex, entry_bytes: int) -> None:
     """Record that the state machine has applied all entries up to ``index``.
 
-    The entries may have started a joint configuration with ``auto_leave``. The leader then proposes
-    to leave that configuration. If the proposal is dropped, the next call tries again.
+    This may also complete a membership change. If a joint configuration with ``auto_leave`` is now
+    active, the leader proposes to end it. If that proposal is dropped, the next call tries again.
     """
     state.cursor.applied_to(max(index, state.cursor.applied_index), entry_bytes)
     is_due = (

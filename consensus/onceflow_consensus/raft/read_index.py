@@ -46,9 +46,10 @@ def release_early_reads(state: RaftState) -> None:
 
 
 def handle_read_ack(state: RaftState, message: Message) -> None:
-    """Count a heartbeat response toward the quorum that confirms pending reads.
+    """Count a heartbeat response as a peer's confirmation that this node still leads.
 
-    The response's context identifies the newest read that it confirms.
+    The response's ``context`` identifies the newest read that it confirms. Reads that a quorum has
+    now confirmed get their read index.
     """
     if state.options.read_mode is ReadMode.LEASE or not message.context:
         return
@@ -107,9 +108,10 @@ def drop_read_during_election(_state: RaftState, _message: Message) -> None:
 
 
 def handle_read_index_response(state: RaftState, message: Message) -> None:
-    """Store the read index that the leader returned for a read on this replica.
+    """Store the leader's response to a read that this replica forwarded.
 
-    A response without a ``context`` is dropped.
+    The response contains the log index that must be applied before the read is served. A response
+    that does not identify its request is dropped.
     """
     if len(message.entries) == 1:
         state.read_states.append(ConfirmedRead(message.index, message.entries[0].data))

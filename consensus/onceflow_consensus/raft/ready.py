@@ -1,7 +1,9 @@
-"""``Ready``, the work that an engine hands to its driver, and the base class of both engines.
+"""The base class of the Raft and Paxos engines, and ``Ready``, their batch of work.
 
-``Ready`` specifies what must be durable before which messages are sent. ``ConsensusEngine`` builds
-it. The engines differ only in their message kinds and in what they report as term and leader.
+An engine does no I/O. ``ConsensusEngine`` instead returns a ``Ready`` to its caller, the *driver*.
+The ``Ready`` lists what to write, send and apply, and which messages must wait for the writes. For
+this module, the engines differ only in their message kinds and in what they report as term and
+leader.
 """
 
 from __future__ import annotations
@@ -42,10 +44,10 @@ class SoftState(msgspec.Struct, frozen=True, gc=False):
 
 
 class PeerSendResult(Enum):
-    """The result of sending a message to a peer, which the driver reports to the engine.
+    """The result of sending a message to a peer, as the engine's caller reports it.
 
-    The driver must report the result of every snapshot that it sends. Otherwise the leader would
-    wait forever if the snapshot's acknowledgement is lost. Reporting UNREACHABLE is optional.
+    The caller must report the result of every snapshot transfer. Otherwise the leader would wait
+    forever if the snapshot's acknowledgement is lost. Reporting UNREACHABLE is optional.
     """
 
     UNREACHABLE = "unreachable"
@@ -54,9 +56,10 @@ class PeerSendResult(Enum):
 
 
 class ReplicaStatus(msgspec.Struct, frozen=True, gc=False):
-    """A replica's own view of its state. ``progress`` is set only on a leader; do not modify it.
+    """A replica's current status: its role, term, log positions and known leader.
 
-    With Paxos, ``term`` and ``vote`` are the promised ballot.
+    ``progress`` has each member's replication progress. It is filled only on a leader, and must not
+    be modified. With Paxos, ``term`` and ``vote`` are the number and owner of the promised ballot.
     """
 
     peer_id: PeerId
@@ -74,23 +77,26 @@ class ReplicaStatus(msgspec.Struct, frozen=True, gc=False):
 
 
 class Ready(msgspec.Struct, Generic[M], frozen=True, gc=False):
-    """A batch of work for the driver. Fields without work are empty or None.
+    """A batch of work that the engine asks its caller to do: write, send and apply.
+
+    Fields without work are empty or None.
 
     Fields:
         messages: messages that may be sent immediately, even before the writes are durable.
-        hard_state, entries, raft_snapshot: the state to persist, snapshot first. The entries
-            replace any stored entries from their first index on.
-        messages_after_persist: votes and acknowledgements ("promises"). They may be sent only when
-            the writes of this and every earlier ``Ready`` are durable.
+        hard_state, entries, raft_snapshot: the data to write to disk. Write the snapshot first. The
+            entries replace any stored entries from their first index on.
+        messages_after_persist: votes and acknowledgements. Send them only when the writes of this
+            and every earlier ``Ready`` are durable.
         committed_entries: the entries to apply. With ``StorageMode.READY``, apply them after the
             writes.
         read_states: reads that may be served once their index is applied.
         soft_state: the new role and leader, if either has changed.
-        must_sync: whether a promise depends on the writes, so that they must be synced to disk.
-        storage_append, storage_apply: with ``StorageMode.MESSAGES``, the same work as messages to
-            the local threads, each with the responses to deliver when it is done. Each thread must
-            execute all of its messages in order. The corresponding fields above are then
-            informational.
+        must_sync: whether the writes must be synced to disk, because a vote or acknowledgement
+            depends on them.
+        storage_append, storage_apply: with ``StorageMode.MESSAGES``, the requests for the log
+            writer and for the state machine. Execute these requests in order; the write and apply
+            fields above are then only informational. Each request carries the responses to deliver
+            when it is done.
     """
 
     messages: tuple[M, ...] = ()
@@ -127,12 +133,15 @@ class ReplicaState(Protocol):
 
     @property
     def term(self) -> Term:
-        """The highest term seen, or the number of the promised ballot."""
+        """The highest Raft term seen so far. With Paxos, the number of the promised ballot."""
         ...
 
     @property
     def vote(self) -> PeerId:
-        """The candidate voted for in ``term``, or the owner of the promised ballot."""
+        """The peer that this replica voted for in ``term``.
+
+        With Paxos, this is the proposer of the promised ballot.
+        """
         ...
 
     @property
@@ -194,7 +203,8 @@ class ConsensusEngine(ABC, Generic[S, M]):
     def tick(self, fresh_timeout_ticks: int) -> None:
         """Advance the replica's logical clock by one tick.
 
-        ``fresh_timeout_ticks`` is a randomized election timeout; see the engine's ``step.tick``.
+        ``fresh_timeout_ticks`` is a randomized election timeout. The engine uses it only when it
+        needs a new timeout; see ``message_dispatch.tick``.
         """
 
     @abstractmethod
@@ -212,9 +222,10 @@ class ConsensusEngine(ABC, Generic[S, M]):
 
     @abstractmethod
     def read_index(self, request_context: bytes) -> None:
-        """Request an index at which a read is linearizable. It is delivered as a ``ConfirmedRead``.
+        """Ask which log index must be applied before a linearizable read can be served.
 
-        A request may be lost like any message: retry it after a timeout.
+        The answer appears in a later ``Ready``, as a ``ConfirmedRead`` with the same
+        ``request_context``. The request may be lost, so retry it after a timeout.
 
         Raises:
             ReadDropped: the request was dropped; retry after a backoff.
@@ -344,10 +355,10 @@ class ConsensusEngine(ABC, Generic[S, M]):
         received: RaftSnapshot | None,
         committed: tuple[Entry, ...],
     ) -> tuple[M, ...]:
-        """Keep this replica's responses to itself until ``advance``, and return the others.
+        """Hold back the responses addressed to this replica, and return the responses for peers.
 
-        The kept responses include the replica's own votes and acknowledgements. They must wait
-        because only ``advance`` confirms that the state behind them is durable.
+        ``advance`` later delivers the held responses, such as the replica's vote for itself. They
+        must wait because only ``advance`` confirms that the writes are durable.
         """
         own_id = self.state.peer_id
         reports = (
@@ -359,10 +370,11 @@ class ConsensusEngine(ABC, Generic[S, M]):
         return tuple(item for item in promises if item.to != own_id)
 
     def _build_storage_append_response(self, received: RaftSnapshot | None) -> M | None:
-        """Build the message that reports the unstable entries and snapshot as durable.
+        """Build the message that later tells the engine that its pending write is durable.
 
-        Return None if nothing is unstable. The message identifies the last entry by term and index.
-        It is therefore ignored if that entry has been replaced in the meantime.
+        Return None if no entries and no snapshot wait to be written. The message identifies the
+        last entry by term and index, so the engine ignores it if that entry is replaced in the
+        meantime.
         """
         last = self.state.log.unstable.last_id
         if not last.index and received is None:

@@ -1,11 +1,13 @@
-"""Log replication and commitment on the leader.
+"""The Raft leader's log replication: tracks acknowledgements and commits entries.
 
-Only entries of the leader's own term are committed by counting replicas; older entries are
-committed along with them (Raft paper, 5.4.2, figure 8).
+An entry of the leader's own term is committed once a quorum has stored it. Entries of older terms
+are committed only together with such an entry (Raft paper, 5.4.2, figure 8).
 
-To transfer leadership (Raft thesis, section 3.10), the leader stops accepting proposals, brings the
-target up to date, and has it campaign. If that does not succeed within an election timeout, the
-leader resumes. This module must not import anything that does I/O.
+To transfer leadership, the leader stops accepting proposals and brings the target's log up to date.
+It then asks the target to start an election (Raft thesis, section 3.10). If that does not succeed
+within an election timeout, the leader resumes.
+
+This module must not import anything that does I/O.
 """
 
 from __future__ import annotations
@@ -93,7 +95,11 @@ def send_timeout_now(state: RaftState, to: PeerId) -> None:
 
 
 def handle_heartbeat_response(state: RaftState, message: Message) -> None:
-    """Mark a follower as active, send it missing entries, and count its confirmation of reads."""
+    """Handle a follower's heartbeat response on the leader.
+
+    The follower is marked as active, and is sent any entries that it lacks. The response also
+    counts toward the quorum that pending reads wait for.
+    """
     progress = state.tracker.progress.get(message.sender)
     if progress is None:
         return

@@ -1,18 +1,17 @@
-"""The state of one Raft replica, and the transitions of its role and term.
+"""The state of one Raft replica, and the methods that change its role and term.
 
-The sibling modules (election, replication, reads, ...) decide *when* a transition happens, and take
-this state as their first argument. All messages leave through ``post``, which alone decides whether
-a message must wait until the state is durable.
+The modules for elections, replication and reads decide when to call these methods. All outgoing
+messages go through ``post``, which decides whether a message must wait until the state is durable.
 
-``TRANSITIONS`` lists every legal role change with its cause. Any other change is a bug and stops
-the replica. The diagram in the package's README is generated from this table.
+``TRANSITIONS`` lists every legal role change. Any other change is a bug and stops the replica. The
+diagram in the package's README is generated from that table.
 
-``ReadQueue``, which both engines use, holds reads until a quorum confirms the leadership. Reads are
-numbered in order of arrival. Each confirmation request (a heartbeat in Raft) carries the number of
-the newest read, and a response proves that its sender still followed this leader after that read
-arrived. The number that a quorum has confirmed is thus computed like a commit index, and confirms
-all earlier reads too. This module must not import anything that does I/O, nor its sibling modules
-that make decisions.
+``ReadQueue`` holds reads until a quorum confirms the leadership. Paxos uses it too. Reads are
+numbered in order of arrival, and each heartbeat carries the number of the newest read. A response
+proves that its sender still followed this leader after that read arrived. Once a quorum has
+confirmed a number, that read and all earlier reads are confirmed.
+
+This module must not import anything that does I/O, nor the modules that call it.
 """
 
 from __future__ import annotations
@@ -47,9 +46,9 @@ _NUMBER_BYTES = 8
 
 
 class ConfirmedRead(msgspec.Struct, frozen=True, gc=False):
-    """A confirmed read, which may be served once ``index`` is applied.
+    """A linearizable read that may be served once the log is applied up to ``index``.
 
-    ``request_context`` is the value with which the reader identified its request.
+    ``request_context`` is the id that the caller passed to ``read_index``.
     """
 
     index: LogIndex
@@ -93,9 +92,10 @@ class ReadQueue(Generic[M]):
         return number.to_bytes(_NUMBER_BYTES, "big")
 
     def acknowledge(self, peer_id: PeerId, context: bytes) -> None:
-        """Record that a peer has confirmed all reads up to the number encoded in ``context``.
+        """Record a peer's confirmation of the leadership, on which the queued reads wait.
 
-        A number below the peer's previous confirmation is ignored.
+        ``context`` encodes the number of the newest read that the peer confirms. All earlier reads
+        are confirmed with it. An outdated confirmation is ignored.
         """
         number = int.from_bytes(context, "big")
         self._acked[peer_id] = max(self._acked.get(peer_id, 0), number)
@@ -189,9 +189,9 @@ _FOR_ANOTHER_TERM = frozenset(
         MessageKind.PRE_VOTE_RESP,
     }
 )
-"""The kinds of election messages.
+"""The message kinds whose term may differ from the sender's current term.
 
-Their term may differ from the sender's own term. For example, a pre-vote carries the next term.
+These are the vote requests and vote responses. For example, a pre-vote carries the next term.
 """
 
 
@@ -199,27 +199,31 @@ class RaftState:
     """The complete state of one Raft replica.
 
     Attributes:
-        term: the highest term seen. Invariant: never decreases, and is durable before any vote or
-            acknowledgement in it is sent.
-        vote: the candidate voted for in ``term``. Invariant: one vote per term.
-        role, raft_leader: the replica's role, and the known leader of ``term``.
-        log, cursor: the log, and the state machine's position in it.
-        tracker: the active configuration, each member's progress, and the votes of a campaign.
-        configuration_index: the index of the entry or snapshot that set the active configuration.
-        messages: messages that may be sent immediately.
-        messages_after_persist: messages that may be sent once the current state is durable.
+        term: the highest term seen. Invariant: it never decreases, and is durable before any vote
+            or acknowledgement of that term is sent.
+        vote: the candidate that this replica voted for in ``term``. Invariant: one vote per term.
+        role: the replica's role, such as follower or leader.
+        raft_leader: the leader of ``term``, if it is known.
+        log: the replica's log.
+        cursor: tracks how far the state machine has applied the log.
+        tracker: the cluster membership, each member's progress, and the votes of an election.
+        configuration_index: the index of the entry or snapshot that set the current membership.
+        messages: the outgoing messages that may be sent immediately.
+        messages_after_persist: the outgoing messages that must wait until the current state is
+            durable.
         transferee: the target of a leadership transfer; set only on a leader.
-        pending_conf_index: an index at or above the last configuration change in the log. A new
-            change is accepted only after it is applied, so one change is in progress at a time.
-        uncommitted_bytes: payload bytes that the leader has proposed in this term but not yet
+        pending_conf_index: the log must be applied up to this index before a new membership change
+            is accepted. It is at or after the last change in the log, so only one change is in
+            progress at a time.
+        uncommitted_bytes: the payload bytes that the leader has proposed in this term but not yet
             applied.
-        reads: reads that wait for a quorum's confirmation.
-        early_reads: reads that arrived before the first commit of the leader's term.
-        read_states: this replica's confirmed reads.
-        election_elapsed_ticks: on a leader, ticks since the last quorum check. Otherwise ticks
-            since the last message from the leader or the last granted vote.
-        heartbeat_elapsed_ticks: on a leader, ticks since the last heartbeat.
-        election_timeout_ticks: the current election timeout; None until a tick supplies one.
+        reads: the reads that wait for a quorum to confirm the leadership.
+        early_reads: the reads that wait for the leader's first commit in its term.
+        read_states: this replica's confirmed reads, for the next ``Ready``.
+        election_elapsed_ticks: on a leader, the ticks since the last quorum check. On other
+            replicas, the ticks since the last message from the leader or the last granted vote.
+        heartbeat_elapsed_ticks: on a leader, the ticks since the last heartbeat.
+        election_timeout_ticks: the current election timeout, or None until the next tick sets it.
     """
 
     def __init__(self, options: RaftOptions, stable: StableLog, applied_index: LogIndex) -> None:
@@ -259,8 +263,8 @@ class RaftState:
     def is_promotable(self) -> bool:
         """Whether this replica may start an election.
 
-        Only voters may start an election. A voter must also wait until a received snapshot is
-        durable, because until then its log starts beyond the data on its disk.
+        The replica must be a voter. If it has received a snapshot, that snapshot must already be on
+        disk.
         """
         return (
             self.peer_id in self.tracker.progress
@@ -303,7 +307,10 @@ class RaftState:
         self.raft_leader = raft_leader
 
     def become_pre_candidate(self) -> None:
-        """Become a pre-candidate. Term and vote are kept, so a lost pre-vote has no effect."""
+        """Start a pre-vote, a trial election that checks whether this replica could win.
+
+        The term and the vote do not change, so losing the pre-vote has no effect.
+        """
         self.role = next_role(self.role, RoleChangeCause.PRE_CAMPAIGN)
         self.tracker.votes = {}
         self.raft_leader = NO_PEER

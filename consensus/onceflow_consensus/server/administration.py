@@ -50,10 +50,10 @@ _OPS = {
 }
 
 _TRANSFER_TIMEOUTS = 20
-"""A leadership transfer fails after this many election timeouts.
+"""The time limit for a leadership transfer, as a number of election timeouts.
 
-The target must first persist its missing entries and then its vote, which takes long on a slow
-disk.
+The limit is generous because of slow disks. The target must first write its missing entries, and
+then its vote.
 """
 
 _TRANSFER_RETRY_TIMEOUTS = 2
@@ -236,9 +236,10 @@ class AdminRequestHandler:
         return ""
 
     def on_entry_applied(self, entry: Entry) -> None:
-        """Respond to the pending membership request once its log entry has been applied.
+        """Respond to the pending membership request if ``entry`` is at its log index or later.
 
-        The request is rejected if another entry has replaced that entry.
+        The request succeeds if the entry is the requested change. It is rejected if the engine or
+        another leader has replaced the change.
         """
         change = self._pending_change
         if change is None or entry.index < change.index:
@@ -252,9 +253,10 @@ class AdminRequestHandler:
             change.conversation.send_response(AdminResponse(change.request_id))
 
     def _reject_dropped_member_change(self, change: _PendingMemberChange) -> None:
-        """Work out why the engine dropped a change, and send that reason to the client.
+        """Tell the client why the engine replaced its membership change with an empty entry.
 
-        A newly elected leader also drops valid changes until it has applied its existing entries.
+        If the change is invalid, the rejection is permanent. Otherwise the client is told to retry:
+        a new leader also drops valid changes until it has applied its existing entries.
         """
         try:
             change_configuration(self._member.replica.status.configuration, change.change)
@@ -267,9 +269,10 @@ class AdminRequestHandler:
             change.conversation.send_refusal(change.request_id, RefusalReason.OVERLOADED)
 
     def on_leader_changed(self, raft_leader: PeerId) -> None:
-        """Respond to the pending requests that a change of leader completes or cancels.
+        """Complete or reject the pending admin requests after the leader has changed.
 
-        These are the requests for a leadership transfer and for a membership change.
+        A leadership transfer succeeds if its target is the new leader, and is rejected if a third
+        node was elected. A membership change is rejected if this node is no longer the leader.
         """
         transfer = self._pending_transfer
         if transfer is not None and raft_leader not in (0, self._member.options.peer_id):

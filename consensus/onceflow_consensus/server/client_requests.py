@@ -1,16 +1,15 @@
-"""Client requests: batches commands into log entries, and serves queries.
+"""Handles client requests: batches commands into log entries, and serves queries.
 
-**Commands** that arrive in one event loop iteration become one entry. A few entries are in flight
-at a time, and meanwhile further commands accumulate for the next entry. The cost of an entry
-(messages, sync, bookkeeping) is thus shared by more commands as the load grows, while a single
-command is not delayed. An applied entry is matched to its proposal by index and term, which
-identify it uniquely.
+**Commands** that arrive in one event loop iteration become one log entry. Only a few entries are in
+flight at a time, and further commands wait for the next entry. Batches therefore grow with the
+load, while a single command is not delayed. An applied entry is matched to its proposal by index
+and term.
 
-**Queries** share read *rounds*. A round requests an index at which a read is linearizable. All
-reads that arrived before the round starts share it; later reads share the next. Once the round's
-index is applied, the state reflects every operation that completed before the round started. Rounds
-also limit staleness without comparing clocks: a state that reflects a round started at most
-``max_age`` ago is no older than that.
+**Queries** are batched into *rounds*. In a round, the node asks the engine for one read index on
+behalf of all waiting queries. Queries that arrive later wait for the next round. Once the read
+index is applied, the state includes every operation that completed before the round started. A
+query with a ``max_age`` needs no new round if such a completed round started recently enough. No
+clocks of different nodes are compared.
 """
 
 from __future__ import annotations
@@ -181,9 +180,10 @@ def _reject_submissions(submissions: list[_SubmittedCommands], refusal: RefusalR
 
 
 ROUND_TIMEOUT_S = 0.5
-"""Timeout for obtaining a read index. After it, the waiting reads are rejected.
+"""How long a read may wait for the leader's confirmation before it is rejected.
 
-The clients then retry. They use another node if this node is cut off from the cluster.
+The same limit applies to a read that waits for the log to be applied. The client then retries, on
+another node if this node is cut off from the cluster.
 """
 
 _CONTEXT_BYTES = 8
@@ -219,9 +219,11 @@ class _ReadsAwaitingApply:
 class QueryScheduler:
     """Delays client queries until the state is recent enough, and then serves them.
 
-    Each query's consistency level determines how recent the state must be. ``_fresh_s`` is the
-    latest time at which the state is known to have been up to date, on the event loop's clock. It
-    is the start time of the last read index request whose index has been applied.
+    Each query's consistency level determines how recent the state must be. To catch up, the node
+    asks the leader for its commit index (the *read index*), and waits until that index is applied.
+
+    ``_fresh_s`` is the start time of the last such request that has completed, on the event loop's
+    clock. The state is at least as recent as that time.
     """
 
     def __init__(
@@ -265,7 +267,10 @@ class QueryScheduler:
         return self._clock() - self._fresh_s > read.max_age_ms / 1000
 
     def request_read_index(self, replica: Replica) -> None:
-        """Request one read index for all queued reads, unless such a request is in progress."""
+        """Ask the engine which log index must be applied before the queued reads are served.
+
+        One request covers all queued reads. Do nothing if a request is already in progress.
+        """
         if self._round is not None or not self._awaiting_round:
             return
         self._round_number += 1
@@ -278,9 +283,10 @@ class QueryScheduler:
             self._reject_reads(reads)
 
     def on_read_index_confirmed(self, context: bytes, index: int) -> None:
-        """Record the read index that the engine returned for the waiting reads.
+        """Record the log index that must be applied before the waiting reads are served.
 
-        A response to an earlier, abandoned request is ignored.
+        ``context`` identifies the request that the engine answers. An answer to an abandoned
+        request is ignored.
         """
         current = self._round
         if current is None or int.from_bytes(context, "big") != current.number:

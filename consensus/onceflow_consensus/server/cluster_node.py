@@ -1,6 +1,6 @@
-"""One node of a cluster: assembles, starts and stops its components.
+"""One node of a cluster: creates, starts and stops its components.
 
-Once the node runs, ``driver`` does all the work.
+After the start, ``NodeDriver`` in ``main_loop`` does all the work.
 """
 
 from __future__ import annotations

@@ -1,14 +1,16 @@
-"""A node's data directory: its log, its state snapshots and its address book.
+"""A node's data directory: its log, its state snapshots and the members' addresses.
 
-A directory holds ``log/`` (see ``storage``) and ``state/``. A new cluster is bootstrapped with a
-snapshot at index 1 that lists the initial members. All of them create the same snapshot, as if it
-had been replicated.
+The directory contains ``log/`` (see ``storage``) and ``state/``. A new cluster starts with a
+snapshot at index 1 that lists the initial members. Every initial member creates the same snapshot
+by itself.
 
-A snapshot in the log refers to a file with the state, which is also what is streamed. The file is a
-sequence of frames, as in ``transport.connection``: a header, the pieces, and an empty frame that
-distinguishes a complete file from a truncated one. It is written under a temporary name, synced,
-renamed, and its directory synced. ``RaftSnapshot.data`` holds size and checksum of the whole file,
-so that neither the log nor a message ever holds a state, however large.
+The state of a snapshot is stored in a *state file*, which is also streamed to peers.
+``RaftSnapshot.data`` holds only the file's size and checksum. The log and the messages therefore
+stay small, however large the state is.
+
+A state file is a sequence of frames (see ``transport.connection``): a header, the chunks of the
+state, and an empty frame that marks the file as complete. The file is written under a temporary
+name, synced and renamed. The directory is then synced.
 """
 
 from __future__ import annotations
@@ -45,10 +47,10 @@ _VERSION = 1
 
 
 class StoredMembership(msgspec.Struct, array_like=True, frozen=True):
-    """The cluster's membership, as stored in the header of a state file.
+    """The members' addresses and the removed node ids, as stored in a snapshot file.
 
-    ``book`` holds the members' encoded addresses. ``removed`` lists the ids of removed nodes, which
-    must never be reused.
+    ``book`` holds the encoded addresses. ``removed`` lists the ids of removed nodes, which must
+    never be reused.
     """
 
     book: bytes
@@ -56,10 +58,10 @@ class StoredMembership(msgspec.Struct, array_like=True, frozen=True):
 
 
 class StateFileHeader(msgspec.Struct, array_like=True, frozen=True):
-    """The first frame of a state file.
+    """The header of a state file, the file that holds a snapshot of the state machine.
 
     Fields:
-        index, term: the last entry that the state reflects.
+        index, term: the position of the last log entry that the snapshot includes.
         members: the cluster's members as of that entry.
     """
 
@@ -140,7 +142,7 @@ class PartialStateFile:
 
 
 class StateFileStore:
-    """The state files of one node. All methods do blocking I/O."""
+    """The directory of a node's state machine snapshots. All methods do blocking I/O."""
 
     def __init__(self, directory: Path) -> None:
         """Open the directory, and delete the temporary files of interrupted writes."""
@@ -151,7 +153,10 @@ class StateFileStore:
                 leftover.unlink()
 
     def create_partial_file(self, purpose: str) -> PartialStateFile:
-        """Create a temporary state file. ``purpose`` distinguishes concurrent writers."""
+        """Create a temporary file for a snapshot.
+
+        ``purpose`` becomes the file's name, so concurrent writers must pass different values.
+        """
         path = self._directory / f"{purpose}.tmp"
         with _convert_os_errors("create", path):
             return PartialStateFile(path, path.open("wb"))
@@ -179,11 +184,10 @@ class StateFileStore:
         return self._directory / f"state-{index:020d}-{term:020d}.bin"
 
     def delete_old_files(self, newest_index: int) -> None:
-        """Delete the state files of snapshots that are older than ``newest_index``.
+        """Delete the snapshot files before ``newest_index``, except for the most recent of them.
 
-        The most recent of the older files is kept, because a peer may still be receiving it. Files
-        of snapshots after ``newest_index`` are kept too, because they are about to be recorded in
-        the log.
+        That file is kept because a peer may still be receiving it. Files after ``newest_index`` are
+        also kept, because they are about to be recorded in the log.
         """
         names = sorted(path.name for path in self._directory.iterdir())
         found = [match for match in map(_NAME.fullmatch, names) if match is not None]
@@ -267,11 +271,11 @@ FIRST_INDEX, FIRST_TERM = 1, 1
 
 @dataclass(slots=True)
 class NodeStorage:
-    """A node's data on disk and in memory.
+    """A node's data: its log, its snapshot files, its state machine and the membership.
 
     Fields:
-        applied_index: the last log index that ``state`` reflects, membership changes included.
-        book: the members' addresses as of that index.
+        applied_index: the index of the last applied log entry, which may be a membership change.
+        book: maps each member's id to its addresses, as of ``applied_index``.
         removed: the ids of removed members, which are never reused.
     """
 

@@ -59,10 +59,10 @@ _HANDSHAKE_TIMEOUT_S = 5.0
 """A connection that has not completed its handshake within this time is closed."""
 
 _ACCEPT_PASSES = 3
-"""Number of event loop iterations to wait before the listening server is closed.
+"""The number of event loop iterations to wait before the listening socket is closed.
 
-An accepted connection needs that many iterations to be registered. CPython 3.11 leaks the
-connection's socket if the server is closed earlier.
+This works around a socket leak in CPython 3.11. A connection that was just accepted needs that many
+iterations to be registered, and leaks if the server closes first.
 """
 
 
@@ -327,9 +327,10 @@ class PeerListener(ConnectionListener):
             self._on_snapshot_chunks(link, bodies[1:])
 
     def _abort_earlier_snapshot_transfer(self, sender: PeerId) -> None:
-        """Abort an unfinished snapshot transfer from a peer that starts a new transfer.
+        """Abort a peer's unfinished snapshot transfer, because that peer is sending a new one.
 
-        The new transfer shows that the earlier transfer has failed.
+        If the earlier snapshot has arrived completely, raise ``FrameRefused`` to reject the new
+        transfer instead.
         """
         for link, receiving in [*self._receiving.items()]:
             if receiving.sender == sender:

@@ -34,11 +34,11 @@ _AVERAGE_WINDOW = 8
 """The approximate number of writes in the moving average of the write duration."""
 
 _AVERAGE_AFTER_SLOW_S = 0.9 * SLOW_WRITE_MS / 1000
-"""The value to which the average write duration is reset after slow writes.
+"""The value to which the average write duration is reset when the disk is found slow.
 
-The value is just below ``SLOW_WRITE_MS``. If the disk is still slow, one or two more writes move
-the writing back to the writer thread. If the disk has recovered, a few fast writes lower the
-average.
+Writes then use the writer thread for a while, before the event loop is tried again. The value is
+just below ``SLOW_WRITE_MS``, so one or two slow writes are enough to detect that the disk is still
+slow. If the disk has recovered, a few fast writes lower the average.
 """
 
 
@@ -50,16 +50,17 @@ class _InFlightWrite:
 
 
 class WriteQueue:
-    """The in-flight log writes of a replica.
+    """Writes to a replica's log, and holds back messages until their writes are durable.
 
     Args:
         log: the log to write to.
-        on_durable: receives the messages whose writes are durable, in order.
-        run: runs the callback that completes the writes of one sync.
-        on_failed: receives the disk error, once. The node then stops.
+        on_durable: called with the messages that may now be delivered, in order.
+        run: called on the event loop after each sync of the writer thread. It must call its
+            argument, a function that completes the synced writes.
+        on_failed: called once with the disk error. The node then stops.
 
     Attributes:
-        durations: the times from submitting a write until it is durable.
+        durations: a histogram of the time from submitting a write until it is durable.
     """
 
     def __init__(

@@ -1,17 +1,16 @@
-"""The main loop of a node: drives the engine and executes each ``Ready``.
+"""A node's main loop: feeds events to the consensus engine and does the resulting I/O.
 
-Every event (a request, a message, a completed write, a tick) updates the engine or a queue and
-calls ``wake``. Once per event loop iteration all pending events are processed together: commands
-are proposed as one entry, and there is one write per peer, one per client and one to the disk.
-There is no task or future per request.
+Every event (a request, a message, a completed write, a tick) updates the engine or a queue, and
+calls ``wake``. All pending events are processed together, once per event loop iteration. Commands
+are proposed as one entry. There is one write per peer, one per client and one to the disk. No task
+or future is created per request.
 
-The engine hands out votes and acknowledgements ("promises") with the write that they depend on, and
-the write queue releases them when that write is durable. A commit index alone is not written,
-because it can be learned again. Committed entries are applied in this loop and reported to the
-engine immediately.
+Votes and acknowledgements wait in the write queue until the write that they depend on is durable. A
+change of only the commit index is not written, because the node can learn it again. Committed
+entries are applied in this loop, and are reported to the engine immediately.
 
-If a disk write exceeds a timeout, the node is *muted*: it sends nothing, so that a node with a
-stalled disk can neither lead nor delay an election.
+If a disk write exceeds a timeout, the node stops sending messages. A node with a stalled disk can
+therefore neither lead nor delay an election.
 """
 
 from __future__ import annotations
@@ -162,11 +161,11 @@ class NodeDriver:
 
     @property
     def _election_timeout_spread(self) -> int:
-        """The range of the randomized election timeout, as a multiple of the base timeout.
+        """The random range of the election timeout, as a multiple of the base timeout.
 
-        The range grows with each failed election. A vote needs two consecutive disk syncs. On a
-        slow disk, these syncs can take longer than the time between two elections. With a fixed
-        range, each election would then abort the previous election.
+        The range grows with each failed election. On a slow disk, a vote's two syncs can outlast
+        the election timeout. Without a growing range, each election would interrupt the previous
+        election forever.
         """
         if self._member.raft_leader:
             return 1
@@ -189,10 +188,10 @@ class NodeDriver:
             self._schedule_commit_index_send()
 
     def _schedule_commit_index_send(self) -> None:
-        """Set a timer to send the messages that only announce a new commit index.
+        """Set a timer to send followers the delayed updates of the commit index.
 
-        Such messages are held back, because a later message with entries would make them
-        unnecessary.
+        These updates are delayed briefly, because the next message with entries would carry the
+        commit index anyway.
         """
         oldest_s = self._member.links.oldest_deferred_append_s
         if oldest_s is not None:

@@ -1,9 +1,9 @@
-"""Tunes and runs a process that is dedicated to one node.
+"""Runs a node in a dedicated process, with uvloop and tuned GC and GIL settings.
 
-The server does not do this itself, because a library should not reconfigure its host process. The
-event loop is uvloop, which needs a quarter to a third less CPU time per command than asyncio's
-default loop. That was measured with three nodes and a client on two cores. No other module of this
-package imports uvloop.
+This is separate from the server, because a library should not reconfigure its host process. With
+uvloop, a command needs a quarter to a third less CPU time than with asyncio's default loop. That
+was measured with three nodes and a client on two cores. No other module of this package imports
+uvloop.
 """
 
 from __future__ import annotations

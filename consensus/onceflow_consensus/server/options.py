@@ -20,10 +20,10 @@ from onceflow_consensus.transport.addresses import MemberAddresses, TlsFiles
 
 
 class Start(Enum):
-    """How a node with an empty data directory starts: it founds or joins a cluster.
+    """Whether a node with an empty data directory creates a new cluster or joins a cluster.
 
-    A node that already has data resumes from that data. FOUND bootstraps a new cluster together
-    with the other ``members``. JOIN waits to be added to an existing cluster.
+    FOUND creates a new cluster together with the other ``members``. JOIN waits to be added to an
+    existing cluster. A node that already has data ignores this option and resumes.
 
     A node that has lost its directory must use JOIN with a new id. With FOUND, it would forget its
     earlier votes and acknowledgements.

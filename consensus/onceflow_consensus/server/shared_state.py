@@ -1,7 +1,7 @@
-"""State that the components of a node share: its data, its engine, and the driver's wake-up.
+"""The state that all components of a node share, such as its storage and its engine.
 
-``member`` assembles the components. A component may import this module and lower-level components,
-but never ``member``.
+``cluster_node`` assembles the components. A component may import this module and lower-level
+components, but never ``cluster_node``.
 """
 
 from __future__ import annotations
@@ -36,11 +36,13 @@ class SharedNodeState:
     """The state that the components of one node share.
 
     Attributes:
-        data: the node's data on disk and in memory.
+        data: the node's log, snapshot files and state machine.
         replica: the consensus engine. Call ``wake`` after changing it.
-        role, raft_leader: the values that the engine last reported.
-        failed: completes with the error if one stops the node.
-        turn, writes: set by the driver.
+        role, raft_leader: this node's role and the current leader, as the engine last reported
+            them.
+        failed: a future that receives the error if the node stops because of an error.
+        turn: the function that runs one iteration of the main loop. ``NodeDriver`` sets it.
+        writes: the queue of log writes. ``NodeDriver`` sets it.
     """
 
     turn: Callable[[], None]
@@ -79,7 +81,7 @@ class SharedNodeState:
         self.is_stopped = False
 
     def wake(self) -> None:
-        """Schedule a driver iteration, which processes all pending events."""
+        """Schedule an iteration of the node's main loop, which processes all pending events."""
         if not self.is_awake:
             self.is_awake = True
             self._loop.call_soon(self.turn)
@@ -128,7 +130,7 @@ class SharedNodeState:
         self.links.set_addresses(addresses)
 
     def set_leader_hint(self, raft_leader: PeerId) -> None:
-        """Set the leader address that is included in rejections."""
+        """Set the leader address to which rejected clients are redirected."""
         known = self.known_addresses.get(raft_leader)
         self.outbox.leader_address = "" if known is None else str(known.client)
 

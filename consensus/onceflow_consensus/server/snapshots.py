@@ -29,10 +29,11 @@ from onceflow_consensus.transport.connection import FramedConnection
 from onceflow_consensus.transport.peers import open_framed_connection
 
 _SAMPLES_PER_TAIL = 16
-"""The number of log size samples across the part of the log that compaction keeps.
+"""How finely the log's size is sampled, as samples per retained tail of the log.
 
-Each sample records a log index and the size of the log up to that index. Compaction uses the
-samples to choose how many entries to delete.
+Compaction keeps a tail of recent entries, up to a limit in bytes. Each sample pairs a log index
+with the log's size at that index. Compaction uses the samples to find the index at which the tail
+begins.
 """
 
 _RECEIVER_TIMEOUT_S = 60.0

@@ -1,20 +1,19 @@
 """The durable log of a replica: reads are served from memory, and writes go to disk.
 
-Two threads share the log. ``persist`` makes requests durable and touches no memory that the
-engine reads: it runs in the writer's thread. ``taken`` applies durable requests to that memory: it
-runs in the engine's thread, before the engine is notified. All entries are kept in memory;
-compaction limits their number.
+A write has two steps. First, ``persist`` writes the request to disk. It runs on the writer thread,
+and touches no memory that the engine reads. Then ``taken`` adds the request to the in-memory log.
+It runs on the engine's thread, before the engine is notified. All entries stay in memory until they
+are compacted.
 
-Order of writes when a snapshot is installed: hard state, snapshot file, then one batch that drops
-the log. After a crash in between, either the old log or the snapshot is complete.
+Installing a snapshot writes the hard state, then the snapshot file, and then one batch that drops
+the old log. After a crash in between, either the old log or the snapshot is complete.
 
-``LogFiles`` writes batches into segments, one sync each. After a failure it rejects all writes,
-because the content of the disk is unknown until it is read again. State that must survive the
-removal of older segments (the hard state and the position before the first entry) is repeated at
-the head of each new segment.
+``LogFiles`` writes batches to segment files, with one sync per batch. After a failure it rejects
+all writes, because the content of the disk is unknown. Each new segment repeats the hard state and
+the log's start position, so that older segments can be deleted.
 
-``LogWriter`` is the writer's thread. It does group commit: requests accumulate during a sync, and
-the next sync covers them all.
+``LogWriter`` is the writer thread. It uses group commit: requests accumulate during a sync, and the
+next sync covers them all.
 """
 
 from __future__ import annotations
@@ -98,7 +97,10 @@ class LogFiles:
     """The segment files of one log, open for appending."""
 
     def __init__(self, disk: Disk, segment_bytes: int = SEGMENT_BYTES) -> None:
-        """Read the existing segments, truncate a torn tail, and prepare to append."""
+        """Read the existing segments, and prepare to append to the last segment.
+
+        If a crash left an incomplete write at the end of the log, that write is erased.
+        """
         self._disk = disk
         self._segment_bytes = segment_bytes
         self._failure: StorageFailed | None = None
@@ -221,10 +223,10 @@ class LogFiles:
         self._write_head()
 
     def _write_head(self) -> None:
-        """Write the first batch of a new segment, so that older segments can be deleted.
+        """Write the first batch of a new segment, which summarizes the older segments.
 
-        The batch repeats three things from the older segments: the position before the log's first
-        entry, the position of the log's last entry, and the hard state.
+        The batch holds the log's start position, its end position and the hard state. Recovery
+        needs these values after the older segments have been deleted.
         """
         head = (
             LogBase(self._base.index, self._base.term),
@@ -253,7 +255,9 @@ class WriteRequest(msgspec.Struct, frozen=True, gc=False):
     """A set of log changes that are written to disk together.
 
     Fields:
-        entries, hard_state, raft_snapshot: from a ``Ready`` or a storage message.
+        entries: the log entries to store.
+        hard_state: the new term, vote and commit index.
+        raft_snapshot: a snapshot from a peer, which replaces the log.
         own_snapshot: a snapshot of the local state machine. It does not replace the log.
         compacted: the position up to which entries may be dropped.
     """
@@ -266,7 +270,7 @@ class WriteRequest(msgspec.Struct, frozen=True, gc=False):
 
 
 class DurableLog(InMemoryEntries):
-    """A ``StableLog`` on disk."""
+    """A replica's log, stored on disk and cached in memory. It implements ``StableLog``."""
 
     def __init__(self, disk: Disk, segment_bytes: int = SEGMENT_BYTES) -> None:
         """Recover the log from disk. An empty directory gives an empty log."""
@@ -285,11 +289,14 @@ class DurableLog(InMemoryEntries):
 
     @property
     def torn_bytes(self) -> int:
-        """The number of unacknowledged bytes that recovery truncated from the log's tail."""
+        """The size of the incomplete write that recovery removed from the end of the log.
+
+        Such a write was interrupted by a crash, and was never acknowledged.
+        """
         return self._files.torn_bytes
 
     def initial_state(self) -> tuple[HardState, MembershipConfiguration]:
-        """Return the hard state and the configuration of the newest snapshot."""
+        """Return the stored hard state, and the cluster membership from the newest snapshot."""
         return self.hard_state, self.newest_snapshot.configuration
 
     def latest_snapshot(self) -> RaftSnapshot | None:

@@ -70,12 +70,10 @@ BATCH_HEADER_BYTES = _BATCH.size
 class LogBaseKind(Enum):
     """How a ``LogBase`` record affects the earlier entries when the log is recovered.
 
-    DROPPED: the entries up to the record's position have been compacted.
-
-    RESET: all entries are dropped, because a snapshot has replaced the log.
-
-    FLOOR: no entries are dropped. The record stores where the log ended when the segment was
-    started. Recovery needs that position if the earlier segments have been deleted.
+    - DROPPED: the entries up to the record's position were compacted, and are dropped.
+    - RESET: all entries are dropped, because a snapshot has replaced the log.
+    - FLOOR: no entries are dropped. The record stores where the log ended when its segment was
+      started. Recovery needs that position if the earlier segments have been deleted.
     """
 
     DROPPED = 0
@@ -84,7 +82,11 @@ class LogBaseKind(Enum):
 
 
 class LogBase(msgspec.Struct, frozen=True, gc=False):
-    """The log position just before the first retained entry."""
+    """A log record that stores where the log starts after compaction or a snapshot.
+
+    ``index`` and ``term`` identify the entry just before the first retained entry. See
+    ``LogBaseKind`` for the variants.
+    """
 
     index: int
     term: int

@@ -1,14 +1,14 @@
-"""The log's files: segments, and the snapshots that replace deleted segments.
+"""Reads the log's segment files, and stores the snapshots that replace old segments.
 
-Each batch is written only after the previous one was synced. An invalid batch is therefore a torn
-tail, which was never acknowledged, if and only if no later batch is intact. An intact later batch
-proves that the invalid one was acknowledged. That is corruption, and truncating it would retract an
-acknowledgement. A later segment proves the same, because it is started only after the previous one
-is synced.
+Recovery must tell an interrupted write from corruption. A batch is written only after the previous
+batch was synced. An invalid batch at the very end of the log is therefore an interrupted write (a
+*torn tail*), which was never acknowledged. If an intact batch or another segment follows, the
+invalid batch had been acknowledged. That is corruption, and truncating it could lose acknowledged
+data.
 
-A snapshot is written to a temporary file, synced and renamed. The file holds a header, the members
-(JSON) and the state, each with a CRC32C. It is either complete under its final name, or a leftover
-that is deleted at the next start.
+A snapshot file holds a header, the members (as JSON) and the state, each with a CRC32C. It is
+written under a temporary name, synced and renamed. A leftover temporary file is deleted at the next
+start.
 """
 
 from __future__ import annotations
@@ -114,11 +114,13 @@ class ParsedSegment:
 
 
 def read_segments(disk: Disk) -> list[ParsedSegment]:
-    """Read all segments in order. Raise ``StorageCorrupt`` for any damage other than a torn tail.
+    """Read and verify all segment files of the log, oldest first.
 
-    A last segment whose header was never completely written is deleted.
+    An interrupted write at the end of the log is tolerated. If the last segment's header was never
+    completely written, that segment is deleted.
 
     Raises:
+        StorageCorrupt: the log has any other damage.
         StorageUnknown: the log has another format version.
     """
     names = list_segments(disk)

@@ -1,10 +1,12 @@
-"""Runner of configuration-change cases.
+"""Runs etcd-raft's data-driven test cases for membership changes.
 
-``python -m onceflow_consensus.testing.confchange FILE...`` compares exactly.
+Usage: ``python -m onceflow_consensus.testing.confchange FILE...``. The output must match the
+expected output exactly.
 
-Directives: ``simple``, ``enter-joint [autoleave=true|false]`` and ``leave-joint``,
-with changes such as ``v1 l2 r3 u4`` as input. The log's last index grows by one per directive, so
-that the cases show where the progress of a newcomer starts.
+The directives are ``simple``, ``enter-joint [autoleave=true|false]`` and ``leave-joint``. Their
+input is a list of changes: ``v1 l2 r3 u4`` adds voter 1, adds learner 2, removes 3 and updates 4.
+The log's last index grows by one per directive, so the output shows at which index replication to a
+new member starts.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ _UNBOUNDED_BYTES = 2**64
 
 
 class ConfChangeCaseRunner:
-    """Applies the directives of one file to a configuration."""
+    """Runs the steps of one membership test file, and returns the output of each step."""
 
     def __init__(self) -> None:
         self._tracker = ProgressTracker(_MAX_INFLIGHT, _UNBOUNDED_BYTES)
@@ -90,7 +92,10 @@ class ConfChangeCaseRunner:
 
 
 def parse_membership_changes(directive: CaseDirective) -> tuple[SinglePeerChange, ...]:
-    """Parse the changes in a directive's input, such as ``v1 l2 r3 u4``."""
+    """Parse the membership changes in a test step's input.
+
+    For example, ``v1 l2 r3 u4`` adds voter 1, adds learner 2, removes 3 and updates 4.
+    """
     ops = {op.value: op for op in MembershipChangeOp}
     changes: list[SinglePeerChange] = []
     for word in directive.input_text.split():

@@ -1,12 +1,15 @@
-"""The convergence checker, and its command ``... .convergence FILE``.
+"""Checks that all replicas return the same values after writes have stopped.
 
-Replicas converge if, after writes have stopped, they all return the same written value for every
-key. Only *settled* reads are checked: reads that identify their ``replica`` and began after every
-write had ended (or had begun, if its outcome is unknown). The last such read per replica and key
-counts, so replicas have until the end of the history to agree.
+Usage: ``python -m onceflow_consensus.testing.convergence FILE``, where the file is a recorded
+history of client operations.
 
-A history cannot be checked unless it has settled reads from at least two replicas, and of every key
-from each of them.
+Only reads that name their ``replica`` and began after the last write are checked. A write with an
+unknown outcome counts by its start time, and any other write by its end time. For each key, the
+last such read from every replica must return the same value. That value must be a written value or
+the initial value.
+
+The history must have such reads from at least two replicas, and each of these replicas must be read
+for every key.
 """
 
 from __future__ import annotations
@@ -28,9 +31,9 @@ from onceflow_consensus.testing.operation_history import (
 def find_reads_after_last_write(
     operations: Sequence[ClientOperation],
 ) -> dict[str, dict[str, ClientOperation]]:
-    """Return the last read of each key from each replica.
+    """Return the final reads of a history, as ``{key: {replica: last read}}``.
 
-    Only reads that began after the last write of the history count.
+    Only reads that began after the history's last write count.
     """
     written = max(
         (
@@ -66,8 +69,9 @@ def find_reads_after_last_write(
 def find_diverging_reads(operations: Sequence[ClientOperation]) -> list[ClientOperation]:
     """Return reads which show that the replicas did not converge, or an empty list.
 
-    The result holds the final reads of the first key on which replicas disagree. If the replicas
-    agree on a value that was never written, it holds a single read.
+    If replicas disagree on a key, the result has one final read for each differing value. If they
+    agree on a value that was never written, the result has a single read. Only the first such key
+    is reported.
     """
     of_key = group_operations_by_key(operations)
     for key, reads in sorted(find_reads_after_last_write(operations).items()):

@@ -81,7 +81,7 @@ class CaseDirective:
 
 
 DirectiveRunner = Callable[[CaseDirective], str]
-"""Performs a directive and returns its output."""
+"""A function that executes one step of a test case file and returns its output."""
 
 
 def parse_directives(text: str) -> list[CaseDirective]:
@@ -174,7 +174,7 @@ class CaseFileType:
 
 
 def run_case_directives(kind: CaseFileType, text: str) -> list[tuple[CaseDirective, str]]:
-    """Run the directives of one file, and return each failing directive with its diff."""
+    """Run the steps of one test case file, and return each failing step with its diff."""
     runner = kind.new_runner()
     differences: list[tuple[CaseDirective, str]] = []
     for directive in parse_directives(text):

@@ -1,4 +1,4 @@
-"""Engine values as text, in the notation of etcd-raft's cases."""
+"""Formats Raft messages, entries and state as text, as etcd-raft's test cases expect."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def format_voter_set(peer_ids: Iterable[PeerId]) -> str:
 
 
 def format_voters(voters: JointVoters) -> str:
-    """Return ``(1 2)``, or ``(1 2)&&(3)`` for a joint quorum."""
+    """Format voters as ``(1 2)``, or as ``(new)&&(old)`` during a membership change."""
     text = format_voter_set(voters.incoming)
     return f"{text}&&{format_voter_set(voters.outgoing)}" if voters.is_joint else text
 
@@ -98,7 +98,7 @@ def format_entries(entries: Iterable[Entry]) -> str:
 
 
 def format_snapshot(raft_snapshot: RaftSnapshot) -> str:
-    """Return position and configuration of a snapshot."""
+    """Format a snapshot's index, term and cluster membership on one line."""
     configuration = raft_snapshot.configuration
     sets = {
         "Voters": configuration.voters.incoming,
@@ -124,7 +124,10 @@ def _format_address(peer_id: PeerId) -> str:
 
 
 def format_message(message: Message, indent: str = "") -> str:
-    """Return a message, in several lines if it holds entries, a snapshot or responses."""
+    """Format a Raft message as text.
+
+    The text has several lines if the message holds several entries, a snapshot or responses.
+    """
     parts = [
         f"{indent}{_format_address(message.sender)}->{_format_address(message.to)}",
         f"{message.kind.value} Term:{message.term} Log:{message.log_term}/{message.index}",

@@ -74,9 +74,9 @@ class CaseOutputRecorder:
 
     @contextmanager
     def section(self, header: str, *, is_named: bool) -> Generator[None]:
-        """Write ``header``, and indent the output of the ``with`` block under it.
+        """Indent the output of the ``with`` block under the line ``header``.
 
-        If ``is_named`` is false, write no header and do not indent.
+        If ``is_named`` is false, the output is written without the header and without indentation.
         """
         if is_named:
             self.write(header)
@@ -152,7 +152,11 @@ class ScriptedCluster:
         self.members[options.peer_id] = member
 
     def process_ready(self, peer_id: PeerId) -> None:
-        """Execute a replica's ``Ready``, or queue it for the replica's storage threads."""
+        """Do a replica's pending work: write its log, apply entries and queue its messages.
+
+        If the replica uses storage threads, the writing and applying is queued for those threads
+        instead.
+        """
         member = self.members[peer_id]
         ready = member.node.ready()
         self.transcript.write(format_ready(ready))
@@ -170,7 +174,7 @@ class ScriptedCluster:
         member.node.advance()
 
     def process_append_thread(self, peer_id: PeerId) -> None:
-        """Execute the oldest request of a replica's append thread."""
+        """Execute a replica's oldest queued log write, as its writer thread would."""
         member = self.members[peer_id]
         if not member.append_work:
             self.transcript.write("no append work to perform")
@@ -182,7 +186,7 @@ class ScriptedCluster:
         self._queue_responses(work.responses)
 
     def process_apply_thread(self, peer_id: PeerId) -> None:
-        """Execute the oldest request of a replica's apply thread."""
+        """Apply a replica's oldest queued batch of committed entries."""
         member = self.members[peer_id]
         if not member.apply_work:
             self.transcript.write("no apply work to perform")

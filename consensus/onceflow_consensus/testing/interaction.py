@@ -1,11 +1,13 @@
-"""Runs interaction cases: scenarios for a whole cluster, in etcd-raft's notation.
+"""Runs etcd-raft's data-driven test scenarios on an in-memory Raft cluster.
 
-``python -m onceflow_consensus.testing.interaction FILE...`` compares by meaning: every message
-with all its fields, entries, hard and soft states, snapshots, configurations and progress, after
-every directive. Log lines and ``MustSync`` are ignored on both sides. Consecutive messages are
-compared as a multiset, because a network does not preserve order.
+Usage: ``python -m onceflow_consensus.testing.interaction FILE...``.
 
-``DIRECTIVES`` lists every directive. An unknown directive or argument makes the file unreadable. No
+After each directive (test step), the output is compared with the expected output. The comparison
+covers all message fields, entries, hard and soft states, snapshots, configurations and progress. It
+ignores log lines and ``MustSync``. It also ignores the order of consecutive messages, because a
+network does not preserve order.
+
+``DIRECTIVES`` lists every directive. A file with an unknown directive or argument is rejected. No
 file is treated specially.
 """
 
@@ -80,7 +82,7 @@ CASE_OPTIONS = RaftOptions(
 
 
 class InteractionCaseRunner:
-    """Executes the directives of one file on an in-memory cluster."""
+    """Runs the steps of one test scenario file on an in-memory Raft cluster."""
 
     def __init__(self) -> None:
         self._group = ScriptedCluster()
@@ -441,7 +443,7 @@ DIRECTIVES: dict[str, Callable[[ScriptedCluster, CaseDirective], str]] = {
     "tick-heartbeat": partial(_tick_node, ticks=HEARTBEAT_TICKS),
     "transfer-leadership": _transfer_leadership,
 }
-"""The handler function for each directive.
+"""Maps each command of the test scenario files to its handler function.
 
 A handler returns an error message, or "" on success.
 """

@@ -1,27 +1,30 @@
-"""The linearizability checker, and its command ``... .linearizability FILE``.
+"""Checks whether a recorded history of client operations is linearizable.
 
-A history is linearizable if its operations can be ordered, each within its own time interval, so
-that every result is what a single copy would have returned (Herlihy and Wing, 1990).
-Linearizability is local, so each key is checked separately.
+Usage: ``python -m onceflow_consensus.testing.linearizability FILE``.
 
-If there is no such order, the checker reports a minimal counterexample: the shortest prefix without
-an order, with all unnecessary operations removed. Only operations that could not have made an order
-possible are removed: a read, or a value together with all its writes and reads.
+A history is linearizable if a single copy of the data could have produced it, with each operation
+taking effect between its start and its end (Herlihy and Wing, 1990). Each key is checked
+separately.
 
-The search is Wing and Gong's, with Lowe's memoization of configurations ("Testing for
-linearizability", 2017) and the following prunings, none of which loses an order:
+If no valid order exists, the checker reports a minimal counterexample. It takes the shortest
+failing prefix of the history, and removes unnecessary operations. It removes only a read, or a
+value with all of its writes and reads, because that cannot create a violation.
+
+The search is Wing and Gong's, with Lowe's memoization ("Testing for linearizability", 2017). To
+*linearize* an operation means to append it to the order. These shortcuts never miss a valid order:
 
 - A read of the current value is linearized immediately, because it changes nothing.
-- A value is not overwritten while an operation must still observe it, unless it will be written
-  again.
-- Writes that no operation observes are all placed directly before another write.
-- An operation of unknown outcome is linearized only if an enabled operation needs its value. Of
-  several identical ones only the first is tried, and of two configurations that differ only in such
-  operations, the one with fewer of them linearized.
+- A value is not overwritten while an operation must still observe it, unless it is written again
+  later.
+- Writes that no operation observes are placed directly before another write.
+- An operation of unknown outcome is linearized only if a possible next operation needs its value.
+  Among identical operations, only the first is tried.
+- A search state is skipped if a visited state is the same but used fewer operations of unknown
+  outcome.
 
-A configuration (`_PartialLinearization`) is the set of linearized operations and the resulting
-value. Completed operations are stored relative to the first one that is not linearized, so the sets
-stay small.
+A search state (`_PartialLinearization`) holds the linearized operations and the resulting value.
+Its bit set starts at the first completed operation that is not yet linearized, so the set stays
+small.
 """
 
 from __future__ import annotations
@@ -59,16 +62,15 @@ It is not valid JSON, so it cannot equal a real value.
 
 
 class _PartialLinearization(NamedTuple):
-    """A state of the search: the operations ordered so far, and the resulting value.
+    """A state of the linearizability search: the operations ordered so far, and the value.
 
-    An operation is *required* if it completed, so that it must appear in the order.
+    Completed operations must all appear in the order. Operations of unknown outcome are optional.
 
     Fields:
-        base: the index below which all required operations are linearized.
-        taken: a bit set. Bit n means that the required operation ``base + n`` is linearized.
-        optional_taken: a bit set. Bit n means that operation n of those with an unknown outcome is
-            linearized.
-        value: the key's current value.
+        base: all completed operations below this index are in the order.
+        taken: a bit set. Bit n means that the completed operation ``base + n`` is in the order.
+        optional_taken: a bit set. Bit n means that the optional operation n is in the order.
+        value: the key's value after the ordered operations.
     """
 
     base: int
@@ -85,7 +87,11 @@ def is_linearizable(operations: Sequence[ClientOperation]) -> bool:
 def _select_relevant_operations(
     operations: Sequence[ClientOperation],
 ) -> tuple[list[ClientOperation], list[ClientOperation]]:
-    """Return the completed operations, and the relevant operations of unknown outcome."""
+    """Return the two lists of operations that the linearizability search must consider.
+
+    The first list has the completed operations. The second list has the updates of unknown outcome
+    whose value another operation observed.
+    """
     required = [item for item in operations if item.outcome is OperationOutcome.OK]
     optional = [
         item for item in operations if item.outcome is OperationOutcome.UNKNOWN and item.is_update
@@ -156,11 +162,11 @@ class _LinearizationSearch:
         return first.base == len(self._required)
 
     def _visit_and_check_redundant(self, at: _PartialLinearization) -> bool:
-        """Mark a search state as visited, and return whether the search can skip it.
+        """Return True if the search can skip a state. Otherwise mark the state as visited.
 
-        A state can be skipped if it was visited before. It can also be skipped if a visited state
-        has the same completed operations and the same value, and needed only some of this state's
-        operations of unknown outcome.
+        A state can be skipped if an equivalent state was visited. That state must have ordered the
+        same completed operations and have the same value. Its operations of unknown outcome must be
+        a subset of this state's.
         """
         met = self._visited.setdefault((at.base, at.taken, at.value), [])
         if any(taken & ~at.optional_taken == 0 for taken in met):
@@ -169,10 +175,10 @@ class _LinearizationSearch:
         return False
 
     def _find_possible_next_operations(self, at: _PartialLinearization) -> tuple[list[int], int]:
-        """Return the completed operations that can come next in the order.
+        """Return the completed operations that can come next, and their earliest end time.
 
-        Also return the earliest position at which one of these operations ended. An operation can
-        come next unless another remaining operation ended before it began.
+        An operation can come next in the order unless another remaining operation ended before it
+        began. Operations are returned as indices, and the time as a position in the history.
         """
         enabled: list[int] = []
         first_end = -1
@@ -188,7 +194,11 @@ class _LinearizationSearch:
             left ^= bit
 
     def _linearize_matching_reads(self, at: _PartialLinearization) -> _PartialLinearization:
-        """Linearize all reads that can come next and that returned the key's current value."""
+        """Extend the order with all eligible reads that returned the key's current value.
+
+        A read is eligible if no remaining operation ended before it began. Return the new search
+        state.
+        """
         while True:
             enabled, _ = self._find_possible_next_operations(at)
             fitting = [
@@ -228,9 +238,10 @@ class _LinearizationSearch:
             yield self._linearize_matching_reads(at._replace(optional_taken=taken, value=value))
 
     def _find_operations_needing_current_value(self, at: _PartialLinearization) -> set[int]:
-        """Return up to two operations that must still see the key's current value.
+        """Return the operations that would become impossible if the key were overwritten now.
 
-        Return an empty set if a remaining write can set that value again.
+        These are the remaining operations that observed the key's current value. At most two are
+        returned. The result is empty if a remaining write can set that value again.
         """
         if self._find_unlinearized_operations(at, self._writers.get(at.value, ()), 1):
             return set()
@@ -242,9 +253,9 @@ class _LinearizationSearch:
     def _find_unlinearized_operations(
         self, at: _PartialLinearization, indices: Sequence[int], count: int
     ) -> list[int]:
-        """Return up to ``count`` of the operations in ``indices`` that are not linearized.
+        """Return up to ``count`` operations from ``indices`` that are not yet in the order.
 
-        The search goes backward from the end of ``indices``.
+        The last operations in ``indices`` are returned first.
         """
         left: list[int] = []
         for index in reversed(indices):
@@ -257,9 +268,9 @@ class _LinearizationSearch:
     def _iter_useful_unconfirmed_writes(
         self, at: _PartialLinearization, enabled: list[int], first_end: int
     ) -> Iterator[int]:
-        """Yield the writes of unknown outcome that are worth linearizing next.
+        """Yield the writes of unknown outcome that the search should try as its next step.
 
-        A write qualifies if an operation that can come next needs its value.
+        A write is worth trying only if one of the possible next operations observed its value.
         """
         count = bisect_left(self._optional_invoked, first_end)
         open_ones = [index for index in range(count) if not at.optional_taken >> index & 1]
@@ -303,15 +314,16 @@ The checker reports the smallest of these counterexamples.
 """
 
 SHRUNK_OPERATIONS_MAX = 300_000
-"""Maximum number of operations to examine while shrinking one key's counterexample.
+"""The work limit for minimizing one counterexample, in examined operations.
 
-That takes about ten seconds. The limit does not affect the verdict.
+Reaching the limit takes about ten seconds. The limit affects only the size of the counterexample,
+not whether the history is valid.
 """
 
 RELAXED = ", whatever it found"
-"""The text that is printed after a compare-and-set whose condition is irrelevant.
+"""The suffix that marks a compare-and-set in a counterexample as a plain write.
 
-The counterexample holds even if that operation is treated as a plain write.
+It means that the history is invalid regardless of the value that the operation expected.
 """
 
 
@@ -329,10 +341,10 @@ def find_linearizability_violation(operations: Sequence[ClientOperation]) -> lis
 def _truncate_history(
     operations: Sequence[ClientOperation], position: int
 ) -> list[ClientOperation]:
-    """Return the history as it was known at ``position``.
+    """Cut off a history at ``position``, as if the recording had stopped there.
 
-    Writes that were still running at that point get an unknown outcome. Reads that were still
-    running are dropped.
+    Writes that were still running get an unknown outcome. Reads that were still running are
+    dropped.
     """
     known: list[ClientOperation] = []
     for item in operations:
@@ -417,10 +429,10 @@ def _remove_operations(
 def remove_operations_on_values(
     operations: Sequence[ClientOperation], out: AbstractSet[str]
 ) -> list[ClientOperation]:
-    """Remove all operations that wrote or read the given values.
+    """Return the history without the operations that wrote or read a value in ``out``.
 
-    A compare-and-set that expected a removed value becomes a plain write, which is a weaker
-    constraint. A linearizable history therefore stays linearizable.
+    A compare-and-set that expected such a value becomes a plain write. This only removes
+    constraints, so a linearizable history stays linearizable.
     """
     return [
         replace(item, op=OperationKind.WRITE, expected=INITIAL_VALUE)

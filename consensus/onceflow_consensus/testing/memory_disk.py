@@ -1,11 +1,12 @@
-"""A disk and a durable log in memory, for tests and simulation.
+"""An in-memory disk that simulates crashes, and an in-memory log, for tests.
 
-The directory behaves like a disk in a crash: writes that were not synced may be lost. ``crash``
-keeps a random subset of the sectors of each unsynced write, and a random prefix of the unsynced
-creations, renames and removals; the caller's seed decides. ``fail_next`` makes an operation fail. A
-failed sync loses the unsynced data, as with a kernel that drops the pages: the file reads as
-before, and a second sync makes nothing of it durable. ``cut_power_after`` simulates a power cut
-after that many further operations.
+``MemoryDisk`` can inject three kinds of faults:
+
+- ``crash`` loses unsynced data. It keeps a random subset of the sectors of each unsynced write, and
+  a random prefix of the unsynced directory changes. The caller supplies the random generator.
+- ``fail_next`` makes an operation fail. After a failed sync, the unsynced data can still be read,
+  but no later sync makes it durable. Real kernels can behave that way.
+- ``cut_power_after`` simulates a power cut after a given number of further operations.
 """
 
 from __future__ import annotations
@@ -30,9 +31,10 @@ NO_SNAPSHOT = RaftSnapshot()
 
 
 class MemoryLog(InMemoryEntries):
-    """A ``StableLog`` in memory: entries, hard state and the initial snapshot.
+    """An in-memory ``StableLog`` for tests, with entries, hard state and a snapshot.
 
-    Replace ``newest_snapshot`` to send followers a newer snapshot than the initial one.
+    ``newest_snapshot`` is a function that returns the snapshot to send to followers. By default it
+    returns the initial snapshot. A test can replace the function.
     """
 
     def __init__(self, begun_with: RaftSnapshot = NO_SNAPSHOT) -> None:

@@ -1,17 +1,20 @@
 """Parses recorded histories: the requests of a store's clients, and their responses.
 
-A history is a file of JSON lines ``{process, type, op, key, value, time}``:
+A history is a file of JSON lines ``{process, type, op, key, value, time}``. The ``type`` is one of:
 
-- ``type``: ``invoke`` begins an operation, ``ok`` ends it with success, ``fail`` says that it had
-  no effect and never will, ``info`` that its outcome is unknown: it may take effect at any later
-  time, or never. An operation without an end counts as ``info``.
-- ``op``: ``read``, ``write`` or ``cas``. ``value`` is the written value of a write,
-  ``[expected, new]`` for a ``cas``, and the result on the ``ok`` line of a read. An unwritten key
-  has the value null.
-- ``time`` orders the lines; lines of equal time are in the file's order. Other fields are ignored,
-  except ``replica``, which identifies the replica that responded (see ``convergence``).
+- ``invoke``: the operation begins.
+- ``ok``: the operation succeeded.
+- ``fail``: the operation had no effect, and never will.
+- ``info``: the outcome is unknown. The operation may take effect at any later time, or never. An
+  operation without an end line counts as ``info``.
 
-A malformed line is never skipped: it makes the file unreadable, and the error gives its number.
+``op`` is ``read``, ``write`` or ``cas`` (compare-and-set). ``value`` is the written value of a
+write, ``[expected, new]`` for a ``cas``, and the result on the ``ok`` line of a read. An unwritten
+key has the value null.
+
+Lines are ordered by ``time``, and then by their order in the file. The optional field ``replica``
+identifies the replica that responded (see ``convergence``). Other fields are ignored. A malformed
+line raises an error with its line number.
 """
 
 from __future__ import annotations
@@ -234,7 +237,10 @@ def _parse_cas_values(line: _HistoryLine) -> tuple[str, str]:
 def _complete_operation(
     begun: ClientOperation, line: _HistoryLine, position: int
 ) -> ClientOperation | None:
-    """Return the operation with its result, or None if it failed without effect."""
+    """Combine a started operation with the history line that ends it.
+
+    Return the completed operation, or None if the operation failed without effect.
+    """
     if (line.op, line.key) != (begun.op, begun.key):
         raise _create_line_error(
             line.number, f"process {line.process} ends another operation than it began"

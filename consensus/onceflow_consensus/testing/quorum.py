@@ -1,10 +1,12 @@
-"""Runner of quorum cases: committed indices and votes of simple and joint majorities.
+"""Runs etcd-raft's data-driven test cases for quorum calculations.
 
-``python -m onceflow_consensus.testing.quorum FILE...`` compares exactly, drawing included.
+Usage: ``python -m onceflow_consensus.testing.quorum FILE...``. The output must match exactly,
+including its text charts.
 
-Directives: ``committed cfg=(ids) [cfgj=(ids)|zero] idx=(...)`` and
-``vote cfg=(ids) [cfgj=(ids)|zero] votes=(y|n|_ ...)``. Indices and votes are listed for the
-distinct voters in the order in which the two configurations name them; ``_`` marks a missing value.
+``committed cfg=(ids) [cfgj=(ids)|zero] idx=(...)`` computes the commit index. ``vote cfg=(ids)
+[cfgj=(ids)|zero] votes=(y|n|_ ...)`` computes the result of a vote. ``cfg`` lists the voters, and
+``cfgj`` lists the old voters of a joint configuration. ``idx`` and ``votes`` have one value per
+distinct voter, in order of first appearance. ``_`` marks a missing value.
 """
 
 from __future__ import annotations
@@ -117,9 +119,9 @@ def _format_count_mismatch_error(ordered: Sequence[PeerId], values: Sequence[str
 
 
 _MISMATCH_CODES = {_NOT_GIVEN: "0", "n": "1", "y": "2"}
-"""The numeric code of each vote value, as etcd-raft prints it in an error message.
+"""Maps a test file's vote symbols to the numbers that etcd-raft prints for them.
 
-That error is reported if the number of values differs from the number of voters.
+The numbers appear in the error message for a test case with the wrong number of votes.
 """
 
 

@@ -1,19 +1,24 @@
-"""The checker of session guarantees, and its command ``... .session_guarantees FILE``.
+"""Checks a recorded history for read-your-writes and the other session guarantees.
 
-It checks the four guarantees of Terry and others ("Session guarantees for weakly consistent
-replicated data", 1994). Each process of the history is a session:
+Usage: ``python -m onceflow_consensus.testing.session_guarantees FILE``.
 
-- read your writes: a read returns the session's earlier write, or a newer value;
-- monotonic reads: a read returns what the session read before, or a newer value;
-- monotonic writes: a write is newer than the session's earlier writes;
-- writes follow reads: a write is newer than the values that the session has read.
+The four guarantees are from Terry and others ("Session guarantees for weakly consistent replicated
+data", 1994). Each process in the history counts as one session.
 
-A history contains values but not their order. Each guarantee therefore yields ordering constraints
-between two values of a key. The history satisfies all four exactly if these constraints have no
-cycle, and a cycle is the counterexample. Observation is transitive: a session that reads a write
-has also observed everything that its writer had written and read, on any key.
+- Read your writes: a read returns the session's earlier write, or a newer value.
+- Monotonic reads: a read returns what the session read before, or a newer value.
+- Monotonic writes: a write is newer than the session's earlier writes.
+- Writes follow reads: a write is newer than the values that the session has read.
 
-A value must identify its write, so no key may be written twice with the same value, or with null.
+A history does not say which values are newer. The checker therefore derives constraints of the form
+"value A is older than value B". The guarantees hold if and only if these constraints have no cycle.
+A cycle is reported as the counterexample.
+
+Observation is transitive. A session that reads a write has also observed everything that the writer
+had written and read, on any key.
+
+Each value must identify its write. A key must therefore never be written twice with the same value,
+or with null.
 """
 
 from __future__ import annotations
@@ -37,7 +42,10 @@ from onceflow_consensus.testing.operation_history import (
 
 
 class SessionGuarantee(Enum):
-    """The session guarantee that requires two values to be in a certain order."""
+    """The consistency rules that the session checker enforces, such as read-your-writes.
+
+    Each ordering constraint names the rule from which it follows.
+    """
 
     READ_YOUR_WRITES = "read your writes"
     MONOTONIC_READS = "monotonic reads"
@@ -49,11 +57,10 @@ class SessionGuarantee(Enum):
 
 @dataclass(frozen=True, slots=True)
 class OrderConstraint:
-    """A requirement that one value of a key was written before another value.
+    """A requirement that a key's value ``older`` was written before its value ``newer``.
 
-    The value ``older`` must precede the value ``newer``. ``operation`` is the operation that causes
-    the requirement. ``operation`` is None if ``older`` is the key's initial value, which precedes
-    all other values.
+    ``operation`` is the client operation that implies this order. It is None for the rule that a
+    key's initial value precedes all other values.
     """
 
     older: str
@@ -68,10 +75,9 @@ class OrderConstraint:
 
 
 _Author = tuple[str, int]
-"""Identifies a write by its session and its number within that session.
+"""The id of a write: the session that made it, and its number within that session.
 
-A write of unknown outcome has no position in its session's order. It therefore counts as a session
-of its own.
+A write of unknown outcome could take effect at any time, so it gets a separate, made-up session.
 """
 
 
@@ -79,7 +85,8 @@ of its own.
 class _WritesSeenBySession:
     """The writes that one client session has observed.
 
-    ``known`` maps each writing session to the number of its writes that were observed.
+    ``known`` maps each writer to a count. For example, ``{"a": 3}`` means that this session has
+    observed the first three writes of session "a".
     """
 
     writes: int = 0
@@ -92,7 +99,10 @@ class _WritesSeenBySession:
 
 
 class _OrderConstraintCollector:
-    """Reads a history in time order and collects the ordering constraints of each key."""
+    """Derives from a history which values of each key must be older than which other values.
+
+    Operations must be added in time order.
+    """
 
     def __init__(self) -> None:
         self.constraints: defaultdict[str, list[OrderConstraint]] = defaultdict(list)
@@ -101,9 +111,9 @@ class _OrderConstraintCollector:
         self._written: dict[str, dict[str, tuple[list[int], list[str]]]] = {}
 
     def add_write(self, item: ClientOperation) -> None:
-        """Add the ordering constraints that follow from the start of a write.
+        """Record a write, and require its value to be newer than what its session has seen.
 
-        The written value must be newer than every value of the key that the session has observed.
+        Call this at the position in the history where the write began.
         """
         session = self._sessions.setdefault(item.process, _WritesSeenBySession())
         name = (item.key, item.value)
@@ -174,7 +184,7 @@ class _OrderConstraintCollector:
     def _iter_newest_observed_values(
         self, session: _WritesSeenBySession, key: str
     ) -> Iterator[tuple[str, str]]:
-        """Yield each writer of a key, with the newest value that ``session`` saw from it."""
+        """Yield each writer of ``key``, with the last of its values that ``session`` has seen."""
         for author, (numbers, values) in self._written.get(key, {}).items():
             count = bisect_right(numbers, session.known.get(author, 0))
             if count:
@@ -239,7 +249,10 @@ def _find_cycle_candidates(following: dict[str, dict[str, OrderConstraint]]) -> 
 def _prune_nodes_without_predecessor(
     values: set[str], forwards: dict[str, set[str]], backwards: dict[str, set[str]]
 ) -> set[str]:
-    """Repeatedly remove the values that have no incoming edge, and return the remainder."""
+    """Repeatedly remove the graph nodes without incoming edges, and return the other nodes.
+
+    The removed nodes cannot be part of a cycle.
+    """
     none: set[str] = set()
     left = set(values)
     sources = {value: len(backwards.get(value, none) & left) for value in left}

@@ -1,21 +1,22 @@
-"""The trace checker, and its command ``... .trace_judge FILE...``.
+"""Checks recorded Raft state traces for events that no correct replica could produce.
 
-It replays the replicas' state traces (see ``tracing``) and rejects the first impossible line. Each
-replica is checked on its own, and all together against figure 3 of the Raft paper:
+Usage: ``python -m onceflow_consensus.testing.trace_judge FILE...``. Several files are merged by
+their timestamps (``ts``). The exit code is 0 if the trace is valid, 1 if it is invalid, and 2 if a
+file is unreadable.
 
-- a term has at most one leader, and a replica votes at most once per term;
-- a new leader has every committed entry, and a committed entry never changes;
-- every received message was sent, and no replica restarts in a term below one in which it voted or
-  acknowledged entries;
-- a follower commits only entries that a leader has committed.
+The checker replays the traces (see ``tracing``) and reports the first impossible line. It checks
+each replica separately, and all replicas together against figure 3 of the Raft paper:
 
-The last two need the other side's lines, so they apply only if the sender, or every possible
-leader, is in the trace. Several files are merged by ``ts``. The exit code is 0 if all lines are
-possible, 1 if one is not, and 2 if a file is unreadable.
+- A term has at most one leader, and a replica votes at most once per term.
+- A new leader has every committed entry, and a committed entry never changes.
+- Every received message was sent. This is checked only if the sender is in the trace.
+- A replica never restarts with a lower term than it had when it voted or acknowledged entries.
+- A follower commits only entries that a leader has committed. This is checked only if all voters
+  are in the trace.
 
-The checker derives whatever it can instead of trusting the trace: a follower's log from the
-messages that it received, and a leader's from its proposals. A line whose last index, term, commit
-index or vote differs from the derived value is rejected.
+The checker does not trust the reported state. It derives a follower's log from the received
+messages, and a leader's log from its proposals. A line is rejected if its last index, term, commit
+index or vote differs from the derived value.
 """
 
 from __future__ import annotations
@@ -84,12 +85,13 @@ class TracedLog:
 class ExpectedReplicaState:
     """The state that a replica should have, as derived from its trace lines.
 
-    One instance covers one start of the replica, beginning with its ``InitState`` line.
+    Each start of the replica gets a new instance, beginning with its ``InitState`` line.
 
     Attributes:
-        last_received: the last message received. Its effect on the log appears in the next line.
-        granted: the votes of the current campaign.
-        acked: the index that each member has acknowledged to this leader.
+        last_received: the last received message. Its effect on the log appears in the next trace
+            line.
+        granted: the peers that voted for this replica in the current election.
+        acked: on a leader, maps each member to the highest index that it has acknowledged.
     """
 
     def __init__(self, event: TracedEvent) -> None:
@@ -190,7 +192,10 @@ class ExpectedReplicaState:
         }
 
     def become_follower(self, event: TracedEvent) -> None:
-        """Become a follower. A higher term must come from the last received message."""
+        """Replay a ``BecomeFollower`` trace line, and check that it is legal.
+
+        If the term increases, the last received message must have carried the new term.
+        """
         if event.state.term > self.term:
             if self.last_received is None or self.last_received.term != event.state.term:
                 event.reject(f"nobody told it of term {event.state.term}")
@@ -201,11 +206,11 @@ class ExpectedReplicaState:
         self._check_reported_state(event)
 
     def become_pre_candidate(self, event: TracedEvent) -> None:
-        """Become a pre-candidate, without changing the term."""
+        """Replay a ``BecomePreCandidate`` trace line. The term must not change."""
         self._check_campaign_start(event, PRE_CANDIDATE_ROLE)
 
     def become_candidate(self, event: TracedEvent) -> None:
-        """Become a candidate: increment the term and vote for this replica."""
+        """Replay a ``BecomeCandidate`` trace line: expect the next term and a vote for itself."""
         self.term += 1
         self.vote = self._peer_id
         self._check_campaign_start(event, CANDIDATE_ROLE)
@@ -218,7 +223,7 @@ class ExpectedReplicaState:
         self._check_reported_state(event)
 
     def become_leader(self, event: TracedEvent) -> None:
-        """Become the leader, after checking that a quorum has granted its votes."""
+        """Replay a ``BecomeLeader`` trace line, and check that a quorum voted for the replica."""
         if self.role != CANDIDATE_ROLE:
             event.reject(f"a {self.role} cannot be elected")
         if not is_quorum(self.voters, self.granted):
@@ -245,9 +250,10 @@ class ExpectedReplicaState:
         self._proposed = proposed + 1
 
     def apply_configuration(self, event: TracedEvent) -> None:
-        """Record that the replica has entered a new configuration.
+        """Replay an ``ApplyConfChange`` trace line, which announces a new set of voters.
 
-        The trace line of this event still shows the state before the change.
+        The line itself still shows the old voters. The new voters are expected from the next line
+        on.
         """
         taken = self.last_received
         self._apply_received_message()
@@ -256,7 +262,11 @@ class ExpectedReplicaState:
         self._is_by_snapshot = taken is not None and taken.kind == "MsgSnap"
 
     def advance_commit_index(self, event: TracedEvent) -> None:
-        """Advance the commit index. A leader needs a quorum, and an entry of its own term."""
+        """Replay a ``Commit`` trace line, and check that the new commit index is legal.
+
+        On a leader, a quorum must have acknowledged that entry, and the entry must be from the
+        current term.
+        """
         self._apply_received_message()
         self._check_reported_state(event)
         index = event.state.commit_index
@@ -305,14 +315,17 @@ class ExpectedReplicaState:
                 event.reject(f"it does not hold entry {index} of term {term}")
 
     def check_leader_message(self, event: TracedEvent, message: TracedMessage) -> None:
-        """Check that the sender leads the term and does not overstate its commit index."""
+        """Check that a message's sender is the leader of the message's term.
+
+        Also check that the message's commit index does not exceed the sender's commit index.
+        """
         if self.role != LEADER_ROLE or message.term != self.term:
             event.reject("only the term's leader sends this")
         if message.commit_index > self.commit_index:
             event.reject(f"tells {message.commit_index}, has committed {self.commit_index}")
 
     def check_acknowledgement(self, event: TracedEvent, message: TracedMessage) -> None:
-        """Check that an acknowledgement has the current term and lies within the log."""
+        """Check that a replica acknowledges only in its current term, and only entries it has."""
         if message.term != self.term:
             event.reject("acknowledges in another term")
         if not message.rejected and message.index > self.log.last_index:

@@ -64,12 +64,12 @@ class _TracedNewVoters(msgspec.Struct):
 
 
 class _OptionalEventFields(msgspec.Struct):
-    """Fields that only some events have.
+    """The ``prop`` object of a trace line, whose fields depend on the type of event.
 
     Fields:
-        index: the index of the entry that ``Replicate`` or ``ChangeConf`` appends.
-        cc: the new voters of ``ApplyConfChange``.
-        terms: for ``InitState``, the index at which each term begins in the log.
+        index: for ``Replicate`` and ``ChangeConf`` events, the index of the appended entry.
+        cc: for ``ApplyConfChange`` events, the new voters.
+        terms: for ``InitState`` events, the index at which each term begins in the log.
     """
 
     index: _Number = 0
@@ -101,7 +101,7 @@ class TracedEvent(msgspec.Struct):
         return JointVoters(*self.conf)
 
     def reject(self, what: str) -> NoReturn:
-        """Raise ``ImpossibleTraceError`` for this line."""
+        """Raise ``ImpossibleTraceError`` for this trace line, with ``what`` as the reason."""
         raise ImpossibleTraceError(f"{self.where}: {self.name} of replica {self.peer_id}: {what}")
 
 

@@ -1,27 +1,32 @@
 """State traces: a replica's events as JSON lines that an external checker can replay.
 
-Names and fields follow etcd-raft's state trace (its ``state_trace.go``). Each line has one
-``event`` with ``name``, ``nid`` (the replica), ``state`` (term, vote, commit index), ``role``,
-``log`` (the last index), ``conf`` (voters, and outgoing voters while joint), ``msg`` and ``prop``.
+Names and fields follow etcd-raft's ``state_trace.go``. Each line has a tag, a timestamp ``ts`` from
+the caller's clock, and an ``event`` with these fields:
 
-Lines with the tag ``trace`` are emitted at the same points as in etcd-raft, so that its TLA+ trace
-specification can read them. Lines with the tag ``trace-more`` have the same form and cover the
-remaining events: a follower's ``Commit``, ``BecomePreCandidate``, and messages that etcd-raft does
-not trace, named after their kinds. Replica ids are strings, as in etcd-raft.
+- ``name``: the type of event.
+- ``nid``: the replica's id. Ids are strings, as in etcd-raft.
+- ``state``: the term, the vote and the commit index.
+- ``role`` and ``log``: the replica's role and its last log index.
+- ``conf``: the voters, and the old voters during a membership change.
+- ``msg`` and ``prop``: the event's message and further details.
 
-Extra fields support a checker that models whole logs: ``logTerm`` (the last entry's term),
-``learners``, ``learnersNext`` and ``autoLeave``; in ``msg``, ``entryTerms``, ``context``, and a
-snapshot's ``snapshotTerm`` and ``snapshotMembers``. In ``InitState``, ``prop.terms`` lists where
-each term begins in the log, starting with the position before the first entry. ``ts`` comes from
-the caller's clock.
+Extra fields let a checker reconstruct whole logs. The event has ``logTerm`` (the last entry's
+term), ``learners``, ``learnersNext`` and ``autoLeave``. ``msg`` has ``entryTerms`` and ``context``,
+and for a snapshot also ``snapshotTerm`` and ``snapshotMembers``. In ``InitState``, ``prop.terms``
+lists where each term begins in the log, starting with the position before the first entry.
 
-A message is traced when the engine posts it, before it is sent, so after a crash it may never be
-received. A rejected message is traced only if it has already changed the term.
+There are three tags:
 
-Multi-Paxos lines have the tag ``trace-paxos`` and the same form: ``role`` is the phase, ``term``
-and ``vote`` are the promised ballot, and the transitions are ``AcceptorPromise``, ``TakeBallot``,
-``OpenBallot`` and ``GiveUp``.
+- ``trace``: the events that etcd-raft also traces. Its TLA+ trace specification can read these
+  lines.
+- ``trace-more``: the other Raft events. These are a follower's ``Commit``, ``BecomePreCandidate``,
+  and further messages, which are named after their kinds.
+- ``trace-paxos``: all Paxos events. ``role`` is the phase, and ``term`` and ``vote`` are the
+  promised ballot. The transitions are ``Promise``, ``TakeBallot``, ``OpenBallot`` and ``GiveUp``.
 
-A traced replica (``raft``, ``paxos``, created by ``factory``) is a subclass that overrides the few
-state methods through which all changes pass, so tracing costs nothing when it is off.
+A message is traced when the engine queues it, so after a crash it may never be received. A rejected
+message is traced only if it has already changed the term.
+
+Tracing costs nothing when it is off, because traced replicas are subclasses.
+``traced_replica_factory`` creates them.
 """

@@ -37,7 +37,10 @@ _NAMES = {
     MessageKind.VOTE: "RequestVoteRequest",
     MessageKind.VOTE_RESP: "RequestVoteResponse",
 }
-"""etcd-raft's trace names of messages. All other messages are named after their kind."""
+"""Maps message kinds to the names that etcd-raft's trace uses for them.
+
+A message kind that is not listed is traced under its own name.
+"""
 
 
 class TracedRaftState(StateTracer[Message], RaftState):

@@ -68,14 +68,14 @@ class TraceWriter:
 class StateTracer(Generic[_Message]):
     """A mixin for an engine's state class that writes a trace line for every change.
 
-    The commit index, the log and the configuration change in many places, so these changes are not
-    traced where they happen. They are traced just before the next message, role change or end of an
+    The commit index, the log and the configuration change in many places. Their changes are
+    therefore detected by comparison: before each message or role change, and at the end of each
     event.
 
     Attributes:
-        arriving: the message that is being processed. It is traced with the preceding state, as
-            soon as it has any effect.
-        tag: the tag of the lines that are not specific to the engine.
+        arriving: the received message that is being processed and is not yet traced. It is traced
+            before its first effect, together with the old state.
+        tag: the tag for the events that both engines have, such as ``InitState``.
     """
 
     arriving: _Message | None = None
@@ -96,7 +96,7 @@ class StateTracer(Generic[_Message]):
         raise NotImplementedError
 
     def can_propose(self) -> bool:
-        """Return whether this replica is the leader, so that it proposes its own entries."""
+        """Return whether this replica is the leader, so that new log entries are its proposals."""
         raise NotImplementedError
 
     def trace_receive(self, message: _Message) -> None:
@@ -132,7 +132,7 @@ class StateTracer(Generic[_Message]):
             self.trace_commit()
 
     def trace_ready(self) -> None:
-        """Trace that a ``Ready`` was handed out."""
+        """Write the trace line that says that the engine returned a batch of work (``Ready``)."""
         self.trace_pending_changes()
         self.trace_event(self.tag, "Ready")
 
@@ -161,8 +161,8 @@ class StateTracer(Generic[_Message]):
     ) -> None:
         """Write one trace line with an event and the replica's state.
 
-        The line shows the most recently traced commit index, log position and configuration. If
-        ``last`` is given, the line shows it as the log position.
+        The commit index, log position and configuration in the line are the last traced values, so
+        they omit changes that are not yet traced. ``last`` overrides the log position.
         """
         last = self._traced_last if last is None else last
         term, vote, role = self.get_term_vote_role()
@@ -201,7 +201,7 @@ def format_peer_ids(peer_ids: Iterable[PeerId]) -> list[str]:
 
 
 def build_configuration_fields(configuration: MembershipConfiguration) -> dict[str, object]:
-    """Return the fields of an event that describe the active configuration."""
+    """Convert a cluster membership into the fields of a trace line."""
     voters = configuration.voters
     return {
         "conf": [format_peer_ids(voters.incoming), format_peer_ids(voters.outgoing)],
@@ -223,7 +223,7 @@ def describe_conf_changes(entry: Entry) -> list[dict[str, str]]:
 
 
 def build_message_fields(message: Message | PaxosMessage) -> dict[str, object]:
-    """Return the fields of an event that describe its message."""
+    """Convert a message into the ``msg`` object of a trace line."""
     received = message.raft_snapshot
     fields: dict[str, object] = {
         "type": message.kind.value,
@@ -284,9 +284,10 @@ class TracedEngine(ConsensusEngine[S, _Message]):
         return ready
 
     def advance(self) -> None:
-        """Report that the last ``Ready`` is done; see ``ConsensusEngine.advance``.
+        """Report that the last batch of work (``Ready``) is done; see ``ConsensusEngine.advance``.
 
-        Each response that the replica then delivers to itself is traced separately.
+        The replica then processes messages to itself, such as its own vote. Each of these messages
+        gets a separate trace line.
         """
         reports, self._on_advance = self._on_advance, []
         super().advance()

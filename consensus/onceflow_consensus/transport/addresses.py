@@ -80,10 +80,10 @@ def decode_address_book(data: bytes) -> dict[PeerId, MemberAddresses]:
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """PEM files for mutual TLS: the certificate chain, its key, and the other side's CA.
+    """The PEM files for mutual TLS: a certificate chain, its key, and the trusted CA.
 
-    Peers and clients should use different CAs, because any certificate from the peers' CA allows
-    taking part in consensus.
+    Use different CAs for peers and for clients. Anyone with a certificate from the peers' CA can
+    take part in consensus.
     """
 
     certificate: Path
@@ -116,7 +116,10 @@ def _load_tls_files(context: ssl.SSLContext, files: TlsFiles) -> ssl.SSLContext:
 
 
 def _reject_encrypted_key() -> str:
-    """Raise instead of letting OpenSSL prompt for a password, which would block a service."""
+    """Raise an error because the TLS key is encrypted. This is OpenSSL's password callback.
+
+    Without the callback, OpenSSL would prompt for a password and block the service.
+    """
     raise InvalidOptions(
         "the TLS private key is encrypted, which is not supported; nothing was started. Decrypt "
         "it with: openssl pkey -in KEY -out NEW_KEY"

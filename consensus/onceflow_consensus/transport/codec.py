@@ -71,11 +71,11 @@ class RefusalReason(IntEnum):
 
 
 class QueryConsistencyLevel(IntEnum):
-    """How current the response to a query must be.
+    """How up to date the response to a query must be.
 
-    LINEARIZABLE: it reflects every operation that completed before the query. SESSION: it reflects
-    everything that this client has seen (``min_index``). STALE: it may be outdated by up to
-    ``max_age_ms``, or by any amount if that is not set.
+    - LINEARIZABLE: the response reflects every operation that completed before the query.
+    - SESSION: the response reflects everything that this client has already seen (``min_index``).
+    - STALE: the response may be outdated by up to ``max_age_ms``. Zero means no limit.
     """
 
     LINEARIZABLE = 1
@@ -286,10 +286,11 @@ _Kind = MessageKind | PaxosKind
 
 
 class PeerMessageCodec:
-    """Encodes and decodes the peer messages of one engine.
+    """Encodes and decodes the messages between peers, for either Raft or Paxos.
 
-    ``appends`` holds the message kinds that carry log entries and the commit index.
-    ``acknowledges`` is the message kind with which a replica reports its last durable entry.
+    Two arguments identify the messages that may be delayed or merged. ``appends`` lists the message
+    kinds that carry log entries and the commit index. ``acknowledges`` is the message kind that
+    acknowledges entries.
     """
 
     def __init__(

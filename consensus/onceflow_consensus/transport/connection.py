@@ -1,17 +1,17 @@
-"""A framed TCP connection that sends the frames of one event loop iteration in one write.
+"""A TCP connection that carries checksummed frames, and batches its writes.
 
 A frame is::
 
     length of the body (4) | CRC32C of the body (4) | body
 
-Numbers are little-endian. A frame that announces more than the size limit is rejected before it is
-buffered. A checksum mismatch closes the connection, because later bytes cannot be trusted either.
-TCP's own checksum misses one damaged segment in some ten thousand, and a damaged append would be
-acknowledged and stored.
+Numbers are little-endian. A frame whose length exceeds the limit is rejected before it is buffered.
+A checksum mismatch closes the connection, because later bytes cannot be trusted either. The
+checksum is needed because TCP's own checksum misses about one damaged segment in some ten thousand.
+Damaged entries would otherwise be acknowledged and stored.
 
-``FramedConnection`` is an asyncio protocol without a task of its own: received frames are delivered
-from its callback, and outgoing frames are buffered and written together. Callers check
-``queued_bytes`` before they send large amounts.
+``FramedConnection`` is an asyncio protocol and needs no task. It delivers received frames from its
+callback. Outgoing frames are buffered until ``flush``, normally once per event loop iteration.
+Callers should check ``queued_bytes`` before they send large amounts.
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ class FramedConnection(StreamCallbacks):
             self.close_with_error(refusal)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Notify the link's owner; see ``asyncio.Protocol``."""
+        """Discard unsent frames and call the ``on_closed`` callback; see ``asyncio.Protocol``."""
         self._transport = None
         self._send_buffer = []
         self._writable.set()
@@ -202,8 +202,8 @@ class FramedConnection(StreamCallbacks):
 def _enable_keepalive(connected: socket.socket) -> None:
     """Enable TCP keepalive and timeouts, so that a dead connection is closed quickly.
 
-    After a network partition, an old connection retransmits with growing delays, whereas a new
-    connection works immediately. Idle connections are checked with keepalive probes.
+    After a network partition, reconnecting is faster than waiting for the old connection's
+    retransmissions, whose delays keep growing.
     """
     connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     if sys.platform == "linux":

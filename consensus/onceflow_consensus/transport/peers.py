@@ -1,9 +1,9 @@
-"""Outgoing connections to peers: one per peer, reopened whenever it ends.
+"""A node's outgoing connections to its peers, with automatic reconnects.
 
-Each iteration of the server queues messages, and ``flush`` bundles them into frames per peer.
-Messages to a peer that is disconnected or does not read are dropped, as on any network; the engine
-retransmits what it needs. The first loss is reported, so that a leader stops pipelining. Snapshots
-use separate connections, so that they never delay messages.
+There is one connection per peer. The server queues messages, and ``flush`` bundles each peer's
+messages into frames. Messages are dropped if the peer is disconnected or has stopped reading. The
+engine resends what it needs. The first dropped message is reported to the engine, so that a leader
+stops pipelining. Snapshots use separate connections, so that they never delay messages.
 """
 
 from __future__ import annotations
@@ -206,18 +206,19 @@ class PeerConnectionPool:
 
     @property
     def oldest_deferred_append_s(self) -> float | None:
-        """The time at which the oldest delayed append was queued, or None if there is none.
+        """The time at which the oldest delayed commit index update was queued, or None.
 
-        Only appends without entries are delayed.
+        Such an update is an append without entries. It is delayed because the next append with
+        entries would make it unnecessary.
         """
         waiting_s = [each.deferred_s for each in self._peers.values() if each.deferred is not None]
         return min(waiting_s) if waiting_s else None
 
     def queue_deferred_appends(self, until_s: float) -> None:
-        """Queue the empty appends that were delayed at or before the time ``until_s``.
+        """Queue for sending the commit index updates that have waited since ``until_s`` or longer.
 
-        An append without entries is delayed because a later append with entries would make it
-        unnecessary.
+        Such an update is an append without entries. It was delayed because the next append with
+        entries would have made it unnecessary.
         """
         for peer in self._peers.values():
             if peer.deferred is not None and peer.deferred_s <= until_s:
@@ -225,7 +226,7 @@ class PeerConnectionPool:
                 peer.deferred = None
 
     def flush(self) -> None:
-        """Send all queued messages, or drop them while the node is muted."""
+        """Send all queued messages, or drop them if ``is_muted`` is set."""
         for peer_id, peer in self._peers.items():
             if peer.queued:
                 messages, peer.queued = peer.queued, []

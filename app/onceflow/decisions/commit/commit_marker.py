@@ -1,20 +1,22 @@
-"""Commit markers and the offset backup: the evidence that is committed with the offsets.
+"""Defines commit markers and the offset backup, which are committed with the input offsets.
 
-**The commit marker** is offset metadata that proves which epoch of which incarnation committed an
-offset. Every transaction writes one for every claimed partition. Its text is compact, versioned and
-of limited size, because Kafka stores it once per partition and commit. Parsing is strict: unknown
-metadata comes from another program or a newer onceflow, and a guess would resume from offsets whose
-meaning is unknown. This module also has the rule for ``attempts``, the only count that survives a
-killed process.
+**A commit marker** is the metadata of a committed Kafka offset. It names the worker instance and
+the transaction (epoch) that committed the offset. Every transaction writes a marker for each
+partition that the worker owns. Kafka stores a marker per partition and commit, so the format is
+compact and limited in size. The format is versioned, and parsing is strict. Unknown metadata comes
+from another program or a newer onceflow, so resuming from its offset would be unsafe. A marker also
+counts the ``attempts`` at its offset. No other attempt count survives a killed process.
 
-**The offset backup.** Kafka deletes a group's offsets some days after its last worker left. An
-application that mistook this for its first start would duplicate or skip input. So offsets are also
-written to a compacted topic, in the transactions that commit them. Doing so in every transaction
-would cost milliseconds. Instead a backup record says whether its offset is final, and *no
-transaction advances a partition past a final offset without writing a record that says so*
-(INV-KEPT-1). A final record is written when a partition is claimed, handed over or idle; the next
-progress revokes it. The backup is therefore inexact only if a worker was killed while records were
-flowing.
+**The offset backup** is a copy of the committed offsets in a compacted topic. Kafka deletes a
+group's offsets a few days after its last worker has left. Without the backup, the application would
+mistake that for its first start, and would duplicate or skip input.
+
+A backup record is written in the transaction that commits its offset. Writing it in every
+transaction would cost milliseconds, so the backup may lag. Each backup record therefore says
+whether its offset is *final*, which means exact. A final record is written when a partition is
+taken over, handed over or idle. The next transaction that advances the partition must write a
+non-final record (INV-KEPT-1). So the backup is inexact only if a worker was killed while it was
+processing records.
 """
 
 from __future__ import annotations
@@ -30,42 +32,53 @@ from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition, is_same_to
 from onceflow.limits import MARKER_BYTES_MAX
 
 _VERSION: Final = "of1"
-"""The marker format's version. An older onceflow fails to start on a newer format."""
+"""The format version at the start of every commit marker (the metadata of a committed offset).
+
+An older onceflow refuses to start if it finds a newer format.
+"""
 
 PROBATION_ATTEMPTS: Final = 2
 """The number of crashes at one offset after which the record there is processed alone.
 
-One crash is ordinary, for example when a process is killed. Two crashes without progress in between
-suggest a poison pill. From then on, each attempt to process the record alone is counted in the
-commit marker before it begins. A count above this number is therefore exact, and refers to one
-record.
+One crash is ordinary, for example when a process is killed. Two crashes without progress suggest a
+poison pill. From then on, the worker commits an increased attempt count before each attempt on that
+record. Counts above this number are therefore exact, and refer to that single record.
 """
 
 
 NO_COMMIT_EPOCH: Final = CommitEpoch(0)
-"""The placeholder for "no epoch". Commit epochs count from 1."""
+"""The placeholder for "no transaction". Real transaction numbers (epochs) start at 1."""
 
 WATERMARK_MS_MAX: Final = 8 * 10**12
-"""The largest watermark that a marker can hold, in the year 2223."""
+"""The largest watermark that fits in the metadata of a committed offset (the commit marker).
+
+This time is in the year 2223.
+"""
 
 _WATERMARK_BASE: Final = 10**12
 _EPOCH_MODULUS: Final = 500_000
 _PACKED_EPOCH_MIN: Final = _WATERMARK_BASE * 2 * _EPOCH_MODULUS
-"""An epoch field of at least this value (19 digits) also contains a watermark."""
+"""The smallest value of a commit marker's epoch field that also encodes a watermark.
+
+A smaller value is a plain transaction number. A value with a watermark has 19 digits.
+"""
 
 
 class PartitionReleaseState(StrEnum):
     """Whether a partition's last owner has released it, or may still write to it."""
 
     HELD = "h"
-    """The owner did not release the partition. The next owner must fence it first."""
+    """The partition's owner has not released it, and may still write to it.
+
+    The next owner must fence that worker first.
+    """
     RELEASED = "r"
-    """The owner released the partition in this transaction, so it need not be fenced."""
+    """The owner gave up the partition cleanly, so the next owner need not fence that worker."""
     UNFINISHED = "u"
     """The owner released the partition before the sinks had committed its last transaction.
 
-    Only this marker shows that the sinks must commit. An app without these sinks must therefore not
-    overwrite the marker.
+    This offset metadata is the only evidence that the sinks must still commit. An application that
+    no longer has these sinks must therefore not overwrite the metadata.
     """
 
 
@@ -97,29 +110,34 @@ class CommitMarker:
     A worker writes the same number for all of its partitions.
     """
     with_participants: CommitEpoch = NO_COMMIT_EPOCH
-    """The incarnation's last committed epoch that wrote to two-phase sinks, or 0 if none."""
+    """The number of the worker's last committed transaction that wrote to two-phase sinks.
+
+    The number is 0 if this worker instance has committed no such transaction.
+    """
     released: PartitionReleaseState = PartitionReleaseState.HELD
     attempts: int = 0
-    """How often processing began at this offset without making progress.
+    """The number of unsuccessful attempts to process records from this offset.
 
-    Up to ``PROBATION_ATTEMPTS``, the number counts the workers that died in a row at this offset.
-    Beyond that, it counts the attempts to process the record alone. Each of these attempts is
-    counted before it begins. Invariant: the number is 0 after any progress.
+    The count detects poison pills. Up to ``PROBATION_ATTEMPTS``, it counts the workers that crashed
+    in a row at this offset. After that, the record is processed alone, and the count grows before
+    each attempt. Invariant: the count returns to 0 when the offset advances.
     """
     participants: tuple[str, ...] = ()
-    """The names of the two-phase sinks that must have committed epoch ``with_participants``.
+    """The names of the two-phase sinks that took part in transaction ``with_participants``.
 
-    The list shows whether a sink that lacks the epoch was newly added or was restored from a
-    backup. It also shows whether a sink was removed.
+    Recovery checks each sink for that transaction. If a listed sink lacks it, the sink has lost
+    data, for example by a restore from backup. A sink that is not listed was added later. The list
+    also shows whether a sink was removed from the application.
     """
     clock: MarkerWatermark | None = None
     """The partition's watermark; None if it is not known or not needed."""
 
     def is_written_by(self, incarnation: Incarnation, commit_epoch: CommitEpoch) -> bool:
-        """Return whether the given worker instance wrote this marker in the given epoch.
+        """Return whether this marker comes from the given worker instance and transaction.
 
-        A marker with a watermark stores the epoch modulo 500,000. That is precise enough, because
-        callers ask only about the current transaction and the last committed transaction.
+        If the marker holds a watermark, transaction numbers (epochs) are compared modulo 500,000.
+        That is precise enough, because callers ask only about the current transaction and the last
+        committed transaction.
         """
         own = self.commit_epoch
         if self.clock is not None:
@@ -128,10 +146,10 @@ class CommitMarker:
 
     @property
     def _packed_epoch(self) -> int:
-        """The commit epoch, packed into one integer with the watermark if there is one.
+        """The transaction number (epoch) and the optional watermark, packed into one integer.
 
-        An older onceflow reads this number in another worker's marker without interpreting it. So
-        workers of both versions can run together, and the marker does not grow.
+        The watermark thus needs no field of its own, and the marker format does not change. An
+        older onceflow can still parse the marker, so old and new workers can run together.
         """
         watermark = self.clock
         invariant(
@@ -166,12 +184,12 @@ class CommitMarker:
 
 @dataclass(frozen=True, slots=True)
 class CommittedOffset:
-    """The group's committed offset of one partition, with its commit marker."""
+    """The consumer group's committed offset for one partition, with its parsed metadata."""
 
     offset: Offset | None
     """The committed offset, or None if the group never committed this partition."""
     marker: CommitMarker | None
-    """The commit marker, or None if onceflow did not commit an offset for the partition."""
+    """The offset's parsed metadata; None if onceflow did not commit an offset for the partition."""
 
 
 _MARKER_PATTERN: Final = re.compile(
@@ -182,11 +200,11 @@ _MARKER_PATTERN: Final = re.compile(
 
 
 def parse_marker(metadata: str | None) -> CommitMarker | None:
-    """Parse a commit marker from offset metadata.
+    """Parse the metadata of a committed Kafka offset into a `CommitMarker`.
 
     Returns:
-        The marker, or None for empty metadata: offsets that onceflow never wrote, such as those of
-        a stock Faust group. Processing continues from them.
+        The marker, or None if the metadata is empty. Empty metadata means that another consumer,
+        such as plain Faust, committed the offset. onceflow can resume from such an offset.
     """
     if not metadata:
         return None
@@ -226,14 +244,14 @@ def parse_marker(metadata: str | None) -> CommitMarker | None:
 def compute_attempt_count_on_takeover(
     previous: CommitMarker | None, own: Collection[Incarnation]
 ) -> int:
-    """Return the attempt count for this worker's first commit marker on a partition.
+    """Return the number of failed attempts at a partition's offset, when this worker takes over.
 
-    The count grows by one if the previous owner died without progress, up to
-    ``PROBATION_ATTEMPTS``. It does not grow if that owner released the partition or committed
-    records.
+    The count detects poison pills, and is stored in the offset metadata ``previous``. It grows by
+    one if the previous owner crashed, up to ``PROBATION_ATTEMPTS``. It does not grow if the
+    previous owner released the partition. A commit of records resets the count.
 
-    It also does not grow for the ``own`` incarnations of this process. The group only took the
-    partition away for a while, so the last recorded attempt did not crash the process.
+    ``own`` holds the instance ids of this process. If the previous owner is among them, the process
+    only lost the partition for a while. Its last attempt then does not count as a crash.
     """
     if previous is None:
         return 0
@@ -245,32 +263,39 @@ def compute_attempt_count_on_takeover(
 
 
 def compute_attempt_count_on_commit(present: int, *, moved: bool, is_isolating: bool) -> int:
-    """Return the value of ``CommitMarker.attempts`` to commit for a partition.
+    """Return the attempt count to store with a partition's offset in the next commit.
+
+    The count (``CommitMarker.attempts``) detects poison pills.
 
     Args:
-        present: the count in the last committed marker.
-        moved: whether the epoch commits a higher offset than the last one.
-        is_isolating: whether a single-record attempt at the committed offset is about to begin.
+        present: the count that was stored in the last commit.
+        moved: whether the next commit advances the offset. That resets the count.
+        is_isolating: whether the record at the offset is about to be processed alone. That attempt
+            is counted in advance.
     """
     count = 0 if moved else present
     return max(count, PROBATION_ATTEMPTS) + 1 if is_isolating else count
 
 
 def count_single_record_attempts(attempts: int) -> int:
-    """Return how many of a commit marker's ``attempts`` processed one record alone.
+    """Return how often a possible poison pill was processed alone without success.
 
-    None of these attempts finished.
+    ``attempts`` is the count from the offset metadata. That count also includes the crashes before
+    the record was isolated.
     """
     return max(0, attempts - PROBATION_ATTEMPTS)
 
 
 @dataclass(frozen=True, slots=True)
 class OffsetBackupState:
-    """The last offset backup record that this worker wrote for one of its partitions."""
+    """The offset that this worker last wrote to the offset backup topic for one partition."""
 
     offset: Offset
     is_last: bool
-    """Whether the offset is final: no later offset is committed without a new backup record."""
+    """Whether this backup is exact ("final"), so that it equals the committed offset.
+
+    A transaction that commits a later offset must then also write a new backup record.
+    """
 
 
 NO_BACKUP: Final = OffsetBackupState(Offset(-1), is_last=False)
@@ -279,16 +304,16 @@ NO_BACKUP: Final = OffsetBackupState(Offset(-1), is_last=False)
 def compute_next_backup_state(
     last: OffsetBackupState, offset: Offset, *, is_backup_due: bool
 ) -> OffsetBackupState:
-    """Return the offset backup state of a partition once ``offset`` is committed.
+    """Decide whether the commit of ``offset`` must also write to the offset backup topic.
 
-    Returns ``last`` itself if no backup record is needed.
+    Return the new backup state to write. Return ``last`` itself if no write is needed.
 
     Args:
-        last: the current state.
-        offset: the offset being committed; it never decreases.
-        is_backup_due: whether the periodic backup is due. That backup marks the offset of an idle
-            partition as final, and updates the offset of a busy partition. The backup is then
-            nearly current if the worker is killed.
+        last: the state that was last written for the partition.
+        offset: the offset that is being committed. It never decreases.
+        is_backup_due: whether the periodic backup is due. For an idle partition, that backup marks
+            the offset as exact (final). For a busy partition, it updates the offset, so that the
+            backup is recent if the worker is killed.
     """
     if offset == last.offset and (last.is_last or is_backup_due):
         return last if last.is_last else OffsetBackupState(offset, is_last=True)
@@ -297,19 +322,19 @@ def compute_next_backup_state(
 
 @dataclass(frozen=True, slots=True)
 class OffsetBackupRecord:
-    """A record of the offset backup topic.
+    """A backup copy of one partition's committed offset, stored in a compacted topic.
 
     Attributes:
-        topic_id: the id of the offset's topic. A topic that was deleted and recreated has another
-            id.
-        offset: the offset that was committed together with this record.
-        metadata: the encoded commit marker of that offset.
-        is_last: whether the offset is final; see ``OffsetBackupState``.
-        tables: the tables that are materialized from the partition and have received all of its
-            records so far, or None if unknown. An application without one of the tables omits its
-            name, so that the table receives the missed records once it is declared again.
-        delay_ms: the delay of the partition's data (see `decisions.event_time.watermarks`), or None
-            if unknown.
+        topic_id: the id of the input topic. A topic gets a new id if it is deleted and recreated.
+        offset: the offset that was committed together with this backup.
+        metadata: the metadata (commit marker) of that offset.
+        is_last: whether the backup is exact, which means that no later offset was committed. See
+            ``OffsetBackupState``.
+        tables: the materialized tables that have received all records of the partition so far, or
+            None if unknown. A table drops out of this list while the application does not declare
+            it. If the table is declared again, it receives the records that it missed.
+        delay_ms: how far the partition's event times usually lag behind the wall clock, or None if
+            unknown. See `decisions.event_time.watermarks`.
     """
 
     topic_id: str
@@ -323,14 +348,14 @@ class OffsetBackupRecord:
 def restore_offsets_from_backup(
     backups: Mapping[Partition, OffsetBackupRecord], topic_ids: Mapping[str, str]
 ) -> dict[Partition, CommittedOffset]:
-    """Recover the committed offsets that Kafka has deleted, from the offset backup.
+    """Use the offset backup to recover committed offsets that Kafka has deleted.
 
-    A partition may have advanced after its last backup. Its result then has a commit marker, but
-    the offset is None.
+    If a partition's backup may be outdated, the result for that partition has ``offset=None``. Its
+    metadata (commit marker) is still returned.
 
     Args:
-        backups: the backup records of the partitions without a committed offset.
-        topic_ids: the current id of each topic. Backups with another id are ignored.
+        backups: the backup record of each partition that has no committed offset.
+        topic_ids: the current id of each topic. A backup with a different topic id is ignored.
     """
     return {
         partition: CommittedOffset(
@@ -342,9 +367,10 @@ def restore_offsets_from_backup(
 
 
 def explain_lost_offsets(committed: Mapping[Partition, CommittedOffset]) -> str | None:
-    """Return an error message if the committed offset of any partition is lost.
+    """Return an error message if Kafka has deleted offsets that the backup cannot restore.
 
-    An offset is lost if the partition has a commit marker but no offset.
+    Such a partition has a ``marker`` but no ``offset`` in ``committed``. Return None if there is no
+    such partition.
     """
     lost = [p for p, at in sorted(committed.items()) if at.offset is None and at.marker is not None]
     if not lost:

@@ -1,24 +1,23 @@
 """Decides when the next commit is due.
 
-No record is processed while an epoch is drained, sealed, prepared and committed, so commits may
-take only a limited share of a busy worker's time. A worker that keeps up with its input loses no
-throughput to commits, and commits at every interval for the lowest latency. If its agents always
-have work and commits are slow (several two-phase sinks, a busy broker, three replicas), the gate
-stays open longer. Records that are waiting at a commit do not indicate this case, because under
-load there are always some.
+An epoch is the work between two commits. No record is processed during a commit, so commits may
+take only a limited share of a busy worker's time.
 
-The time to write modified table entries grows with their number, and in a large table few entries
-change twice. A longer epoch then saves nothing and only lengthens the pause. So an epoch grows only
-until it modifies `ROWS_MAX` entries, unless commits would then take too much of the time.
+- A worker that keeps up with its input commits at every interval, for the lowest latency. Its
+  commits cost no throughput.
+- A worker whose agents always have work makes its epochs longer if commits are slow. Slow commits
+  come from several two-phase sinks, a busy broker or three replicas. Waiting records alone do not
+  make a worker count as busy, because under load a few records are always waiting.
+- An epoch stops growing when it modifies `ROWS_MAX` table entries, unless commits would then take
+  too much time. In a large table, few entries change twice. A longer epoch would save no writes,
+  and would only lengthen the pause.
+- An aborted epoch is processed again. So epochs start short after each abort, and grow with the
+  time since that abort.
+- A worker with no work left commits early. A single record can then pass through several agents
+  without waiting for the interval. Early commits come in bursts of at most ten, and average one per
+  interval. A shorter interval would be costlier, because each commit takes 6 ms of CPU time.
 
-An aborted epoch is processed again. So epochs start short after each abort, and grow with the time
-since that abort.
-
-When no work is left, the next commit comes early: in bursts of at most ten, and on average one per
-interval. A single record therefore passes through several agents without waiting for the interval.
-A shorter interval would cost each worker 6 ms of processor time per commit.
-
-Must never import a clock: all times are passed in.
+This module must never import a clock. All times are passed in.
 """
 
 from __future__ import annotations
@@ -35,24 +34,24 @@ The minimum applies however slow a commit was.
 """
 
 CLOSED_SHARE_MAX: Final = 0.1
-"""The largest share of time that commits may take while agents always have work."""
+"""The largest fraction of its time that a fully busy worker may spend paused for commits."""
 
 LOST_SHARE_MAX: Final = 0.1
-"""The maximum length of an epoch, as a share of the time since the last abort.
+"""The maximum duration of a transaction, as a fraction of the time since the last abort.
 
-It limits the work that another abort would discard.
+Transactions stay short soon after an abort, so that another abort discards little work.
 """
 
 ROWS_MAX: Final = 15_000
-"""The number of modified table entries at which an epoch stops growing.
+"""The number of modified table entries beyond which a commit is not postponed further.
 
-Writing this many entries takes about 0.1 s.
+A busy worker postpones commits to gain throughput. Writing this many entries takes about 0.1 s.
 """
 
 _OPEN_PER_CLOSED_MIN: Final = 2
-"""The minimum ratio of processing time to commit time.
+"""A busy worker processes records for at least this many times as long as a commit takes.
 
-The ratio applies even if the epoch modifies more than `ROWS_MAX` table entries.
+This minimum applies even if the transaction then modifies more than `ROWS_MAX` table entries.
 """
 
 _HISTORY_SIZE: Final = 7
@@ -62,7 +61,11 @@ The pacer uses their median, so that one slow commit has no effect.
 """
 
 _EARLY_MAX: Final = 10
-"""The longest burst of early commits: enough for a record to pass through several agents."""
+"""The maximum number of commits in a burst that do not wait for the commit interval.
+
+A worker commits early when it has no work left. The limit lets one record pass through several
+agents without delay.
+"""
 
 
 class TableWriteStats(NamedTuple):
@@ -93,13 +96,16 @@ class CommitPacer:
         self._closed_s: Final[deque[float]] = deque([0.0], _HISTORY_SIZE)
         self._waited_s: Final[deque[float]] = deque([0.0], _HISTORY_SIZE)
         self._filled_s = inf
-        """The time that the last epoch would have needed to modify `ROWS_MAX` entries."""
+        """The time that a transaction needs to modify `ROWS_MAX` table entries.
+
+        The estimate is based on the write rate of the last transaction.
+        """
         self._aborted_s = -inf
 
     def record_abort(self, at_s: float) -> None:
-        """Record the time of an abort.
+        """Record the time of an abort, so that the following transactions are kept short.
 
-        This is not called if the epoch contained only a record that was being retried alone.
+        The caller skips this call if the aborted transaction only retried a single record.
         """
         self._aborted_s = at_s
 
@@ -122,12 +128,13 @@ class CommitPacer:
         return max(self._interval_s, median(self._open_s))
 
     def next_commit_time(self, closed_at_s: float, opened_at_s: float, *, is_behind: bool) -> float:
-        """Return when to commit.
+        """Return the time at which the next commit is due.
 
         Args:
-            closed_at_s: when processing was last paused for a commit.
-            opened_at_s: when processing resumed after that commit.
-            is_behind: whether an agent has had work ever since. A commit then costs throughput.
+            closed_at_s: the time when processing was paused for the last commit.
+            opened_at_s: the time when processing resumed after that commit.
+            is_behind: whether an agent has been busy ever since ``opened_at_s``. A commit then
+                costs throughput, so it may be postponed.
         """
         open_s = self._interval_s * OPEN_SHARE_MIN
         if is_behind:
@@ -146,10 +153,10 @@ class CommitPacer:
 
     @property
     def earliest_idle_commit_time_s(self) -> float:
-        """The earliest time for a commit when no record is left to process.
+        """The earliest time at which a worker that has run out of records may commit.
 
-        Early commits average at most one per interval, so a steady load causes no more commits than
-        it would without them.
+        Such a worker need not wait for the commit interval. These early commits are limited to one
+        per interval on average, so they do not raise the commit rate under a steady load.
         """
         if not self.allows_early_commits:
             return inf

@@ -1,16 +1,19 @@
-"""Co-partitioning: groups an assignment into tasks, and validates partition counts.
+"""Groups assigned partitions into tasks, and checks that topics are co-partitioned.
 
-All source topics with one partition count form a set, because only those can be joined and share
-tables; partition ``n`` of each of them belongs to task ``(count, n)``. Kafka's range assignor gives
-one worker the same numbers of all of them, *if* every worker subscribes to the same topics. It does
-not report if they do not, so that is checked here.
+Only topics with the same partition count can be joined or share tables. Partition ``n`` of all
+topics with ``count`` partitions forms the task ``(count, n)``. Kafka's range assignor gives a whole
+task to one worker, but only if all workers subscribe to the same topics. Kafka does not report
+differing subscriptions, so this module checks for split tasks.
 
-Ranges move more tasks than needed: when one of eight workers leaves, 19 to 35 of 64 instead of 8.
-The other assignors know nothing of tasks, and gave 8 to 62 tasks to two workers at once. That would
-change if the group subscribed to an empty topic with a partition per task, and each worker assigned
-itself the matching input partitions. But then the group would show no consumer for any input. And a
-running application could not switch in a rolling restart, because a broker rejects members with
-another strategy. With a single input topic, ``uniform`` would work unchanged.
+The range assignor moves more tasks than necessary. When one of eight workers leaves, 19 to 35 of 64
+tasks move, instead of 8. The alternatives are worse:
+
+- Kafka's other assignors know nothing about tasks. They split 8 to 62 tasks between two workers.
+  ``uniform`` would work for an application with a single input topic.
+- The group could subscribe to an empty topic with one partition per task. Each worker would then
+  assign itself the matching input partitions. But the group would show no consumer for any input
+  topic. A running application also could not switch in a rolling restart, because the broker
+  rejects members with another strategy.
 """
 
 from __future__ import annotations
@@ -26,7 +29,10 @@ from onceflow.ids import Partition, TaskId
 def find_fully_assigned_tasks(
     assignment: AbstractSet[Partition], partition_counts: Mapping[str, int]
 ) -> dict[TaskId, set[Partition]]:
-    """Return the tasks that are fully assigned to this worker, each with its partitions."""
+    """Return the tasks whose partitions are all assigned to this worker, with those partitions.
+
+    A task consists of the partitions with the same number in co-partitioned topics.
+    """
     found = _group_by_task(assignment, partition_counts)
     absent = find_missing_partitions(assignment, partition_counts)
     return {task: partitions for task, partitions in sorted(found.items()) if task not in absent}
@@ -74,13 +80,15 @@ def check_tasks_not_split(
 
 
 def infer_table_partitions(sources: Mapping[str, int | None], default: int) -> int:
-    """Return the partition count for a new table that does not specify a count.
+    """Choose the partition count of a new table, so that it matches the table's input topics.
+
+    This function is for tables that do not specify a count.
 
     Args:
-        sources: the partition count of each topic that is read by an agent that uses the table. The
-            count is None if neither Kafka nor the app specifies it.
-        default: replaces a count of None. It is also the result if the topics have different
-            counts.
+        sources: maps each input topic of the table's agents to its partition count. The count is
+            None if neither Kafka nor the app specifies it.
+        default: the count to assume in place of None. It is also the result if the topics have
+            different counts.
     """
     counts = {count or default for count in sources.values()}
     return counts.pop() if len(counts) == 1 else default
@@ -91,13 +99,15 @@ def infer_topic_partitions(
     sources: Mapping[str, Mapping[str, int | None]],
     default: int,
 ) -> dict[str, int]:
-    """Choose partition counts for new topics so that each table has a co-partitioned source.
+    """Choose partition counts for new topics, so that they match the tables that they feed.
+
+    Each table needs at least one input topic with the same partition count.
 
     Args:
-        table_partition_counts: partition count of each table.
-        sources: for each table, the partition counts of the topics that its agents read. A count is
-            None if neither Kafka nor the app specifies it.
-        default: replaces a count of None, unless a table needs a different count.
+        table_partition_counts: the partition count of each table.
+        sources: maps each table to the input topics of its agents, with their partition counts. A
+            count is None if neither Kafka nor the app specifies it.
+        default: the count to assume in place of None, unless a table needs a different count.
     """
     used = {
         table: {topic: count or default for topic, count in sources.get(table, {}).items()}

@@ -1,8 +1,8 @@
-"""Names of the points of an epoch at which fault tests kill or stop a worker.
+"""Names the steps of a commit or partition takeover at which fault tests can kill a worker.
 
-The engine announces each point as it passes; a fault plan decides what happens there. Only the
-names are here, so that the plan, the engine and the reports of fault runs agree on them. Must
-never import anything that acts.
+The engine announces each of these points when it reaches it. The test's fault plan then decides
+whether to kill or stop the worker. This module holds only the names, which fault plans, the engine
+and test reports share. It must never import anything with side effects.
 """
 
 from __future__ import annotations
@@ -12,15 +12,16 @@ from typing import NamedTuple
 
 
 class CrashPoint(StrEnum):
-    """A point in an epoch or takeover at which a crash must be harmless.
+    """A step of a commit or partition takeover at which a fault test can crash the worker.
 
-    The members are in the order in which an epoch reaches them, followed by the takeover's points.
+    A crash must be harmless at every point. The commit's points are listed first, in the order in
+    which they occur. The takeover's points follow.
     """
 
     BEFORE_PRODUCE = "before_produce"
-    """The epoch's changelog and outputs are serialised, but not yet given to the producer."""
+    """The changelog and output records are serialized, but not yet given to the producer."""
     AFTER_PRODUCE = "after_produce"
-    """The epoch's records are in the producer's queue; the broker may have some."""
+    """The transaction's records are in the producer's queue, and may have reached the broker."""
     BEFORE_PREPARE = "before_prepare"
     DURING_PREPARE = "during_prepare"
     """At least one two-phase sink has prepared its transaction."""
@@ -42,37 +43,49 @@ class CrashPoint(StrEnum):
     DURING_FINISH = "during_finish"
     """At least one two-phase sink has committed its transaction."""
     AFTER_FINISH = "after_finish"
-    """Every two-phase sink has committed. The worker has not yet received the result."""
+    """Every two-phase sink has committed, but the worker has not yet handled that result."""
     BEFORE_OUTBOX_APPLY = "before_outbox_apply"
     """Outbox messages have been read, but not yet written to the target database."""
     DURING_OUTBOX_APPLY = "during_outbox_apply"
-    """Outbox messages are written, but the target's transaction is not yet committed."""
+    """Outbox messages are written to the target database, but not yet committed there."""
     AFTER_OUTBOX_APPLY = "after_outbox_apply"
-    """The target has committed the outbox messages; the worker does not know it yet."""
+    """The target database has committed the outbox messages. The worker does not know that yet."""
     BEFORE_CLAIM = "before_claim"
-    """The state of new partitions is restored. The worker has not yet committed on them."""
+    """The worker has restored the state of newly assigned partitions.
+
+    It has not yet made its first commit on these partitions (the claim).
+    """
     AFTER_CLAIM = "after_claim"
     BEFORE_RELEASE = "before_release"
-    """The worker has drained for a revocation or shutdown. It still owns its partitions."""
+    """The worker is about to give up its partitions, because of a revocation or shutdown.
+
+    It has finished the records in flight, and still owns the partitions.
+    """
     AFTER_RELEASE = "after_release"
     DURING_RESTORE = "during_restore"
     """A state store has restored part of its changelog."""
     AFTER_FENCE = "after_fence"
-    """The previous owner is fenced; the offsets have not been read again yet."""
-    AFTER_LIST = "after_list"
-    """The previous owner's prepared sink transactions are listed, but not yet resolved."""
-    AFTER_RAISE = "after_raise"
-    """The previous owner is fenced in the sinks.
+    """A worker that takes over partitions has fenced their previous owner.
 
-    Its prepared transactions have not been listed a second time yet.
+    The worker has not yet reread the committed offsets.
+    """
+    AFTER_LIST = "after_list"
+    """A worker that takes over partitions has listed the prepared transactions in the sinks.
+
+    It has not yet committed or rolled back these transactions of the previous owner.
+    """
+    AFTER_RAISE = "after_raise"
+    """A worker that takes over partitions has fenced their previous owner in the sinks.
+
+    The worker has not yet checked the sinks again for that owner's prepared transactions.
     """
 
 
 class CrashAt(NamedTuple):
     """The point at which a fault test makes the process kill itself.
 
-    The process dies when it reaches the crash point ``name`` for the ``passing``-th time. The count
-    starts at 1.
+    For example, ``CrashAt(CrashPoint.BEFORE_COMMIT, 3)`` kills the process the third time that it
+    reaches ``BEFORE_COMMIT``. The count ``passing`` starts at 1.
     """
 
     name: CrashPoint
@@ -80,7 +93,7 @@ class CrashAt(NamedTuple):
 
 
 def crash_at(text: str) -> CrashAt:
-    """Parse a fault plan of the form ``name`` or ``name:n``."""
+    """Parse the name of a crash point with an optional count, such as ``before_commit:3``."""
     name, _, passing = text.partition(":")
     if name not in set(CrashPoint):
         raise ValueError(f"must be one of {', '.join(CrashPoint)}, optionally followed by :n")

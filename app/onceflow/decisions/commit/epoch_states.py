@@ -1,4 +1,4 @@
-"""The states of the commit state machine, and the events that it ignores or treats as stale."""
+"""Defines the states of the commit state machine, and which events it ignores."""
 
 from __future__ import annotations
 
@@ -21,23 +21,32 @@ class EpochState(Enum):
     CLAIMING = auto()
     """The worker is committing its first transaction on newly assigned partitions."""
     OPEN = auto()
-    """Records are being delivered to agents, or will be after a delay."""
+    """The worker is processing records, or will resume processing after a back-off delay."""
     DRAINING = auto()
     """Record delivery is paused, and agents are finishing their in-flight records."""
     SEALING = auto()
-    """All records are finished. The changelog and per-commit outputs are being produced."""
+    """The agents have finished their records, and the worker produces the remaining output.
+
+    This output consists of the changelog records and the results that are emitted once per commit.
+    """
     AWAITING_BRANCH = auto()
-    """The epoch has sink rows, and waits for an earlier sink transaction to end."""
+    """The worker waits for its previous transaction in the two-phase sinks to end.
+
+    Only then can it prepare the current transaction, which also has rows for the sinks.
+    """
     PREPARING = auto()
-    """The two-phase sinks are preparing the epoch's transaction."""
+    """The two-phase-commit sinks are preparing the current transaction."""
     DECIDING = auto()
-    """The offsets are being sent, and the transaction flushed and committed."""
+    """The worker is sending the offsets, flushing the producer and committing in Kafka."""
     APPLYING = auto()
     """Kafka has committed, and the local stores are being written."""
     ABORTING = auto()
     """The uncommitted work was discarded, and the Kafka transaction is being aborted."""
     RESOLVING = auto()
-    """The producer is being replaced, or the commit markers are being read afterwards."""
+    """The worker is finding out what Kafka has committed, after a producer failure.
+
+    It replaces the producer, and then reads the metadata of the committed offsets.
+    """
     FINISHING = auto()
     """The worker waits for its prepared sink transaction to end, then stops or restarts."""
     RESTARTING = auto()
@@ -47,16 +56,22 @@ class EpochState(Enum):
 
 
 BETWEEN_EPOCHS: Final = (EpochState.UNASSIGNED, EpochState.TAKING_OVER, EpochState.FINISHING)
-"""The states in which no epoch is running, so rebalances and stops apply immediately."""
+"""The states in which the worker is neither processing records nor committing.
+
+In these states, a rebalance or stop request is carried out immediately.
+"""
 SEALED: Final = (EpochState.AWAITING_BRANCH, EpochState.PREPARING)
-"""The states in which all outputs are produced and the commit waits for the sinks' PREPARE."""
+"""The states in which all output is produced, and the commit waits for the sinks to prepare."""
 UNDECIDED: Final = (EpochState.DRAINING, EpochState.SEALING, *SEALED)
-"""The states in which an epoch is ending but can still be aborted."""
+"""The states in which a commit has started, but the transaction can still be aborted."""
 COMMITTING: Final = (EpochState.CLAIMING, EpochState.DECIDING)
 """The states in which the commit was sent and can no longer be cancelled."""
 _RECOVERING: Final = (EpochState.ABORTING, EpochState.RESOLVING, EpochState.RESTARTING)
 BUSY: Final = (*COMMITTING, EpochState.APPLYING, *_RECOVERING)
-"""The states in which a commit, abort or recovery is completing, so requests must wait."""
+"""The states in which the worker is completing a commit, an abort or a recovery.
+
+In these states, rebalance and stop requests must wait.
+"""
 TERMINAL: Final = (EpochState.STOPPED, EpochState.FAILED)
 LIVE: Final = (*BETWEEN_EPOCHS, EpochState.OPEN, *UNDECIDED, *BUSY)
 _AFTER_ABORT: Final = (*BETWEEN_EPOCHS, *_RECOVERING)
@@ -87,9 +102,11 @@ IGNORED: Final[frozenset[tuple[EpochState, type[EpochEvent]]]] = frozenset(
 
 
 def is_stale_event(event: EpochEvent, attempt_id: AttemptId, begun: CommitEpoch) -> bool:
-    """Return whether an event refers to an earlier epoch, attempt or assignment.
+    """Return whether an event is outdated, so that the commit state machine must ignore it.
 
-    An event about a sink transaction is never stale, because the transaction can outlive its epoch.
+    An outdated event refers to an earlier transaction, processing attempt or partition assignment.
+    The end of a sink transaction is never outdated, because a sink may finish after later Kafka
+    transactions have begun.
     """
     match event:
         case ev.RecordFailed():

@@ -1,7 +1,8 @@
-"""Computes the offsets and offset metadata (commit markers) for a transaction.
+"""Computes the offsets and offset metadata (commit markers) that a transaction commits.
 
-The module enforces INV-EPOCH-2 and INV-EPOCH-5 for these offsets. If the outcome of a commit is
-unknown, it also determines the outcome from the commit markers alone.
+The module checks that offsets never decrease (INV-EPOCH-2). It also checks that each transaction
+has an offset for every partition of the worker (INV-EPOCH-5). If a commit's outcome is unknown, the
+module determines the outcome from the commit markers.
 """
 
 from __future__ import annotations
@@ -42,21 +43,25 @@ class OwnedPartitionPosition:
     attempts: int = 0
     released: PartitionReleaseState = PartitionReleaseState.HELD
     is_attempt_recorded: bool = False
-    """Whether this worker counted the latest attempt in ``attempts``.
+    """Whether ``attempts`` includes an attempt that this worker counted in advance.
 
-    The flag is cleared when the offset advances.
+    A worker commits an increased count before it processes a possible poison pill. The flag is
+    cleared when the offset advances.
     """
     survived_attempts: int = 0
-    """How many of this worker's counted attempts ended without crashing the process.
+    """The number of attempts at this offset that were aborted without crashing this process.
 
-    These attempts are left out of the commit marker. Otherwise the next owner would count them as
-    crashes, and would withhold the record from agents that never failed on it.
+    This number is subtracted from ``attempts`` when the offset metadata is written. Otherwise the
+    next owner would mistake these attempts for crashes. It would then withhold the record even from
+    agents that never failed on it.
     """
     backup: OffsetBackupState = NO_BACKUP
     """The last offset backup record that this worker wrote for the partition."""
     watermark: MarkerWatermark | None = field(default=None, compare=False)
-    """The partition's watermark. It also advances while the partition is idle, so a change in it
-    alone does not trigger a commit.
+    """The partition's watermark.
+
+    A change of only the watermark does not trigger a commit, because the watermark also advances
+    while the partition is idle.
     """
 
 
@@ -65,9 +70,12 @@ class TransactionPurpose(Enum):
 
     RECORDS = auto()
     CLAIM = auto()
-    """The first transaction after an assignment, which commits only the start offsets."""
+    """The worker's first transaction on newly assigned partitions, which marks it as their owner.
+
+    The transaction commits only the start offsets.
+    """
     RELEASE = auto()
-    """A transaction without records that only marks partitions as handed over."""
+    """A transaction without records, in which the worker cleanly gives up partitions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,13 +85,19 @@ class PendingTransaction:
     kind: TransactionPurpose
     commit_epoch: CommitEpoch
     positions: Mapping[Partition, OwnedPartitionPosition]
-    """The position to commit for every partition of this worker. Invariant: never empty."""
+    """The offset and metadata to commit for each partition of this worker. Never empty."""
     with_participants: CommitEpoch = NO_COMMIT_EPOCH
-    """The last epoch that wrote to two-phase sinks, assuming that this transaction commits."""
+    """The number of the latest transaction that wrote to two-phase sinks.
+
+    If this pending transaction writes to the sinks, the value is its own number.
+    """
     participants: tuple[str, ...] = ()
-    """The names of the two-phase sinks that the epoch ``with_participants`` wrote to."""
+    """The names of the two-phase sinks that took part in transaction ``with_participants``."""
     released: PartitionReleaseState = PartitionReleaseState.RELEASED
-    """The release state to write for partitions that are handed over."""
+    """The value to write to the offset metadata of the partitions that the worker gives up.
+
+    The value is UNFINISHED if the sinks still have to commit, and RELEASED otherwise.
+    """
 
     def check_includes_partitions(self, claimed: AbstractSet[Partition]) -> None:
         """Check that the transaction commits an offset for every partition of this worker."""
@@ -97,7 +111,7 @@ class PendingTransaction:
     def with_watermarks(
         self, watermarks: Mapping[Partition, MarkerWatermark]
     ) -> PendingTransaction:
-        """Return a copy whose positions have the watermarks from the end of the epoch."""
+        """Return a copy of this transaction that also commits the given partition watermarks."""
         positions = dict(self.positions)
         for partition, watermark in watermarks.items():
             last = positions[partition].watermark
@@ -115,7 +129,7 @@ class PendingTransaction:
 def build_first_commit_positions(
     starts: Mapping[Partition, PartitionStartPosition],
 ) -> dict[Partition, OwnedPartitionPosition]:
-    """Return the positions to commit in the first transaction on newly assigned partitions."""
+    """Return the offsets and metadata for the first commit on newly assigned partitions."""
     return {
         each: OwnedPartitionPosition(
             start.offset,
@@ -134,14 +148,15 @@ def advance_positions(
     *,
     was_aborted: bool = False,
 ) -> dict[Partition, OwnedPartitionPosition]:
-    """Return the partition positions to commit after an epoch's records are processed.
+    """Return each partition's offset and metadata for the commit of the processed records.
 
     Args:
-        committed: the positions before the epoch.
-        drained: the offsets that the epoch reached.
-        isolating: the partitions whose first record is processed in isolation next.
-        was_aborted: whether an attempt was aborted since the last commit. The worker survived it,
-            so it must not count as a crash.
+        committed: the offsets and metadata of the previous commit.
+        drained: the event with the offsets that processing has reached.
+        isolating: the partitions whose next record is a possible poison pill, and will be processed
+            alone after this commit.
+        was_aborted: whether a transaction was aborted since the last commit. The worker survived
+            that attempt, so the attempt must not count as a crash.
     """
     invariant(
         committed.keys() == drained.offsets.keys(),
@@ -184,11 +199,11 @@ def advance_positions(
 def mark_positions_released(
     positions: Mapping[Partition, OwnedPartitionPosition], leaving: AbstractSet[Partition]
 ) -> dict[Partition, OwnedPartitionPosition]:
-    """Return a copy of the positions, with the ``leaving`` partitions marked as released.
+    """Return a copy of ``positions`` in which the ``leaving`` partitions are marked as released.
 
-    This worker may have counted an attempt in advance for such a partition. That attempt has not
-    crashed the worker, and may not even have begun. It is subtracted, because the next owner would
-    count it as a crash.
+    The worker counts an attempt on a possible poison pill before the attempt begins. For a leaving
+    partition, this function undoes that increment. The worker has not crashed, but the next owner
+    would read the increment as a crash.
     """
     return {
         partition: replace(
@@ -207,7 +222,7 @@ def mark_positions_released(
 def reset_attempt_counts(
     positions: Mapping[Partition, OwnedPartitionPosition],
 ) -> dict[Partition, OwnedPartitionPosition]:
-    """Return the positions with their attempt counts reset to zero."""
+    """Return a copy of ``positions`` with the poison-pill attempt counts reset to zero."""
     return {
         partition: replace(position, attempts=0, is_attempt_recorded=False, survived_attempts=0)
         for partition, position in positions.items()
@@ -219,7 +234,10 @@ def build_commit_offsets(
     own: Incarnation,
     committed: Mapping[Partition, OwnedPartitionPosition],
 ) -> dict[Partition, PositionToCommit]:
-    """Return the offset, commit marker and backup record to commit for each partition."""
+    """Return the offset and encoded metadata that a transaction commits for each partition.
+
+    The result also has the record for the offset backup topic, where a backup is needed.
+    """
     invariant(
         pending.positions and all(at.offset >= 0 for at in pending.positions.values()),
         "INV-EPOCH-5: every transaction must have at least one explicit offset, and none may be "
@@ -253,14 +271,17 @@ def build_commit_offsets(
 
 
 class TransactionVerdict(StrEnum):
-    """The outcome of an in-doubt Kafka commit, as derived from the commit markers."""
+    """The outcome of an in-doubt Kafka commit, as the committed offsets and metadata show it."""
 
     COMMITTED = "committed"
     NOT_COMMITTED = "not_committed"
     FENCED = "fenced"
     """Another worker instance has committed an offset for one of this worker's partitions."""
     FOREIGN_CHANGE = "foreign_change"
-    """The group's offsets are neither what we committed nor what we tried to commit."""
+    """The committed offsets were changed from outside, or Kafka has lost a commit.
+
+    The offsets match neither this worker's last commit nor its attempted commit.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -296,9 +317,10 @@ def determine_commit_outcome(
     committed: Mapping[Partition, OwnedPartitionPosition],
     identity: tuple[Incarnation, CommitEpoch],
 ) -> TransactionOutcomeEvidence:
-    """Determine from the commit markers whether a Kafka transaction was committed.
+    """Determine whether a Kafka transaction committed, from the committed offsets' metadata.
 
-    The markers must come from a stable read, made after the transaction's producer was fenced.
+    The caller must first fence the transaction's producer. It must then fetch ``markers`` with a
+    stable read, which waits for open transactions.
     """
     own, last_epoch = identity
     if pending is not None:

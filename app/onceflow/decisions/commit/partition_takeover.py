@@ -1,18 +1,20 @@
-"""Orders the steps by which a worker takes over newly assigned partitions.
+"""Defines the steps by which a worker takes over newly assigned partitions.
 
-The steps are (see ARCHITECTURE): fence the previous owners, resolve their prepared sink
-transactions, restore the state, and make a first commit (the *claim*).
+The worker performs these steps in order (see ARCHITECTURE):
 
-The committed offsets can be trusted only after every worker that might still commit is fenced. So
-they are read twice. The first read does not wait for open transactions, and may show outdated
-metadata. It only identifies the workers to fence. The second read is stable and authoritative. If
-the second read names an owner that is not fenced, that owner is fenced and the read is repeated.
-This worker itself is not fenced, and neither is an owner that released its partition.
+1. Fence the previous owners. An owner that released its partition is not fenced, and neither is
+   this worker.
+2. Commit or roll back their prepared transactions in two-phase sinks (`prepared_txn_recovery`).
+3. Restore the state.
+4. Make a first commit on the partitions (the *claim*). Records are processed only afterwards.
 
-If the app has two-phase sinks, the previous owners' prepared transactions are resolved next
-(`branch_recovery`). That happens before the first record and before the claim.
+The committed offsets are reliable only after every worker that might still commit is fenced. So
+step 1 reads them twice. The first read does not wait for open transactions, and only identifies the
+workers to fence. The second read waits for open transactions, and is authoritative. If the second
+read shows an owner that is not fenced yet, the worker fences that owner and reads again.
 
-Must never import clocks, I/O or Faust: waiting and reading are effects.
+This module must never import clocks, I/O or Faust. It yields requests (effects), and the engine
+does the waiting and reading.
 """
 
 from __future__ import annotations
@@ -65,13 +67,19 @@ class UnstableCommitMarkersRead(Struct, frozen=True):
 
 
 class StableCommitMarkersRead(Struct, frozen=True):
-    """Result of ``ReadStableCommitMarkers``: no transaction with these offsets is open."""
+    """The committed offsets and metadata that ``ReadStableCommitMarkers`` requested.
+
+    No open transaction had pending offsets for these partitions during the read.
+    """
 
     markers: Mapping[Partition, CommittedOffset]
 
 
 class OffsetsStillPending(Struct, frozen=True):
-    """Result of ``ReadStableCommitMarkers`` if an open transaction blocks these partitions."""
+    """The committed offsets of these partitions cannot be read yet, due to an open transaction.
+
+    This event is a response to ``ReadStableCommitMarkers``.
+    """
 
     partitions: frozenset[Partition]
 
@@ -84,13 +92,16 @@ class LogBounds(Struct, frozen=True):
 
 
 class LogBoundsRead(Struct, frozen=True):
-    """Result of ``ReadLogBounds``."""
+    """The start and end offsets of each partition, as requested by ``ReadLogBounds``."""
 
     bounds: Mapping[Partition, LogBounds]
 
 
 class StateStoresRestored(Struct, frozen=True):
-    """Result of ``RestoreStateStores``: the stores hold every committed change."""
+    """The state stores now hold every committed change.
+
+    This event answers ``RestoreStateStores``.
+    """
 
 
 TakeoverEvent = (
@@ -113,11 +124,11 @@ class ReadUnstableCommitMarkers(Struct, frozen=True):
 
 
 class ReadStableCommitMarkers(Struct, frozen=True):
-    """Wait ``after_s``, then read committed offsets and their metadata (read_committed).
+    """Asks the engine to read committed offsets and their metadata, with read_committed.
 
-    The response is ``StableCommitMarkersRead``, or ``OffsetsStillPending`` if the read times out.
-    ``waited_reads`` counts the earlier reads that an open transaction of an unknown worker has
-    blocked.
+    The engine waits ``after_s`` seconds first. The response is ``StableCommitMarkersRead``, or
+    ``OffsetsStillPending`` if the read times out. ``waited_reads`` is the number of earlier tries
+    that timed out, because an unknown worker had an open transaction.
     """
 
     partitions: frozenset[Partition]
@@ -126,16 +137,19 @@ class ReadStableCommitMarkers(Struct, frozen=True):
 
 
 class ReadLogBounds(Struct, frozen=True):
-    """Read log start and high watermark (read_uncommitted) of the input partitions."""
+    """Asks the engine for the log start offset and the high watermark of these partitions.
+
+    The engine reads them with read_uncommitted.
+    """
 
     partitions: frozenset[Partition]
 
 
 class RestoreStateStores(Struct, frozen=True):
-    """Open the state stores of these partitions, and restore them from their changelogs.
+    """Asks the engine to open the state stores of these partitions and restore them.
 
-    This covers all stores of the partitions' tasks. Each changelog is read up to its high
-    watermark.
+    The request covers all stores of the partitions' tasks. Each store is restored from its
+    changelog, up to the high watermark.
     """
 
     partitions: frozenset[Partition]
@@ -151,14 +165,14 @@ class TakeoverReadyToCommit(Struct, frozen=True):
     settled: Mapping[Incarnation, CommitEpoch] = field(
         default_factory=dict["Incarnation", "CommitEpoch"]
     )
-    """Maps each fenced previous owner to its last committed epoch that wrote to sinks.
+    """Maps each fenced previous owner to its last committed transaction that wrote to sinks.
 
-    The value is copied from ``PreviousSinkTxnsResolved.settled``.
+    The mapping is copied from ``PreviousSinkTxnsResolved.settled``.
     """
 
 
 class TakeoverFailed(Struct, frozen=True):
-    """The partitions cannot be taken over: exit the process with this code."""
+    """The worker cannot take over its new partitions, and must exit with ``exit_code``."""
 
     message: str
     exit_code: int
@@ -179,22 +193,27 @@ TakeoverEffect = (
 T = TypeVar("T")
 
 TakeoverSteps: TypeAlias = Generator[TakeoverEffect, object, T]
-"""A generator that yields effects, receives their response events, and returns a result."""
+"""The type of the generators that carry out a partition takeover.
+
+Such a generator yields requests (effects) to the engine. The engine sends each response back into
+the generator.
+"""
 
 
 class TakeoverOptions(Struct, frozen=True):
-    """The settings of a takeover.
+    """The settings for taking over newly assigned partitions.
 
     Fields:
-        materialized: the topics that tables are materialized from. Without a committed offset they
-            start at their first record, regardless of ``reset_policy``.
-        dead: the killed workers of this machine. Such a worker may have an open transaction
-            although no committed offset names it.
-        former: the earlier incarnations of this process. They are fenced like any other owner, but
-            their end does not count as a crash caused by a record.
-        skipped: the topics that another version of the application processes. Their records may
-            have been deleted.
-        from_end: the topics whose new partitions start at the end, regardless of ``reset_policy``.
+        materialized: the topics that tables are materialized from. If such a topic has no committed
+            offset, it is read from the beginning, regardless of ``reset_policy``.
+        dead: the worker instances on this machine that were killed. They are always fenced, because
+            they may have left a transaction open without ever committing an offset.
+        former: the earlier instance ids of this process. They are fenced like other previous
+            owners, but do not count as crashes in poison-pill detection.
+        skipped: the topics that another application version is processing during a blue/green
+            upgrade. It is not an error if their unread records were deleted.
+        from_end: the topics that are read from the end if they have no committed offset, regardless
+            of ``reset_policy``.
     """
 
     own: Incarnation
@@ -220,9 +239,10 @@ class _TakeoverError(Exception):
 def take_over_partitions(
     partitions: frozenset[Partition], options: TakeoverOptions
 ) -> TakeoverSteps[None]:
-    """Take over a fixed set of partitions; a change of the assignment needs another takeover.
+    """Yield the steps (effects) that the engine must perform to take over new partitions.
 
-    The last effect is ``TakeoverReadyToCommit`` or ``TakeoverFailed``.
+    The last step is ``TakeoverReadyToCommit`` or ``TakeoverFailed``. If the assignment changes in
+    the meantime, the engine must start a new takeover.
     """
     invariant(partitions, "INV-TAKEOVER-1: a takeover must have at least one partition")
     markers = check_response_type(
@@ -263,7 +283,7 @@ def take_over_partitions(
 def _find_owners_to_fence(
     partitions: frozenset[Partition], markers: Mapping[Partition, CommittedOffset]
 ) -> frozenset[Incarnation]:
-    """Return the incarnations that may still write, according to the commit markers."""
+    """Return the previous owners that never released these partitions, and so may still write."""
     invariant(
         frozenset(markers) == partitions,
         "INV-TAKEOVER-3: commit markers must be read for exactly the partitions being taken over",
@@ -276,7 +296,7 @@ def _find_owners_to_fence(
 def _read_stable_commit_markers(
     partitions: frozenset[Partition],
 ) -> TakeoverSteps[Mapping[Partition, CommittedOffset]]:
-    """Read the commit markers, retrying while an open transaction blocks the offsets.
+    """Read the committed offsets and metadata, retrying while an open transaction blocks them.
 
     There is no retry limit, because a restart of the process would not end the wait.
     """
@@ -291,11 +311,12 @@ def _read_stable_commit_markers(
 def _resolve_previous_owners_sink_txns(
     markers: Mapping[Partition, CommittedOffset], options: TakeoverOptions
 ) -> TakeoverSteps[Mapping[Incarnation, CommitEpoch] | None]:
-    """Commit or roll back the prepared sink transactions of previous owners.
+    """Commit or roll back the prepared sink transactions of the partitions' previous owners.
 
     Returns:
-        ``PreviousSinkTxnsResolved.settled``, or None if the commit markers have changed meanwhile.
-        The takeover then has to begin again.
+        The last committed transaction with sink writes of each fenced owner
+        (``PreviousSinkTxnsResolved.settled``). The result is None if the committed offsets or their
+        metadata changed in the meantime. The takeover must then begin again.
     """
     if (message := explain_lost_offsets(markers)) is not None:
         raise _TakeoverError(message, exit_code=4)

@@ -1,7 +1,7 @@
-"""Pending assignment changes and stop requests.
+"""Stores rebalance and stop requests until the current transaction has ended.
 
-`CommitStateMachine` fulfils them between epochs, because no epoch may span a change of
-assignment (INV-EPOCH-4).
+`CommitStateMachine` carries out the requests between transactions, because the partition assignment
+must not change during a transaction (INV-EPOCH-4).
 """
 
 from __future__ import annotations
@@ -17,14 +17,17 @@ from onceflow.ids import Partition
 
 
 class CleanHandoverPossibility(Enum):
-    """Whether the worker can still commit that it releases its departing partitions."""
+    """Whether the worker can still give up its partitions cleanly in a revocation or shutdown.
+
+    A clean handover is a last commit that marks the partitions as released.
+    """
 
     POSSIBLE = auto()
     ABANDONED = auto()
 
 
 class PendingAssignmentChanges:
-    """Requested changes of the assignment that are not carried out yet."""
+    """The partition assignments, revocations and stop request that a worker has yet to apply."""
 
     def __init__(self) -> None:
         self.joining: set[Partition] = set()
@@ -33,24 +36,25 @@ class PendingAssignmentChanges:
         A partition is removed after the worker's first commit on it, or when it is lost or revoked.
         """
         self.membership: int | None = None
-        """The sequence number of the newest consumer group metadata.
+        """The sequence number of new consumer group metadata that is not in use yet.
 
-        It is reset to None when the state machine starts to use that metadata.
+        The value returns to None when the commit state machine starts to use that metadata.
         """
         self.leaving: frozenset[Partition] | None = None
         """The partitions that the group is revoking, or None if no revocation is pending."""
         self.lost: set[Partition] = set()
         """The partitions that this worker has lost, but whose local state is not dropped yet.
 
-        They include partitions whose first commit is in progress. Invariant: no transaction is
-        committed while this set is not empty.
+        A partition can be lost even during the worker's first commit on it. Invariant: no
+        transaction is committed while this set is not empty.
         """
         self.stopping = False
-        """Whether ``StopRequested`` has arrived. Never reset."""
+        """Whether the worker was asked to stop (``StopRequested``). The flag is never reset."""
         self.release_chance = CleanHandoverPossibility.POSSIBLE
-        """Whether departing partitions can still be marked as released.
+        """Whether the worker can still make a last commit that releases its partitions.
 
-        A timeout or a failed release sets ABANDONED. The end of the revocation resets the value.
+        The value becomes ABANDONED if a revocation or shutdown times out, or if that commit fails.
+        It returns to POSSIBLE when the revocation ends.
         """
 
     def on_assigned(
@@ -82,10 +86,10 @@ class PendingAssignmentChanges:
         self.leaving = partitions
 
     def on_lost(self, partitions: frozenset[Partition], held: AbstractSet[Partition]) -> None:
-        """Record that partitions were lost.
+        """Record that the worker has lost partitions without an orderly revocation.
 
-        ``held`` has the partitions that the worker owns, including those whose first commit is in
-        progress.
+        ``held`` is the set of partitions that the worker owns. It includes new partitions on which
+        the worker is making its first commit.
         """
         self.lost |= partitions & held
         self.joining -= partitions
@@ -94,9 +98,9 @@ class PendingAssignmentChanges:
             self.leaving -= partitions
 
     def schedule_repeated_takeover(self, claimed: AbstractSet[Partition]) -> None:
-        """Arrange for the worker to take over its own partitions again.
+        """Make the worker drop its partitions and take them over again, after it was fenced.
 
-        The partitions are marked both as lost and as newly assigned.
+        The method marks the ``claimed`` partitions as lost, and also as newly assigned.
         """
         self.joining |= claimed - self.lost
         self.lost |= claimed
@@ -114,7 +118,10 @@ class PendingAssignmentChanges:
     def select_partitions_to_release(
         self, departing: set[Partition], claimed: Mapping[Partition, OwnedPartitionPosition]
     ) -> set[Partition]:
-        """Return the departing partitions that still need a release transaction."""
+        """Return the ``departing`` partitions that no commit has marked as released yet.
+
+        Return an empty set if the worker has abandoned the clean handover.
+        """
         if self.release_chance is CleanHandoverPossibility.ABANDONED:
             return set()
         return {each for each in departing if claimed[each].released is PartitionReleaseState.HELD}

@@ -1,43 +1,48 @@
-"""Resolves the prepared transactions that workers left in two-phase-commit sinks.
+"""Commits or rolls back the prepared transactions that workers left in two-phase-commit sinks.
 
-In XA terms, such a transaction is a *branch*, and the sink is a *participant*. An *incarnation* is
-one instance of a worker. A *commit marker* is the metadata of a committed Kafka offset. A *marker
-row* is a row in the sink that stores an incarnation's last committed epoch.
+The module uses these terms:
+
+- A *branch* is a prepared transaction in a sink, and a *participant* is a sink.
+- An *incarnation* is one instance of a worker, and an *epoch* is one of its Kafka transactions.
+- A *commit marker* is the metadata of a committed Kafka offset. It names the incarnation's last
+  committed epoch that wrote to the sinks.
+- A *marker row* is a row in a sink that stores an incarnation's last committed epoch.
 
 ``resolve_previous_sink_txns`` runs in each takeover of partitions. ``resolve_orphaned_sink_txns``
-runs periodically. Both yield one effect at a time, and receive exactly one event as its response.
-If sinks or brokers do not respond, the engine raises an alert and retries indefinitely.
+runs periodically. Each function yields one request (effect) at a time, and receives one event as
+the response. If sinks or brokers do not respond, the engine raises an alert and retries
+indefinitely.
 
-**Takeover.** A commit marker names the last committed epoch that wrote to the sinks. If a marker
-names the epoch of a branch, that epoch is committed. If no marker names it, the epoch may still be
-committing. To prove an abort, the steps must run in this order:
+**Takeover.** If a commit marker names the epoch of a branch, that epoch is committed. Otherwise the
+epoch may be aborted, or may still be committing. To prove an abort, the steps must run in this
+order:
 
 1. List the branches.
 2. Fence the incarnation. Every transaction in flight is then committed or aborted.
-3. Read the markers of all the app's partitions.
-4. Commit or roll back the branches that step 1 listed, and no others.
+3. Read the commit markers of all the app's partitions.
+4. Commit or roll back only the branches that step 1 listed.
 
 An owner that released its partition is still running. The takeover commits that owner's branches
-only if a marker names them, and leaves the rest to the owner. An owner that did not release its
-partition is also fenced in the marker row of every sink, so that a PREPARE in flight fails. The
-branches are then listed again.
+only if a commit marker names them, and leaves the other branches to the owner. An owner that did
+not release its partition is also fenced in the marker row of every sink, so that a PREPARE in
+flight fails. The branches are then listed again.
 
-Finally, the marker rows are compared with Kafka. A row may be behind a committed epoch, or ahead of
-all committed epochs. Either means that one side was restored from a backup or lost commits.
+Finally, the marker rows are compared with Kafka. If a row is behind or ahead of Kafka, then the
+sink or Kafka has lost commits, for example by a restore from backup.
 
 **The periodic scan** finds three kinds of branch that no takeover checks:
 
-- Our own branches of aborted attempts, whose PREPARE arrived late.
-- Our own branch of the last committed epoch. It reappears if a sink is restored from a backup.
-- Branches of incarnations that no marker names as an owner. Such an incarnation released all
-  partitions and died, or was taken over before its last PREPARE arrived.
+- This worker's branches of aborted attempts, whose PREPARE arrived late.
+- This worker's branch of the last committed epoch. It reappears if a sink is restored from a
+  backup.
+- Branches of incarnations that own no partition according to the commit markers. Such an
+  incarnation released all partitions and died, or was taken over before its last PREPARE arrived.
 
-Such an incarnation may still be running, and may claim a partition at any time. So the scan first
-fences it, then lists its branches, and only then reads the markers again. Each listed branch was
-prepared before this read. So either the fence ended its transaction, or the incarnation claimed a
-partition in between. In the second case a marker names it as an owner, and it is left alone. Any
-other order would lose rows of a running worker. Only takeovers commit the branches of other
-incarnations or fence marker rows.
+An incarnation without partitions may still be running, and may take over a partition at any time.
+So the scan fences it, lists its branches, and only then reads the commit markers again. If a marker
+now names the incarnation as an owner, the scan leaves its branches alone. Otherwise the fence has
+ended their transactions. Any other order could lose rows of a running worker. The scan never
+commits the branches of other incarnations, and never fences marker rows.
 """
 
 from __future__ import annotations
@@ -63,7 +68,7 @@ ResponseT = TypeVar("ResponseT", bound=Struct)
 
 
 def check_response_type(event: object, kind: type[ResponseT]) -> ResponseT:
-    """Check that the response to an effect has the expected type, and return it."""
+    """Check that the engine's response ``event`` has the expected type, and return the event."""
     invariant(
         isinstance(event, kind),
         "INV-TAKEOVER-2: a response must match the pending request",
@@ -88,20 +93,20 @@ class TwoPhaseSinkPresence(Enum):
 
 
 class FenceIncarnations(Struct, frozen=True):
-    """Effect: fence the Kafka producers of these worker incarnations.
+    """Asks the engine to fence the Kafka producers of these worker instances (incarnations).
 
-    The engine calls ``init_transactions`` with both transactional ids of each incarnation:
-    ``<app>.<incarnation>.0`` and ``.1``.
+    Each instance has two transactional ids: ``<app>.<incarnation>.0`` and
+    ``<app>.<incarnation>.1``. The engine calls ``init_transactions`` for each id.
     """
 
     incarnations: frozenset[Incarnation]
 
 
 class ListPreparedSinkTxns(Struct, frozen=True):
-    """Effect: wait ``after_s``, then list prepared transactions in all two-phase sinks.
+    """Asks the engine to list the prepared transactions in all two-phase sinks.
 
-    ``incarnations`` selects the worker instances whose transactions are listed. None selects all
-    instances. The response is ``PreparedSinkTxnsListed``.
+    The engine waits ``after_s`` seconds first. ``incarnations`` selects the worker instances whose
+    transactions are listed. None selects all instances. The response is ``PreparedSinkTxnsListed``.
     """
 
     incarnations: frozenset[Incarnation] | None
@@ -109,18 +114,19 @@ class ListPreparedSinkTxns(Struct, frozen=True):
 
 
 class ReadAllCommitMarkers(Struct, frozen=True):
-    """Effect: read the committed offsets and their metadata for *all* input partitions.
+    """Asks the engine to read the committed offsets and metadata of *all* input partitions.
 
-    The read is stable, so it waits for open transactions. It must start only after all earlier
-    effects have completed. Its result is then newer than the fencing and the list of prepared
-    transactions. The response is ``AllCommitMarkersRead``.
+    The read waits for open transactions. The engine must complete all earlier requests first, so
+    that the result is newer than any earlier fencing or listing of sink transactions. The response
+    is ``AllCommitMarkersRead``.
     """
 
 
 class CommitOrRollBackSinkTxns(Struct, frozen=True):
-    """Effect: commit some prepared sink transactions, and roll others back.
+    """Asks the engine to commit or roll back prepared transactions in the two-phase sinks.
 
-    The response is ``SinkTxnsCommittedOrRolledBack``.
+    ``commits`` holds the transactions to commit, and ``roll_backs`` holds the transactions to roll
+    back. The response is ``SinkTxnsCommittedOrRolledBack``.
     """
 
     commits: frozenset[ParticipantBranch]
@@ -128,11 +134,11 @@ class CommitOrRollBackSinkTxns(Struct, frozen=True):
 
 
 class FenceIncarnationsInSinks(Struct, frozen=True):
-    """Effect: stop these worker instances from preparing transactions in any sink.
+    """Asks the engine to block these worker instances from preparing transactions in any sink.
 
-    Each two-phase sink has a bookkeeping row (marker row) per worker instance, and the fence is
-    written to that row. The write is tried only once, because a prepared transaction may lock the
-    row and has to be listed first. The response is ``IncarnationsFencedInSinks`` or
+    Each two-phase sink has one bookkeeping row (marker row) per worker instance. The engine marks
+    that row as fenced. It tries only once, because a prepared transaction may be locking the row,
+    and must then be resolved first. The response is ``IncarnationsFencedInSinks`` or
     ``SinkFenceRejected``.
     """
 
@@ -140,7 +146,7 @@ class FenceIncarnationsInSinks(Struct, frozen=True):
 
 
 class ReadLastSinkCommits(Struct, frozen=True):
-    """Effect: read the last epoch that each of these incarnations committed in each sink.
+    """Asks the engine which transaction each of these worker instances last committed in each sink.
 
     The response is ``LastSinkCommitsRead``.
     """
@@ -149,11 +155,12 @@ class ReadLastSinkCommits(Struct, frozen=True):
 
 
 class PreviousSinkTxnsResolved(Struct, frozen=True):
-    """Result: the previous owners' prepared sink transactions are all resolved.
+    """All sink transactions that previous owners left prepared are committed or rolled back.
 
-    This covers every transaction that affects the newly assigned partitions. ``settled`` lists the
-    previous owners that did not release their partitions, and are now fenced in the sinks. It maps
-    each owner to its last committed epoch that wrote to two-phase sinks, or to 0.
+    This result covers every transaction that affects the newly assigned partitions. The keys of
+    ``settled`` are the previous owners that did not release their partitions. These owners are now
+    fenced in the sinks. Each value is the number of the owner's last committed transaction that
+    wrote to the sinks, or 0.
     """
 
     settled: Mapping[Incarnation, CommitEpoch] = field(
@@ -162,12 +169,12 @@ class PreviousSinkTxnsResolved(Struct, frozen=True):
 
 
 class SinkKafkaMismatchKind(Enum):
-    """Whether a sink's last committed epoch is behind or ahead of Kafka's."""
+    """Whether a sink is behind or ahead of Kafka in the transactions that it has committed."""
 
     BEHIND = auto()
-    """The sink lacks the rows of an epoch that Kafka has committed."""
+    """The sink lacks the rows of a transaction that Kafka has committed."""
     AHEAD = auto()
-    """The sink has the rows of an epoch that Kafka has not committed."""
+    """The sink has the rows of a transaction that Kafka has not committed."""
 
 
 class SinkKafkaMismatchFound(Struct, frozen=True):
@@ -179,14 +186,15 @@ class SinkKafkaMismatchFound(Struct, frozen=True):
     message: str
     participant: str
     branch: BranchId
-    """The last epoch that is committed in only one of the two: the sink or Kafka."""
+    """The latest transaction that Kafka has committed but the sink has not, or the reverse."""
     contradiction: SinkKafkaMismatchKind
 
 
 class RemovedSinksStillNeeded(Struct, frozen=True):
-    """A previous owner wrote to sinks that are no longer configured.
+    """A partition's previous owner may have left a prepared transaction in a removed sink.
 
-    That owner did not stop cleanly, so the worker exits with code 2.
+    That owner did not stop cleanly, and the sink is no longer configured. This worker cannot finish
+    the transaction, so it exits with code 2.
     """
 
     message: str
@@ -209,7 +217,10 @@ BranchEffect = (
     | FenceIncarnationsInSinks
     | ReadLastSinkCommits
 )
-"""The effects that both `resolve_previous_sink_txns` and `resolve_orphaned_sink_txns` yield."""
+"""The requests that the recovery of prepared sink transactions sends to the engine.
+
+`resolve_previous_sink_txns` and `resolve_orphaned_sink_txns` yield these requests.
+"""
 
 
 # Events
@@ -222,13 +233,15 @@ class IncarnationsFenced(Struct, frozen=True):
 class PreparedSinkTxnsListed(Struct, frozen=True):
     """The prepared sink transactions that ``ListPreparedSinkTxns`` found.
 
-    Only the periodic scan uses ``dropped`` and ``committed``. Both are copied from
-    ``CommitStateMachine.branch`` at the same moment, after the sinks were listed.
+    Only the periodic scan for orphaned transactions uses ``dropped`` and ``committed``. The engine
+    copies these two values from ``CommitStateMachine.branch`` at the same moment, after it has
+    listed the sinks.
 
     Args:
-        branches: all prepared transactions of the requested incarnations.
-        dropped: the epochs whose sink transactions this worker aborted.
-        committed: this worker's last committed epoch that wrote to two-phase sinks.
+        branches: all prepared transactions of the requested worker instances.
+        dropped: the numbers of the sink transactions that this worker has aborted.
+        committed: the number of this worker's last committed transaction that wrote to two-phase
+            sinks.
     """
 
     branches: frozenset[ParticipantBranch]
@@ -253,22 +266,23 @@ class SinkTxnsCommittedOrRolledBack(Struct, frozen=True):
 
 
 class IncarnationsFencedInSinks(Struct, frozen=True):
-    """The incarnations are fenced, so they can no longer prepare in any sink."""
+    """The requested worker instances are fenced, and can no longer prepare in any sink."""
 
 
 class SinkFenceRejected(Struct, frozen=True):
-    """``FenceIncarnationsInSinks`` failed in a sink.
+    """A sink could not fence the worker instances, as ``FenceIncarnationsInSinks`` requested.
 
-    The sink's prepared transactions have to be listed before the next try.
+    A prepared transaction may be in the way. The sink's prepared transactions must therefore be
+    listed before the next try.
     """
 
 
 class LastSinkCommitsRead(Struct, frozen=True):
-    """Response to ``ReadLastSinkCommits``: each worker's last commit in each sink.
+    """The last transaction that each requested worker instance has committed in each sink.
 
-    ``rows`` maps a sink and a worker instance to the last committed epoch. It has an entry for
-    every configured sink and every requested instance. The epoch is 0 if the instance never
-    committed in that sink.
+    This event answers ``ReadLastSinkCommits``. ``rows`` maps ``(sink name, worker instance)`` to
+    the transaction's number (epoch). It has an entry for every configured sink and every requested
+    instance. The number is 0 if the instance never committed in that sink.
     """
 
     rows: Mapping[tuple[str, Incarnation], CommitEpoch]
@@ -283,16 +297,16 @@ BranchEvent = (
     | SinkFenceRejected
     | LastSinkCommitsRead
 )
-"""The events that respond to a `BranchEffect`."""
+"""The engine's responses to requests (`BranchEffect`) during the recovery of sink transactions."""
 
 
 def collect_committed_epochs(
     markers: Mapping[Partition, CommittedOffset],
 ) -> dict[Incarnation, frozenset[CommitEpoch]]:
-    """Return each worker's epochs that Kafka's offset metadata shows as committed.
+    """Return the transaction numbers (epochs) that Kafka shows as committed, by worker instance.
 
-    The metadata of an offset (its commit marker) names one epoch: the worker's last committed epoch
-    that wrote to two-phase sinks.
+    The numbers come from the metadata of the committed offsets. Each offset's metadata names the
+    worker's last committed transaction that wrote to two-phase sinks.
     """
     named: dict[Incarnation, frozenset[CommitEpoch]] = {}
     for committed in markers.values():
@@ -306,9 +320,9 @@ def collect_committed_epochs(
 def is_committed_in_kafka(
     branch: ParticipantBranch, proven: Mapping[Incarnation, frozenset[CommitEpoch]]
 ) -> bool:
-    """Return whether Kafka committed the epoch of a prepared sink transaction.
+    """Return whether a prepared sink transaction belongs to a committed Kafka transaction.
 
-    ``proven`` is the result of `collect_committed_epochs`.
+    ``proven`` holds the committed transactions, as `collect_committed_epochs` returns them.
     """
     return branch[1].commit_epoch in proven.get(branch[1].incarnation, ())
 
@@ -322,11 +336,13 @@ def resolve_previous_sink_txns(
 ]:
     """Commit or roll back the prepared sink transactions of previous partition owners.
 
-    The offset metadata (commit markers) in ``acquired`` names the previous owners. This worker may
-    be one of them. This worker has no open transaction while the function runs.
+    ``acquired`` holds the committed offsets of the newly assigned partitions. Their metadata names
+    the previous owners, which may include this worker. This worker has no open transaction while
+    the function runs.
 
     Returns:
-        None if the commit markers changed in the meantime. The takeover must then begin again.
+        The result of the recovery, or None if the offsets or their metadata changed in the
+        meantime. After None, the takeover must begin again.
     """
     named, held = (
         frozenset(each.incarnation for each in extract_commit_markers(acquired)),
@@ -386,14 +402,14 @@ def _commit_or_roll_back_sink_txns(
     listed: frozenset[ParticipantBranch],
     proven: dict[Incarnation, frozenset[CommitEpoch]],
 ) -> Generator[BranchEffect, object, frozenset[ParticipantBranch] | None]:
-    """Commit the prepared sink transactions of committed epochs, and roll back the rest.
+    """Commit each ``listed`` sink transaction if Kafka committed it, and otherwise roll it back.
 
-    Before a rollback, the transaction's incarnation is fenced and the commit markers are read
-    again. The committed epochs that this read finds are added to ``proven``.
+    Before a rollback, the function fences the transaction's worker and rereads the offset metadata.
+    If this read shows further committed transactions, they are added to ``proven``.
 
     Returns:
-        the transactions that had to be committed but no longer existed. None if the markers of the
-        acquired partitions have changed.
+        the transactions that had to be committed but no longer existed in their sinks. The result
+        is None if the offsets or metadata of the ``acquired`` partitions have changed.
     """
     unproven = frozenset(
         at[1].incarnation for at in listed if not is_committed_in_kafka(at, proven)
@@ -426,14 +442,17 @@ def _find_sink_mismatch(
     last: Mapping[Incarnation, CommitEpoch],
     rows: Mapping[tuple[str, Incarnation], CommitEpoch],
 ) -> SinkKafkaMismatchFound | RemovedSinksStillNeeded | None:
-    """Check that each sink's last committed epoch agrees with Kafka's commit markers.
+    """Return the first disagreement between a sink and Kafka about commits, or None.
+
+    The function also reports a removed sink that may still hold a prepared transaction.
 
     Args:
-        markers: the commit markers of the acquired partitions.
-        missing: the prepared sink transactions that had disappeared when they were to be committed.
-        last: the last epoch that Kafka committed, for each owner that did not release its
-            partitions.
-        rows: the last epoch that each sink committed, for each worker instance.
+        markers: the offset metadata of the newly assigned partitions.
+        missing: the prepared sink transactions that had to be committed but no longer existed.
+        last: maps each previous owner that did not release its partitions to its last sink
+            transaction, according to Kafka.
+        rows: maps each sink and worker instance to the last committed transaction, according to the
+            sink.
     """
     configured = frozenset(participant for participant, _ in rows)
     if (message := explain_missing_sinks(markers, configured)) is not None:
@@ -470,9 +489,9 @@ def explain_missing_sinks(
 ) -> str | None:
     """Return an error message if a previous owner wrote to sinks that are no longer configured.
 
-    There is no error if the owner finished all its sink transactions and released the partition.
-    Otherwise a prepared transaction may remain in a sink that no worker checks. Our first commit
-    would then overwrite the commit marker that shows its outcome.
+    Return None if that owner finished its sink transactions and released the partition. Otherwise a
+    removed sink may still hold a prepared transaction. Only the offset metadata shows whether that
+    transaction must commit, and this worker's first commit would overwrite the metadata.
     """
     for marker in sorted(markers, key=lambda each: each.incarnation):
         gone = sorted(frozenset(marker.participants) - configured)
@@ -518,10 +537,11 @@ def _build_sink_ahead_outcome(
 def resolve_orphaned_sink_txns(
     own: Incarnation,
 ) -> Generator[BranchEffect | OrphanedSinkTxnScanFinished, object]:
-    """Commit or roll back orphaned sink transactions. Workers run this scan periodically.
+    """Scan the sinks for orphaned prepared transactions, and commit or roll back each of them.
 
-    A prepared transaction is orphaned if no takeover of a partition would find it. The last effect
-    reports the number of rollbacks.
+    A transaction is orphaned if no partition takeover would find it. Workers run this scan
+    periodically. The generator yields requests to the engine. Its last item reports the number of
+    rollbacks.
     """
     found = check_response_type((yield ListPreparedSinkTxns(None)), PreparedSinkTxnsListed)
     ours = [at for at in found.branches if at[1].incarnation == own]
@@ -562,7 +582,7 @@ def resolve_orphaned_sink_txns(
 def find_owners_that_may_still_write(
     markers: Mapping[Partition, CommittedOffset],
 ) -> frozenset[Incarnation]:
-    """Return the incarnations that did not release their partitions and may still write."""
+    """Return the worker instances that have not released their partitions, and may still write."""
     return frozenset(
         found.marker.incarnation
         for found in markers.values()

@@ -1,6 +1,7 @@
-"""Back-off before the next attempt, depending on why the previous attempts were aborted.
+"""Computes how long a worker waits before it retries after an aborted transaction.
 
-This prevents retries in a hot loop. Must never import a clock.
+The delay depends on the cause of the abort, and prevents retries in a hot loop. This module must
+never import a clock.
 """
 
 from __future__ import annotations
@@ -10,11 +11,14 @@ from typing import Final
 from onceflow.limits import PARTICIPANT_RETRY_S, PARTICIPANT_RETRY_S_MAX, REFUSED_BACKOFF_S
 
 _DOUBLINGS_MAX: Final = 10
-"""The cap on the back-off exponent. The delay reaches its own limit much earlier."""
+"""The maximum exponent in the exponential back-off.
+
+The cap only keeps the number small. The delay reaches its maximum after fewer doublings.
+"""
 
 
 class RetryBackoff:
-    """Computes the delay after an abort, before processing or a takeover starts again."""
+    """Computes how long a worker waits after an aborted transaction, before it tries again."""
 
     def __init__(self) -> None:
         self._wait_s = 0.0
@@ -23,17 +27,20 @@ class RetryBackoff:
         """The number of aborted attempts since the last commit."""
 
     def on_record_failed(self, after_s: float) -> None:
-        """Set the delay that the failure policy chose."""
+        """Set the next delay to ``after_s``, which the error policy chose for a failed record."""
         self._wait_s = after_s
 
     def on_stale_membership(self) -> None:
-        """Wait briefly for the expected rebalance."""
+        """Set a short delay, because the worker's group membership is outdated.
+
+        A rebalance is expected during the delay.
+        """
         self._wait_s = REFUSED_BACKOFF_S
 
     def on_unexpected_abort(self) -> None:
-        """Set a delay if the previous attempt was aborted too.
+        """Set a delay if this is at least the second abort in a row.
 
-        The cause of a repeated abort may recur immediately.
+        Without a delay, the same problem could abort the next attempt immediately.
         """
         if self._aborts_in_a_row:
             self._wait_s = REFUSED_BACKOFF_S
@@ -52,6 +59,6 @@ class RetryBackoff:
         self._aborts_in_a_row = 0
 
     def take_delay(self) -> float:
-        """Return the wait in seconds, and reset it."""
+        """Return the delay before the next attempt, in seconds, and reset the delay to zero."""
         wait_s, self._wait_s = self._wait_s, 0.0
         return wait_s

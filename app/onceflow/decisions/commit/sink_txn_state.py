@@ -1,15 +1,15 @@
 """Tracks this worker's transaction in the two-phase-commit sinks.
 
 In XA terms, the transaction is a *branch*, and the sinks are *participants*. This module decides
-when the transaction may be prepared, committed and rolled back. It also decides which epoch the
-commit markers name as the last one that wrote to the sinks.
+when the transaction may be prepared, committed and rolled back. It also provides the number of the
+last sink transaction, which is stored in the offset metadata.
 
-A worker has at most one sink transaction at a time, because an epoch is prepared only when no
-earlier sink transaction is left (INV-2PC-5). The state is therefore one value with a phase, not a
-list. An epoch without sink rows has no sink transaction.
+A worker has at most one sink transaction at a time. It prepares a transaction only after the
+previous transaction has ended (INV-2PC-5). A Kafka transaction without sink rows has no sink
+transaction.
 
 If this worker loses a partition without releasing it, the next owner fences this worker's instance
-id (incarnation) in the sinks. A worker with such sinks must then continue under a new instance id.
+id (incarnation) in the sinks. The worker must then continue under a new instance id.
 """
 
 from __future__ import annotations
@@ -30,19 +30,22 @@ class SinkTxnPhase(Enum):
     NONE = auto()
     """This worker has no transaction in any two-phase sink."""
     PREPARE_SENT = auto()
-    """PREPARE was sent, and Kafka has not yet decided the epoch."""
+    """The sinks were asked to prepare. The Kafka transaction is not yet committed or aborted."""
     FINISHING = auto()
-    """Kafka committed the epoch. The sinks are committing their prepared transactions."""
+    """Kafka has committed, and the sinks are now committing their prepared transactions."""
     DROPPED = auto()
-    """The attempt was aborted, but its Kafka transaction may not have ended yet."""
+    """The worker has decided to abort, but the sinks must not roll back yet.
+
+    The rollback waits until the Kafka transaction has certainly ended.
+    """
     ROLLING_BACK = auto()
-    """The epoch is certainly not committed. The sinks are rolling back."""
+    """The Kafka transaction has certainly not committed, and the sinks are rolling back."""
 
 
 class SinkTxnTracker:
-    """Tracks this worker's current transaction (branch) in the two-phase sinks.
+    """Tracks this worker's current transaction in the two-phase-commit sinks.
 
-    It also stores the last committed epoch that had such a transaction.
+    The tracker also stores the number of the last such transaction that Kafka committed.
     """
 
     def __init__(self, participants: tuple[str, ...] = ()) -> None:
@@ -55,28 +58,28 @@ class SinkTxnTracker:
         epoch's Kafka transaction is being ended.
         """
         self.number = NO_COMMIT_EPOCH
-        """The epoch of the current or most recent sink transaction. Invariant: it only grows."""
+        """The number (epoch) of the current or most recent sink transaction. It only grows."""
         self.last_committed = NO_COMMIT_EPOCH
-        """The last committed epoch that wrote to two-phase sinks.
+        """The number of the last committed Kafka transaction that wrote to two-phase sinks.
 
-        The sinks may still be committing that epoch. Commit markers store this number.
+        The sinks may still be committing their part. The offset metadata stores this number.
         """
 
         self._dropped: set[CommitEpoch] = set()
-        """The epochs that were aborted since the sinks last committed.
+        """The numbers of the sink transactions that were aborted since the last sink commit.
 
-        A commit clears the set, because the sinks then reject transactions of earlier epochs.
+        A commit clears the set, because the sinks then reject transactions with lower numbers.
         """
         self.left_unreleased = False
-        """Whether this worker lost a partition without committing a release.
+        """Whether this worker ever lost a partition without first marking it as released.
 
-        The partition's next owner fences this incarnation in the sinks, so it must not prepare
-        again. The flag is never reset.
+        The partition's next owner then fences this worker instance in the sinks. So this instance
+        must never prepare a transaction again. The flag is never reset.
         """
 
     @property
     def is_fenced(self) -> bool:
-        """Whether the two-phase sinks will reject further transactions of this incarnation."""
+        """Whether the two-phase sinks will reject further transactions of this worker instance."""
         return self.left_unreleased and bool(self._participants)
 
     @property
@@ -86,12 +89,13 @@ class SinkTxnTracker:
 
     @property
     def commit_marker_fields(self) -> tuple[CommitEpoch, tuple[str, ...], PartitionReleaseState]:
-        """The values about two-phase sinks that the next commit markers store.
+        """The three values about two-phase sinks that go into the next offset metadata.
 
         Returns:
-            three values. The first is the last epoch that wrote to two-phase sinks. The second is
-            the names of those sinks, empty if there is no such epoch. The third is the release
-            state for partitions that are handed over.
+            a tuple of a transaction number, sink names and a release state. The number identifies
+            the last transaction that wrote to the sinks. The names are empty if there is no such
+            transaction. The release state applies to partitions that the worker gives up, and is
+            UNFINISHED if the sinks still have to commit.
         """
         last = self.number if self.phase is SinkTxnPhase.PREPARE_SENT else self.last_committed
         unfinished = self.phase in (SinkTxnPhase.PREPARE_SENT, SinkTxnPhase.FINISHING)
@@ -103,11 +107,11 @@ class SinkTxnTracker:
 
     @property
     def dropped(self) -> frozenset[CommitEpoch]:
-        """The epochs that this worker has aborted.
+        """The numbers of the sink transactions that this worker has aborted.
 
-        If a sink lists a prepared transaction of such an epoch, the transaction is rolled back. The
-        worker's other transactions are never rolled back, because a sink that was restored from a
-        backup may list a committed transaction as prepared.
+        If a sink still lists such a transaction as prepared, it is rolled back. The worker never
+        rolls back its other transactions. They may be committed, and appear as prepared only
+        because the sink was restored from a backup.
         """
         return frozenset(self._dropped)
 
@@ -123,7 +127,10 @@ class SinkTxnTracker:
         return [fx.PrepareSinkTxn(commit_epoch)]
 
     def on_committed(self, commit_epoch: CommitEpoch) -> list[EpochEffect]:
-        """Start to commit the epoch's sink transaction, if any, after Kafka has committed."""
+        """Handle a Kafka commit, and return the effect that commits the sink transaction.
+
+        Return an empty list if no sink transaction was prepared.
+        """
         if self.phase is not SinkTxnPhase.PREPARE_SENT:
             return []
         invariant(
@@ -136,7 +143,10 @@ class SinkTxnTracker:
         return [fx.CommitSinkTxn(commit_epoch)]
 
     def on_partition_handed_over(self, released: PartitionReleaseState) -> None:
-        """Record whether a partition left this worker without being released."""
+        """Record that this worker no longer owns a partition.
+
+        If the partition was not released cleanly, the method sets ``left_unreleased``.
+        """
         if released is PartitionReleaseState.HELD:
             self.left_unreleased = True
 
@@ -150,11 +160,13 @@ class SinkTxnTracker:
             self._dropped.add(self.number)
 
     def abandon(self) -> None:
-        """Stop tracking a Kafka commit whose outcome is unknown.
+        """Stop tracking the sink transaction, because its Kafka commit has an unknown outcome.
 
-        The next owners of the partitions determine the outcome, and resolve the prepared sink
-        transaction. The commit may have succeeded as this worker's first commit on new partitions.
-        In that case, Kafka shows this worker as an owner that never released them.
+        The next owners of the partitions determine the outcome, and then commit or roll back in the
+        sinks.
+
+        The method also sets ``left_unreleased``. If the commit succeeded, Kafka may show this
+        worker as the owner of new partitions that it never released.
         """
         self.left_unreleased = True
         if self.phase is SinkTxnPhase.PREPARE_SENT:

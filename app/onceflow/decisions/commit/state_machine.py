@@ -1,36 +1,43 @@
-"""The commit state machine of a worker: a transition table from state and event to effects.
+"""The state machine that decides when a worker begins, commits and aborts transactions.
 
-Decides when a transaction begins, what it commits, whether it is committed, aborted or resolved
-from markers, when partitions may be claimed and handed over, and when two-phase participants
-prepare. Events in, effects out: no clock, thread or I/O may be imported here.
+It also decides when partitions are taken over and released, and when two-phase sinks prepare. It
+receives events, and returns actions (effects) for the engine to perform. This module must never
+import a clock, threads or I/O.
 
-An epoch is the work between two openings of the gate under one assignment. It ends either fully
-drained and committed, or aborted and reprocessed from the committed offsets, so nothing is ever
-committed below a gap. Every request that needs the epoch to end is stored in
-``PendingAssignmentChanges`` and closes the gate. When the epoch is over,
-``_apply_pending_requests`` fulfils all requests in one fixed order: it forgets lost partitions,
-releases leaving ones, obeys a stop, takes over joining ones, and only then opens the gate again. So
-no epoch spans a change of assignment (INV-EPOCH-4).
+**Epochs.** An epoch is the work of one Kafka transaction. It commits only after all delivered
+records are finished. Otherwise it is aborted, and reprocessed from the committed offsets. So no
+commit skips an unfinished record.
 
-After an unknown outcome or with an unusable producer, the state is RESOLVING: the producer is
-replaced, which fences the old one, and the markers are read.
+No record is processed while an epoch commits. Kafka would accept the next epoch's sends during that
+time. But tables, aggregates, timers and sinks would then hold changes of two epochs, and an abort
+would have to undo the later epoch too.
 
-No record is processed while an epoch commits. Kafka would take the next epoch's sends meanwhile.
-But every table, aggregate, timer and sink would then have changes of two epochs, and an abort of
-the earlier epoch would have to undo the later one too.
+**Rebalances.** The assignment never changes during an epoch (INV-EPOCH-4). A rebalance or stop
+request is stored in ``PendingAssignmentChanges``, and pauses record delivery. After the epoch,
+``_apply_pending_requests`` works in this fixed order:
 
-An epoch with rows for participants is prepared between its seal and its decision. Its branch is
-finished beside later epochs, or rolled back by ``_apply_pending_requests``, where no transaction is
-in doubt.
+1. Forget the lost partitions.
+2. Release the departing partitions.
+3. Stop, if a stop was requested.
+4. Take over the new partitions.
+5. Resume record delivery.
 
-A worker that finds itself fenced, by markers or by a participant, treats all its partitions as lost
-and assigned again. If participants reject its incarnation (`branch_state`),
-``_apply_pending_requests`` drops every partition unreleased, and a new incarnation takes them over.
-To Kafka, participants and other workers that is a crash between two epochs and a restart, so
-takeovers need no special case.
+**Two-phase sinks.** The sinks prepare after the epoch's output is produced, and before Kafka
+commits. They commit while later epochs run. After an abort, ``_apply_pending_requests`` rolls them
+back, because no Kafka transaction is in doubt at that point.
 
-A pair of state and event that is neither in ``CommitStateMachine.TRANSITIONS`` nor in ``IGNORED``
-is a bug and violates an invariant.
+**Unknown outcomes.** If a commit's outcome is unknown or the producer is unusable, the state
+becomes RESOLVING. The worker creates a new producer, which fences the old producer. It then reads
+the offset metadata (commit markers) to learn what was committed.
+
+**Fencing.** A worker can learn from the commit markers or from a sink that it was fenced. It then
+treats all its partitions as lost and assigned again. If the sinks reject its instance id (see
+`sink_txn_state`), the worker drops all partitions without releasing them, and takes them over under
+a new id. From outside, that looks like a crash between two epochs and a restart, so takeovers need
+no special case.
+
+Every valid pair of state and event is in ``CommitStateMachine.TRANSITIONS`` or in ``IGNORED``. Any
+other pair is a bug, and violates an invariant.
 """
 
 from __future__ import annotations
@@ -80,67 +87,93 @@ from onceflow.ids import AttemptId, CommitEpoch, Incarnation, Offset, Partition
 
 
 class CommitStateMachine:
-    """Decides when a worker begins, commits and aborts epochs, and claims and releases partitions.
+    """Decides when a worker commits or aborts, and when it takes over or releases partitions.
 
-    The engine gives every event to ``handle`` on one thread and performs the returned effects in
-    order. The first transactional producer is ready before the first event. ``own`` is this
-    worker's instance id. ``participants`` names the app's two-phase sinks. Both are written to the
-    commit markers.
+    The engine passes every event to ``handle``, always on the same thread. It then performs the
+    returned actions (effects) in order. The first transactional producer must be ready before the
+    first event.
+
+    ``own`` is this worker's instance id, and ``participants`` names the app's two-phase sinks.
+    These values are written to the metadata of the committed offsets.
     """
 
     def __init__(self, own: Incarnation, participants: tuple[str, ...] = ()) -> None:
         self._own = own
-        """This worker's instance id. A new id does not reset the epoch and attempt numbers."""
+        """This worker's instance id (incarnation).
+
+        The id can be replaced. Transaction and attempt numbers then keep counting.
+        """
         self._participants: Final = participants
         self.state = EpochState.UNASSIGNED
         """The current state. Only the handlers in ``TRANSITIONS`` and their helpers change it."""
         self.attempt_id = AttemptId(0, 0)
-        """The id of the current attempt, which never returns to an earlier value.
+        """Identifies the current attempt to process records. An id is never used twice.
 
-        Its assignment number grows with each change of partitions or group membership. Its attempt
-        number grows with each abort.
+        The id consists of two numbers. ``assignment`` grows with each change of partitions or group
+        membership. ``attempt`` grows with each abort.
         """
         self.commit_epoch = CommitEpoch(0)
-        """The number of the most recently begun transaction. Invariant: two transactions never
-        share a number. The next epoch reuses a transaction that stayed empty.
+        """The number of the most recently begun Kafka transaction.
+
+        Invariant: two transactions never share a number. An empty transaction is not committed, but
+        stays open for the next records.
         """
         self._claimed: dict[Partition, OwnedPartitionPosition] = {}
-        """The committed position of each partition that this worker has claimed.
+        """Maps each partition that this worker owns to its committed offset and metadata.
 
-        Commits advance the positions, and ``_forget_partitions`` removes them. Invariant
+        Commits update the entries, and ``_forget_partitions`` removes them. Invariant
         (INV-EPOCH-2): offsets only grow.
         """
         self._committed_epoch = CommitEpoch(0)
         """The number of the last committed epoch. It is updated together with ``_claimed``."""
         self._membership = 0
-        """The number of the current group metadata. Changes only between epochs (INV-EPOCH-4)."""
+        """The sequence number of the consumer group metadata that is sent with the offsets.
+
+        The number changes only between transactions (INV-EPOCH-4).
+        """
         self._is_txn_open = False
         """Whether a transaction is open on the producer. Invariant: False while RESOLVING."""
         self._begun_assignment = 0
-        """The assignment number at the start of the open epoch.
+        """The value of ``attempt_id.assignment`` when the current transaction began.
 
-        Invariant: the assignment number is unchanged when the epoch commits.
+        It is used to check that the partition assignment has not changed by the time of the commit.
         """
         self._pending: PendingTransaction | None = None
-        """The contents of the transaction that is being committed. Set at a drain, claim or
-        release, and cleared when the outcome is known.
+        """The offsets and metadata of the transaction that is being committed, or None.
+
+        The value is set when a commit starts, and cleared when the commit's outcome is known.
         """
         self._isolating: set[Partition] = set()
-        """The partitions whose first record is processed alone after the next commit."""
+        """The partitions whose next record is a possible poison pill.
+
+        That record will be processed alone after the next commit.
+        """
         self._was_aborted = False
-        """Whether an attempt was dropped since the last commit."""
+        """Whether a transaction was aborted since the last commit of records."""
         self._requests: Final = PendingAssignmentChanges()
-        """The requests that ``_apply_pending_requests`` fulfils when the epoch is over."""
+        """The rebalance and stop requests that wait for the current transaction to end.
+
+        ``_apply_pending_requests`` carries them out.
+        """
         self.is_rewind_due = False
         """Whether the consumer must seek back after an abort, before records are delivered."""
         self._backoff: Final = RetryBackoff()
         """The delay before record delivery resumes or the next takeover starts."""
         self._stop_message: str | None = None
-        """The message with which the worker exits after the abort (``on_error="stop"``)."""
+        """The error message with which the worker exits after the current abort, or None.
+
+        The message is set when a record fails under ``on_error="stop"``.
+        """
         self._outcome_check: Final = CommitOutcomeCheck()
-        """The pending read of commit markers. Invariant: none while a transaction is open."""
+        """Tracks whether the worker must ask Kafka what was committed, after a producer failure.
+
+        Invariant: a new transaction begins only after this check is finished.
+        """
         self.branch = SinkTxnTracker(participants)
-        """The sink transaction. Invariant: PREPARE_SENT only during a Kafka transaction."""
+        """Tracks this worker's transaction in the two-phase-commit sinks.
+
+        Invariant: its phase is PREPARE_SENT only during a Kafka transaction.
+        """
 
     @property
     def committed_offsets(self) -> dict[Partition, Offset]:
@@ -148,26 +181,35 @@ class CommitStateMachine:
         return {partition: at.offset for partition, at in self._claimed.items()}
 
     def owns_partitions(self, partitions: Iterable[Partition]) -> bool:
-        """Return whether this worker has made its first commit on all of these partitions."""
+        """Return whether this worker owns all of these partitions.
+
+        A worker owns a partition from its first commit on that partition.
+        """
         return all(partition in self._claimed for partition in partitions)
 
     @property
     def committed_attempts(self) -> dict[Partition, int]:
-        """The committed attempt count of each owned partition, for detecting poison pills."""
+        """Maps each owned partition to the number of failed attempts at its committed offset.
+
+        The counts are used to detect poison pills.
+        """
         return {partition: at.attempts for partition, at in self._claimed.items()}
 
     @property
     def membership(self) -> int:
-        """The number of the consumer group metadata in use. Older metadata is obsolete."""
+        """The sequence number of the consumer group metadata that commits currently use.
+
+        Metadata with a lower number is obsolete.
+        """
         return self._membership
 
     @property
     def pending_transaction(self) -> PendingTransaction | None:
-        """The transaction that is being decided; None if there is none."""
+        """The transaction that is being committed and has no known outcome yet, or None."""
         return self._pending
 
     def handle(self, event: EpochEvent) -> list[EpochEffect]:
-        """Handle an event; return the effects that follow, in order."""
+        """Handle an event, and return the actions (effects) for the engine to perform in order."""
         key = (self.state, type(event))
         if is_stale_event(event, self.attempt_id, self.commit_epoch) or key in IGNORED:
             return []
@@ -195,9 +237,10 @@ class CommitStateMachine:
         return self._handle_rebalance_or_stop()
 
     def _handle_rebalance_or_stop(self) -> list[EpochEffect]:
-        """Carry out a rebalance or stop request. If an epoch is open, end the epoch first.
+        """Carry out a rebalance or stop request as soon as no transaction is running.
 
-        If the epoch is already ending, the request waits.
+        If records are being processed, this method starts a commit. If a commit or abort is already
+        in progress, the request waits for it.
         """
         if self.state in BETWEEN_EPOCHS:
             return [*self._cancel_takeover(), *self._apply_pending_requests()]
@@ -209,11 +252,18 @@ class CommitStateMachine:
     def _on_handover_drain_timeout(
         self, _: ev.HandoverDrainTimedOut | ev.RevokeTimedOut
     ) -> list[EpochEffect]:
-        """Abort if draining or preparing took too long, so that time is left for the release."""
+        """Abort the transaction, because it is delaying a revocation or shutdown for too long.
+
+        The abort leaves time to release the partitions cleanly. Nothing happens if no revocation or
+        shutdown is pending.
+        """
         return self._abort_epoch() if self._requests.is_handing_over else []
 
     def _on_revoke_timeout_before_commit(self, event: ev.RevokeTimedOut) -> list[EpochEffect]:
-        """Abort when the release timeout expires, and hand the partitions over unreleased."""
+        """Abort the transaction, because a revocation or shutdown has run out of time.
+
+        The worker then gives up its partitions without a last commit that marks them as released.
+        """
         if self._requests.is_handing_over:
             self._requests.release_chance = CleanHandoverPossibility.ABANDONED
         return self._on_handover_drain_timeout(event)
@@ -267,9 +317,10 @@ class CommitStateMachine:
     # Between two epochs.
 
     def _apply_pending_requests(self) -> list[EpochEffect]:
-        """Carry out the rebalance and stop requests that arrived during the last epoch.
+        """Carry out the waiting rebalance and stop requests, now that a transaction has ended.
 
-        The order of the steps is the only safe order.
+        Unless the worker stops, it then starts a partition takeover or resumes processing. The
+        steps are safe only in this order.
         """
         invariant(
             self._pending is None, "INV-EPOCH-4: the assignment may change only between epochs"
@@ -307,7 +358,8 @@ class CommitStateMachine:
     def _replace_incarnation(self) -> list[EpochEffect]:
         """Drop all partitions, and take them over again under a new worker instance id.
 
-        A sink transaction with a known outcome is ended first. The takeover needs the sinks anyway.
+        If the sinks are still committing or rolling back, the worker waits for them first. The wait
+        costs nothing, because the takeover needs the sinks anyway.
         """
         self._requests.joining |= self._claimed.keys()
         effects = self._forget_partitions(set(self._claimed))
@@ -322,15 +374,20 @@ class CommitStateMachine:
         return self._apply_pending_requests()
 
     def _on_fenced(self) -> None:
-        """Take all partitions over again after a delay, unless a rebalance removes them."""
+        """React to being fenced: schedule a new takeover of all this worker's partitions.
+
+        The takeover starts after a delay. It skips any partitions that a rebalance removes in the
+        meantime.
+        """
         self._requests.schedule_repeated_takeover(self._claimed.keys())
         self._backoff.on_stale_membership()
 
     def _stop_worker_after_record_failure(self, message: str) -> list[EpochEffect]:
-        """Release all partitions if that is possible, then exit (``on_error="stop"``).
+        """Stop the worker, because a record has failed under ``on_error="stop"``.
 
-        Without the release, the next owner would count this exit as a crash caused by the record.
-        After a few such exits, the record would be withheld even from a fixed agent.
+        If possible, the worker first releases its partitions. Otherwise the next owner would
+        mistake the exit for a crash. After a few such exits, the record would count as a poison
+        pill, even if the agent has been fixed.
         """
         requests = self._requests
         if (
@@ -348,7 +405,11 @@ class CommitStateMachine:
         ]
 
     def _select_departing_partitions(self) -> set[Partition]:
-        """Return the partitions to release. A shutdown waits for the sink transaction first."""
+        """Return the partitions that the worker can give up now, in a revocation or shutdown.
+
+        While a sink transaction is unfinished, the result has only revoked partitions. A shutdown
+        waits for that transaction to end.
+        """
         departing = self._requests.select_departing_partitions(self._claimed.keys())
         return (
             departing & (self._requests.leaving or set()) if self.branch.is_pending else departing
@@ -511,7 +572,7 @@ class CommitStateMachine:
                 return self._replace_producer()
 
     def _on_committed(self) -> list[EpochEffect]:
-        """Adopt the pending transaction's positions, now that it has committed."""
+        """Handle a successful Kafka commit: record the new offsets, and return the next effects."""
         pending, self._pending = self._pending, None
         invariant(pending is not None, "INV-EPOCH-1: only a pending transaction may be committed")
         if pending is None:
@@ -600,7 +661,10 @@ class CommitStateMachine:
         return [*self._drop_attempt(), *self._replace_producer()]
 
     def _on_send_failed_between_epochs(self, _: ev.SendFailed) -> list[EpochEffect]:
-        """Replace the unusable producer. Its transaction contains no records."""
+        """Replace the producer, because it failed while no records were being processed.
+
+        A running partition takeover is cancelled. The producer's transaction contains no records.
+        """
         self._outcome_check.reason = CommitOutcomeCheckReason.ABORTED
         return [*self._cancel_takeover(), *self._replace_producer()]
 
@@ -611,7 +675,10 @@ class CommitStateMachine:
     def _abort_after_unexpected_failure(
         self, _: ev.DrainTimedOut | None = None
     ) -> list[EpochEffect]:
-        """Abort, and back off if it happens repeatedly, because the cause may recur immediately."""
+        """Abort the transaction. After repeated aborts, also delay the next attempt.
+
+        Without a delay, the same problem could abort the next attempt immediately.
+        """
         self._backoff.on_unexpected_abort()
         return self._abort_epoch()
 
@@ -630,7 +697,10 @@ class CommitStateMachine:
     def _drop_attempt(
         self, sends: fx.AbortedSendAction = fx.AbortedSendAction.REPEAT
     ) -> list[EpochEffect]:
-        """Discard the current attempt. Ending its Kafka transaction is left to the caller."""
+        """Discard the uncommitted work of the current transaction.
+
+        The caller must still end the transaction in Kafka.
+        """
         kind = TransactionPurpose.RECORDS if self._pending is None else self._pending.kind
         self._pending = None
         self.branch.drop()
@@ -667,7 +737,10 @@ class CommitStateMachine:
         return [fx.ReadCommitMarkers(self._outcome_check.start_commit_marker_read(partitions))]
 
     def _skip_commit_outcome_check(self) -> list[EpochEffect]:
-        """Leave the check of the last commit to the next owners, as all partitions were lost."""
+        """Stop checking whether the last commit succeeded, because all partitions were lost.
+
+        The next owners of the partitions determine the outcome instead.
+        """
         unknown = self._outcome_check.finish_check() is CommitOutcomeCheckReason.OUTCOME
         if unknown:
             self.branch.abandon()
@@ -676,11 +749,15 @@ class CommitStateMachine:
         return [*effects, *self._apply_pending_requests()]
 
     def _on_commit_marker_read_blocked(self, _: ev.CommitMarkerReadBlocked) -> list[EpochEffect]:
-        """Retry a blocked read of the commit markers, unless our commit is known to have succeeded.
+        """Handle a read of the committed offsets that an open transaction has blocked.
 
-        Kafka 4.4 may never write the end of a committed transaction into a partition whose only
-        broker it considers offline. The next transaction of this producer that writes there commits
-        the earlier records as well. Another worker could not do so, and would wait forever.
+        The read is normally retried. If this worker's last commit is known to have succeeded, the
+        worker skips the read and continues.
+
+        Skipping the read avoids a hang in Kafka 4.4. If Kafka considers a partition's only broker
+        offline, it may never write the end of a committed transaction to that partition. Only this
+        producer's next transaction on the partition ends the wait. Another worker would wait
+        forever.
         """
         if self._outcome_check.reason is not CommitOutcomeCheckReason.COMMITTED:
             return self._read_commit_markers()

@@ -1,9 +1,10 @@
-"""Effects that the commit state machine returns, for the engine to perform.
+"""The actions (effects) that the commit state machine asks the engine to perform.
 
-The engine performs the effects of one ``handle`` call in their order, each finished before the next
-begins, and returns results as events. Effects that take long (marked *reports*) run beside the
-event loop and report their end as an event, for which the machine waits. Values only; must never
-import anything that acts.
+The engine performs the effects of one ``handle`` call in order, one at a time. Slow effects run in
+the background. The engine reports their completion as an event, and the state machine waits for
+that event.
+
+This module contains only data classes. It must never import anything with side effects.
 """
 
 from __future__ import annotations
@@ -21,18 +22,19 @@ if TYPE_CHECKING:
 
 
 class EpochScopedEffect(Struct, frozen=True):
-    """Base class of the effects that belong to one epoch."""
+    """Base class of the engine actions (effects) that refer to one transaction by its number."""
 
     commit_epoch: CommitEpoch
 
 
 class BeginPartitionTakeover(Struct, frozen=True):
-    """Start to take over these partitions from their previous owners, after a delay.
+    """Asks the engine to take over these partitions from their previous owners.
 
-    The engine reports ``TakeoverCompleted`` when it is done. If the takeover ends with
-    ``TakeoverFailed``, the worker exits. At most one takeover runs at a time, and each has its own
-    ``assignment`` number. The delay is used when a rebalance is expected: after the group rejected
-    the worker's first commit, or after the worker was fenced.
+    The engine reports ``TakeoverCompleted`` on success. On ``TakeoverFailed``, the worker exits. At
+    most one takeover runs at a time, and ``assignment`` identifies it.
+
+    The takeover starts after ``after_s`` seconds. A delay is set when a rebalance is expected:
+    after the group rejected the worker's first commit, or after the worker was fenced.
     """
 
     assignment: int
@@ -41,7 +43,10 @@ class BeginPartitionTakeover(Struct, frozen=True):
 
 
 class CancelTakeover(Struct, frozen=True):
-    """Cancel the current takeover and close its stores. It must emit no further events."""
+    """Asks the engine to cancel the running partition takeover and close its state stores.
+
+    The cancelled takeover must report no further events.
+    """
 
 
 class BeginTransaction(EpochScopedEffect, frozen=True):
@@ -49,11 +54,11 @@ class BeginTransaction(EpochScopedEffect, frozen=True):
 
 
 class ResumeRecordDelivery(Struct, frozen=True):
-    """Resume the delivery of records to agents, after a delay of ``after_s``.
+    """Asks the engine to resume delivering records to agents, after ``after_s`` seconds.
 
-    ``PauseAndDrainRecords`` cancels the delayed resumption. From now on, the worker's agent
-    instances and unread batches belong to the processing attempt ``attempt_id``. All records of
-    earlier attempts have been finished or discarded.
+    A ``PauseAndDrainRecords`` effect during the delay cancels the request. All further work belongs
+    to the processing attempt ``attempt_id``, including agent instances and unread batches. The
+    records of earlier attempts are already finished or discarded.
     """
 
     attempt_id: AttemptId
@@ -61,63 +66,67 @@ class ResumeRecordDelivery(Struct, frozen=True):
 
 
 class PauseAndDrainRecords(Struct, frozen=True):
-    """Pause the delivery of records, and let the agents finish the records in flight.
+    """Asks the engine to pause record delivery, and to let agents finish the records in flight.
 
-    The engine reports ``RecordsDrained`` when all readers of each partition are at the same offset.
-    If the epoch is aborted first, ``DiscardUncommittedWork`` follows, and nothing is reported.
+    The engine reports ``RecordsDrained`` when all agents that read a partition have reached the
+    same offset. If the transaction is aborted first, ``DiscardUncommittedWork`` follows, and
+    nothing is reported.
     """
 
 
 class ProduceEpochOutputs(EpochScopedEffect, frozen=True):
-    """Produce the epoch's changelog records and per-commit outputs. Reports
-    ``EpochOutputsProduced``.
+    """Asks the engine to produce the records that are written just before each commit.
+
+    These are the changelog records and the results that are emitted once per commit. The engine
+    then reports ``EpochOutputsProduced``.
     """
 
 
 class PrepareSinkTxn(EpochScopedEffect, frozen=True):
-    """Prepare the epoch's transaction in *every* two-phase sink, concurrently.
+    """Asks the engine to prepare the current transaction in all two-phase sinks, concurrently.
 
-    Sinks that have no rows in this epoch prepare too. This effect is emitted only when all earlier
-    sink transactions of this worker have ended. The engine reports ``SinkTxnPrepared`` once all
-    sinks have prepared durably, and ``SinkPrepareFailed`` otherwise.
+    A sink prepares even if the transaction has no rows for it. All earlier sink transactions of
+    this worker have ended by this time. The engine reports ``SinkTxnPrepared`` once all sinks have
+    prepared durably, and ``SinkPrepareFailed`` otherwise.
 
-    If the epoch is aborted in the meantime, no report is needed. ``RollBackSinkTxn`` follows once
-    the Kafka transaction has certainly ended.
+    If the transaction is aborted in the meantime, no report is needed. ``RollBackSinkTxn`` follows
+    once the Kafka transaction has certainly ended.
     """
 
 
 class AwaitEarlierSinkTxns(EpochScopedEffect, frozen=True):
-    """Start a timeout for this worker's earlier sink transactions to end.
+    """Asks the engine to start a timeout, while the worker waits for earlier sink transactions.
 
-    The epoch cannot prepare until they have ended. After ``AWAIT_BRANCHES_S_MAX`` the engine raises
-    an alert and reports ``EarlierSinkTxnsTimedOut``. That event is harmless if the epoch has
-    continued.
+    The current transaction cannot be prepared until the earlier transactions have ended. After
+    ``AWAIT_BRANCHES_S_MAX`` seconds, the engine raises an alert and reports
+    ``EarlierSinkTxnsTimedOut``. That event is ignored if the wait is already over.
     """
 
     branches: frozenset[CommitEpoch]
 
 
 class CommitSinkTxn(EpochScopedEffect, frozen=True):
-    """Commit the epoch's prepared transaction in every sink, after Kafka has committed.
+    """Asks the engine to commit the prepared transaction in every sink, after Kafka's commit.
 
-    Failures are retried forever, while later epochs run. The engine reports ``SinkTxnCommitted`` on
-    success. It reports ``PreparedSinkTxnMissing`` if a sink shows the transaction as neither
-    prepared nor committed.
+    The engine retries failures forever, while later transactions run. It reports
+    ``SinkTxnCommitted`` on success. It reports ``PreparedSinkTxnMissing`` if a sink shows the
+    transaction as neither prepared nor committed.
     """
 
 
 class RollBackSinkTxn(EpochScopedEffect, frozen=True):
-    """Roll back an aborted epoch's transaction in every two-phase sink, retrying forever.
+    """Asks the engine to roll back an aborted transaction in every two-phase sink.
 
-    The PREPARE may have failed or have an unknown outcome, so the transaction may be missing or
-    appear later. The engine therefore lists this worker's prepared transactions afterwards, and
-    rolls back all up to this epoch. That is safe, because this worker prepares and commits nothing
-    meanwhile. Reports ``SinkTxnRolledBack`` when the list is empty.
+    The engine retries failures forever. A PREPARE that failed or has an unknown outcome may still
+    take effect later. So after the rollback, the engine lists this worker's prepared transactions,
+    and rolls back any with a number up to ``commit_epoch``. That is safe, because the worker
+    prepares and commits nothing in the sinks meanwhile. The engine reports ``SinkTxnRolledBack``
+    when the list is empty.
     """
 
 
 class PositionToCommit(Struct, frozen=True):
-    """Offset and metadata of one partition in a transaction."""
+    """The offset and offset metadata that a transaction commits for one partition."""
 
     offset: Offset
     metadata: str
@@ -126,16 +135,16 @@ class PositionToCommit(Struct, frozen=True):
 
 
 class CommitTransaction(EpochScopedEffect, frozen=True):
-    """Commit the Kafka transaction. This commit decides the epoch's outcome.
+    """Asks the engine to commit the Kafka transaction, together with the given offsets.
 
-    The engine first sends the offsets and commit markers of *all* partitions that the worker owns.
-    It then flushes the producer, and commits. If a step fails, the remaining steps are skipped. The
-    offsets go first so that their two requests overlap with the sending of the records. Neither
-    offsets nor records are visible before the commit.
+    The engine sends the offsets and metadata of *all* partitions that the worker owns. It then
+    flushes the producer, and commits. If a step fails, the remaining steps are skipped. The offsets
+    go first, so that their requests overlap with the sending of the records. Neither offsets nor
+    records are visible before the commit.
 
-    ``membership`` selects the consumer group metadata to send with the offsets. That metadata was
-    captured in a ``PartitionsAssigned`` callback. Never use newer metadata: the broker would then
-    accept offsets of partitions that another worker owns by now.
+    ``membership`` selects the consumer group metadata to send with the offsets. The engine saved
+    that metadata when it reported ``PartitionsAssigned``. It must never use newer metadata.
+    Otherwise the broker would accept offsets for partitions that now belong to another worker.
 
     The engine reports ``TransactionEnded``, ``OffsetsRejected`` or ``SendFailed``.
     """
@@ -145,15 +154,15 @@ class CommitTransaction(EpochScopedEffect, frozen=True):
 
 
 class AbortTransaction(EpochScopedEffect, frozen=True):
-    """Abort the open transaction. Reports ``AbortCompleted``."""
+    """Asks the engine to abort the open Kafka transaction and report ``AbortCompleted``."""
 
 
 class WriteEpochToStores(EpochScopedEffect, frozen=True):
-    """Write the table changes of a committed epoch to the local stores of ``partitions``.
+    """Asks the engine to write a committed transaction's table changes to the local stores.
 
-    The futures of the epoch's sends are resolved afterwards, and the engine reports
-    ``EpochWrittenToStores``. ``partitions`` excludes the partitions that were lost in the meantime.
-    Their changes are dropped, and their next owner restores them from the changelog.
+    The engine then resolves the futures of the transaction's sends, and reports
+    ``EpochWrittenToStores``. Only the stores of ``partitions`` are written. Changes for partitions
+    that the worker has lost are dropped, because their next owner restores them from the changelog.
     """
 
     partitions: frozenset[Partition]
@@ -166,9 +175,12 @@ class AbortedSendAction(StrEnum):
     """
 
     REPEAT = "repeat"
-    """The sends were not committed, so the next attempt repeats them."""
+    """The aborted messages were not committed, so they are sent again in the next transaction."""
     UNKNOWN = "unknown"
-    """The sends' futures fail. The outcome stays unknown, because all partitions were lost."""
+    """It is unknown whether the messages were committed, so their futures fail.
+
+    The worker cannot find out, because it has lost all its partitions.
+    """
 
 
 class DiscardUncommittedWork(Struct, frozen=True):
@@ -189,10 +201,10 @@ class RewindConsumer(Struct, frozen=True):
 
 
 class DropLostPartitions(Struct, frozen=True):
-    """Close the stores of partitions that this worker lost, and drop their buffered data.
+    """Asks the engine to close the stores of lost partitions, and to drop their buffered data.
 
     Record delivery is paused at this point, and all records in flight are finished or discarded.
-    The remaining partitions continue in the processing attempt ``attempt_id``.
+    Further work on the remaining partitions uses the new ``attempt_id``.
     """
 
     partitions: frozenset[Partition]
@@ -200,21 +212,25 @@ class DropLostPartitions(Struct, frozen=True):
 
 
 class FinishRevoke(Struct, frozen=True):
-    """Let the revoke callback return: the group may give the partitions away."""
+    """Asks the engine to return from the consumer's revoke callback.
+
+    The consumer group can then assign the partitions to other workers.
+    """
 
 
 class ReplaceProducer(Struct, frozen=True):
-    """Replace the producer, keeping its transactional id. Reports ``ProducerReady``.
+    """Asks the engine to create a new producer with the same transactional id.
 
-    The new producer's ``init_transactions`` fences the old producer and ends its open transaction.
+    The new producer calls ``init_transactions``. That call fences the old producer and ends its
+    open transaction. The engine then reports ``ProducerReady``.
     """
 
 
 class ReadCommitMarkers(Struct, frozen=True):
-    """Read the committed offsets and their metadata (commit markers) with a stable read.
+    """Asks the engine to read the committed offsets and their metadata (commit markers).
 
-    The engine reports ``CommitMarkersRead``, or ``CommitMarkerReadBlocked`` if an open transaction
-    blocks the read.
+    The read waits for open transactions. The engine reports ``CommitMarkersRead``, or
+    ``CommitMarkerReadBlocked`` if an open transaction blocks the read.
     """
 
     partitions: frozenset[Partition]
@@ -235,11 +251,14 @@ class ReplaceIncarnation(Struct, frozen=True):
 
 
 class StopWorker(Struct, frozen=True):
-    """Shut down: all work is committed, or left to the next owner."""
+    """Asks the engine to shut the worker down normally.
+
+    All work is either committed, or left for the next owners of the partitions.
+    """
 
 
 class FailWorker(Struct, frozen=True):
-    """Exit the process with this code, without any further commit."""
+    """Asks the engine to exit the process with ``exit_code``, without any further commit."""
 
     message: str
     exit_code: int
@@ -255,7 +274,7 @@ CommitStep = (
     | BeginTransaction
     | ResumeRecordDelivery
 )
-"""The effects of a commit, in the order in which they occur."""
+"""The engine actions (effects) that make up a commit, in the order in which they occur."""
 
 AbortStep = (
     DiscardUncommittedWork
@@ -267,7 +286,7 @@ AbortStep = (
     | LogWorkerFenced
     | RewindConsumer
 )
-"""The effects that abort a transaction or determine its outcome."""
+"""The engine actions (effects) that abort a transaction or determine its outcome."""
 
 HandoverStep = (
     BeginPartitionTakeover
@@ -278,7 +297,7 @@ HandoverStep = (
     | StopWorker
     | FailWorker
 )
-"""The effects of an assignment change or a shutdown."""
+"""The engine actions (effects) that carry out a rebalance or a shutdown."""
 
 EpochEffect = CommitStep | AbortStep | HandoverStep
-"""Effects that ``CommitStateMachine.handle`` returns."""
+"""Any action (effect) that ``CommitStateMachine.handle`` can ask the engine to perform."""

@@ -1,8 +1,10 @@
-"""Events that the engine reports to the commit state machine.
+"""The events that the engine reports to the commit state machine.
 
-Results of effects name their commit epoch, and reports about records name their attempt id.
-The machine drops those of an older epoch or attempt, so the engine need not know whether a report
-still matters. Values only; must never import anything that acts.
+An event about a transaction carries the transaction's number (commit epoch). An event about a
+record carries the id of the processing attempt. The state machine uses these values to ignore
+outdated events, so the engine need not filter them.
+
+This module contains only data classes. It must never import anything with side effects.
 """
 
 from __future__ import annotations
@@ -20,15 +22,15 @@ if TYPE_CHECKING:
 
 
 class CommitReason(StrEnum):
-    """The reason why an epoch ends."""
+    """The reason why the worker ends its current transaction with a commit."""
 
     INTERVAL = "interval"
     RECORDS = "records"
     BYTES = "bytes"
     ISOLATION = "isolation"
-    """A record that may cause failures needs an epoch of its own.
+    """The worker commits so that a possibly failing record gets a transaction to itself.
 
-    An epoch ends both before and after such a record.
+    It commits once before that record, and once after it.
     """
 
 
@@ -38,9 +40,12 @@ class SendFailureKind(StrEnum):
     ABORTABLE = "abortable"
     """The transaction must be aborted; the producer remains usable."""
     BLAMED = "blamed"
-    """The transaction must be aborted. ``FailurePolicy`` knows which records may be at fault."""
+    """The send failed because of particular records, and the transaction must be aborted.
+
+    ``FailurePolicy`` already knows which input records may be at fault.
+    """
     FATAL = "fatal"
-    """The producer cannot be used any more: fenced, or a fatal error of the client."""
+    """The producer can no longer be used, because it was fenced or had a fatal error."""
 
 
 class SinkRowPresence(StrEnum):
@@ -51,12 +56,18 @@ class SinkRowPresence(StrEnum):
 
 
 class SinkPrepareFailureKind(StrEnum):
-    """The reason why PREPARE failed. In each case, a sink may still hold a prepared transaction."""
+    """The reason why a two-phase sink failed to prepare a transaction.
+
+    After any of these failures, a sink may still hold the transaction as prepared.
+    """
 
     UNAVAILABLE = "unavailable"
     """A sink is unavailable or full, or its response was lost. The epoch is retried."""
     ROWS = "rows"
-    """The sink rejected rows; ``FailurePolicy`` knows which record produced them."""
+    """The sink rejected rows of the transaction.
+
+    ``FailurePolicy`` already knows which input record produced these rows.
+    """
     SUPERSEDED = "superseded"
     """Another worker took over the partitions, and fenced this worker in the sink.
 
@@ -69,16 +80,20 @@ class CommitOutcome(StrEnum):
 
     COMMITTED = "committed"
     NOT_COMMITTED = "not_committed"
-    """Certainly not committed: the client reported that the transaction must be aborted."""
+    """The commit certainly failed: the Kafka client reported that the transaction must abort."""
     UNKNOWN = "unknown"
-    """The commit timed out, was fenced or hit a fatal error.
+    """The commit may or may not have succeeded, after a timeout, fencing or a fatal error.
 
-    To learn the outcome, the worker must fence its producer and then read the commit markers.
+    To learn the outcome, the worker fences its producer and then reads the metadata of the
+    committed offsets.
     """
 
 
 class EpochScopedEvent(Struct, frozen=True):
-    """Base class of the events about one epoch, which are ignored once a later one begins."""
+    """Base class of the events that refer to one transaction by its number (epoch).
+
+    Such an event is ignored once a later transaction has begun.
+    """
 
     commit_epoch: CommitEpoch
 
@@ -87,10 +102,11 @@ class EpochScopedEvent(Struct, frozen=True):
 
 
 class PartitionsAssigned(Struct, frozen=True):
-    """The consumer group assigned additional partitions, possibly none, to this worker.
+    """The consumer group has assigned additional partitions to this worker.
 
-    ``membership`` is the sequence number of the group metadata that the engine captured in this
-    callback. ``CommitTransaction`` uses it to select the metadata that is sent with the offsets.
+    ``partitions`` may be empty. The engine saves the consumer group metadata at each assignment,
+    and ``membership`` is the sequence number of that metadata. ``CommitTransaction`` uses the
+    number to select the metadata that is sent with the offsets.
     """
 
     partitions: frozenset[Partition]
@@ -98,9 +114,10 @@ class PartitionsAssigned(Struct, frozen=True):
 
 
 class RevokeRequested(Struct, frozen=True):
-    """The consumer group is revoking partitions; its callback waits for ``FinishRevoke``.
+    """The consumer group is revoking partitions from this worker.
 
-    The callback blocks, so only one revocation is in progress at a time.
+    The consumer's revoke callback blocks until the state machine returns ``FinishRevoke``. So only
+    one revocation is in progress at a time.
     """
 
     partitions: frozenset[Partition]
@@ -115,10 +132,10 @@ class HandoverDrainTimedOut(Struct, frozen=True):
 
 
 class RevokeTimedOut(Struct, frozen=True):
-    """The final timeout of a revocation or shutdown expired.
+    """A revocation or shutdown has run out of time.
 
-    The worker hands its partitions over without committing a release. The event is ignored if no
-    revocation or shutdown is pending.
+    The worker gives up its partitions without a last commit that marks them as released. The event
+    is ignored if no revocation or shutdown is pending.
     """
 
 
@@ -132,10 +149,10 @@ class PartitionsLost(Struct, frozen=True):
 
 
 class StopRequested(Struct, frozen=True):
-    """The worker should drain, commit, release all partitions and stop.
+    """The worker was asked to shut down gracefully.
 
-    As in a revocation, ``HandoverDrainTimedOut`` and ``RevokeTimedOut`` limit the time that this
-    takes.
+    It finishes the records in flight, commits, and releases all partitions. The timeouts
+    ``HandoverDrainTimedOut`` and ``RevokeTimedOut`` limit how long the shutdown takes.
     """
 
 
@@ -155,7 +172,7 @@ class PartitionStartPosition(Struct, frozen=True):
     is_new: bool = False
     """Whether onceflow has never committed an offset for the partition.
 
-    Such a partition starts at the watermark of its task.
+    Such a partition has no stored watermark, so it starts with the watermark of its task.
     """
     last_owner: Incarnation | None = None
     """The worker instance that last committed an offset for the partition.
@@ -167,10 +184,11 @@ class PartitionStartPosition(Struct, frozen=True):
 
 
 class TakeoverCompleted(Struct, frozen=True):
-    """The takeover has fenced previous owners, chosen start offsets and restored the stores.
+    """The worker is ready to make its first commit on newly assigned partitions.
 
-    ``assignment`` comes from ``BeginPartitionTakeover``. The event is ignored if that assignment is
-    outdated.
+    It has fenced the previous owners, chosen the start offsets and restored the state stores.
+    ``assignment`` is copied from ``BeginPartitionTakeover``. The event is ignored if the assignment
+    has changed since then.
     """
 
     assignment: int
@@ -181,18 +199,20 @@ class TakeoverCompleted(Struct, frozen=True):
 
 
 class CommitDue(Struct, frozen=True):
-    """The epoch has reached its time or size limit. Ignored if it is already ending."""
+    """The current transaction has reached its time or size limit, and should be committed.
+
+    The event is ignored if a commit or abort is already in progress.
+    """
 
     reason: CommitReason
 
 
 class SingleRecordAttemptDue(Struct, frozen=True):
-    """A possible poison pill is about to be processed alone.
+    """A possible poison pill is about to be processed alone, so the worker must commit first.
 
-    The record is the first uncommitted record of ``partition``. The event ends the current epoch,
-    as ``CommitDue`` does. That commit stores the coming attempt in the offset metadata, so that the
-    attempt is counted even if the process crashes. The record may be delivered only after the
-    commit.
+    The record is the first uncommitted record of ``partition``. The commit stores an increased
+    attempt count in the offset metadata, so that the attempt is counted even if the process
+    crashes. The record may be delivered only after that commit.
     """
 
     partition: Partition
@@ -201,13 +221,14 @@ class SingleRecordAttemptDue(Struct, frozen=True):
 class RecordsDrained(EpochScopedEvent, frozen=True):
     """The agents have finished all records that were delivered to them.
 
-    All readers of a partition are now at the same offset.
+    All agents that read a partition are now at the same offset.
 
     Args:
         offsets: the next offset to read, for every partition that the worker owns.
-        has_effects: whether the epoch has sends, table writes or outbox entries. It may have some
-            even if no offset advanced.
-        is_backup_due: whether it is time to refresh the offset backup (see the module ``marker``).
+        has_effects: whether the transaction contains sends, table writes or outbox entries. This
+            can be true even if no offset advanced.
+        is_backup_due: whether it is time to copy the offsets to the offset backup topic (see
+            ``commit_marker``).
     """
 
     offsets: Mapping[Partition, Offset]
@@ -223,13 +244,14 @@ class DrainTimedOut(EpochScopedEvent, frozen=True):
 
 
 class RecordFailed(Struct, frozen=True):
-    """A record failed or timed out, and ``FailurePolicy`` has chosen the reaction.
+    """An agent failed or timed out on a record, so the transaction must be aborted.
 
-    The attempt is aborted in any case: effects of the failed record must not be committed.
+    The abort keeps the record's partial output from being committed. ``FailurePolicy`` has already
+    chosen what happens next.
 
     Args:
-        attempt_id: the attempt that processed the record. The event is ignored if that attempt is
-            over.
+        attempt_id: the processing attempt in which the record failed. The event is ignored if that
+            attempt is over.
         reopen_after_s: how long to wait before reprocessing.
         stop_message: the message with which the worker exits (``on_error="stop"``), or None to
             reprocess.
@@ -244,9 +266,10 @@ class RecordFailed(Struct, frozen=True):
 
 
 class EpochOutputsProduced(EpochScopedEvent, frozen=True):
-    """The epoch's changelog records and per-commit outputs were handed to the producer.
+    """The producer has received the transaction's changelog records and once-per-commit results.
 
-    ``watermarks`` holds the current watermark of each partition that has one.
+    ``watermarks`` holds the current watermarks, by partition. Partitions without a watermark are
+    left out.
     """
 
     rows: SinkRowPresence = SinkRowPresence.NONE
@@ -267,7 +290,10 @@ class SinkPrepareFailed(EpochScopedEvent, frozen=True):
 
 
 class EarlierSinkTxnsTimedOut(EpochScopedEvent, frozen=True):
-    """Earlier sink transactions did not end within the timeout of ``AwaitEarlierSinkTxns``."""
+    """The worker has waited too long for its earlier sink transactions to end.
+
+    ``AwaitEarlierSinkTxns`` started the timeout.
+    """
 
 
 class SinkTxnCommitted(Struct, frozen=True):
@@ -293,9 +319,11 @@ class PreparedSinkTxnMissing(Struct, frozen=True):
 
 
 class SendFailed(EpochScopedEvent, frozen=True):
-    """A produce, flush or offset send failed, or the commit was rejected. Nothing was committed.
+    """A Kafka producer call failed, and the transaction was not committed.
 
-    ``stop_message``: if set, exit with it after the abort, because a record was rejected.
+    The failed call was a produce, a flush, the sending of offsets, or a rejected commit. If
+    ``stop_message`` is set, a record was rejected, and the worker exits with that message after the
+    abort.
     """
 
     kind: SendFailureKind
@@ -303,15 +331,18 @@ class SendFailed(EpochScopedEvent, frozen=True):
 
 
 class OffsetsRejected(EpochScopedEvent, frozen=True):
-    """The group rejected the offsets because our membership is outdated. A rebalance follows."""
+    """The broker rejected the offsets, because this worker's group membership is outdated.
+
+    A rebalance follows.
+    """
 
 
 class TransactionEnded(EpochScopedEvent, frozen=True):
     """The call that commits the Kafka transaction has returned.
 
-    ``is_producer_unusable`` means that the producer must be replaced. It is set if the call took
-    over a second, or if the client retried or saw transport errors. It is ignored if the outcome is
-    unknown, because the producer is then always replaced.
+    ``is_producer_unusable`` means that the producer must be replaced. The flag is set if the call
+    took over a second, or if the client retried or saw transport errors. If ``outcome`` is UNKNOWN,
+    the producer is replaced regardless of the flag.
     """
 
     outcome: CommitOutcome
@@ -319,19 +350,21 @@ class TransactionEnded(EpochScopedEvent, frozen=True):
 
 
 class EpochWrittenToStores(EpochScopedEvent, frozen=True):
-    """The epoch is written to the local stores."""
+    """The table changes of a committed transaction are now in the local state stores."""
 
 
 class AbortCompleted(EpochScopedEvent, frozen=True):
-    """``AbortTransaction`` returned. The producer is also unusable if the abort failed or its
-    outcome is unknown.
+    """The call that aborts the Kafka transaction has returned.
+
+    ``is_producer_unusable`` means that the producer must be replaced. The flag is always set if the
+    abort failed or has an unknown outcome.
     """
 
     is_producer_unusable: bool = False
 
 
 class ProducerReady(Struct, frozen=True):
-    """The producer was replaced under the same transactional id, which fenced the old one."""
+    """A new producer with the same transactional id is ready, and has fenced the old producer."""
 
 
 class CommitMarkersRead(Struct, frozen=True):
@@ -341,11 +374,14 @@ class CommitMarkersRead(Struct, frozen=True):
 
 
 class CommitMarkerReadBlocked(Struct, frozen=True):
-    """An open transaction blocks the stable read that ``ReadCommitMarkers`` requested."""
+    """The committed offsets cannot be read yet, because a transaction is still open.
+
+    This event is a response to ``ReadCommitMarkers``.
+    """
 
 
 class IncarnationReplaced(Struct, frozen=True):
-    """The worker now runs as this new incarnation, and its producers are ready."""
+    """The worker now has a new instance id (incarnation), and its new producers are ready."""
 
     incarnation: Incarnation
 

@@ -18,7 +18,7 @@ from onceflow.ids import Partition
 
 
 class CommitOutcomeCheckReason(Enum):
-    """The reason for reading the commit markers after a transaction."""
+    """The reason why a worker must replace its producer and reread its committed offsets."""
 
     NONE = auto()
     COMMITTED = auto()
@@ -26,7 +26,7 @@ class CommitOutcomeCheckReason(Enum):
     ABORTED = auto()
     """The transaction was aborted or abandoned, and the producer is unusable."""
     OUTCOME = auto()
-    """The pending transaction's outcome is unknown."""
+    """The worker does not know whether its last commit succeeded."""
 
 
 class CommitOutcomeCheck:
@@ -38,15 +38,15 @@ class CommitOutcomeCheck:
 
     def __init__(self) -> None:
         self.reason = CommitOutcomeCheckReason.NONE
-        """The reason why the commit markers must be read, or NONE once they were read.
+        """The reason why the committed offsets must be reread; NONE if no check is pending.
 
-        Invariant: NONE whenever a transaction begins.
+        Invariant: the value is NONE whenever a transaction begins.
         """
         self._requested: frozenset[Partition] | None = None
-        """Partitions whose markers are being read; None before the producer is replaced."""
+        """The partitions whose committed offsets are being read, or None if no read is running."""
 
     def start_commit_marker_read(self, partitions: AbstractSet[Partition]) -> frozenset[Partition]:
-        """Record the partitions whose commit markers are about to be read.
+        """Remember which partitions' committed offsets are about to be read, and return them.
 
         Call this method after the producer was replaced.
         """
@@ -56,9 +56,10 @@ class CommitOutcomeCheck:
     def finish_commit_marker_read(
         self, markers: Mapping[Partition, CommittedOffset], lost: AbstractSet[Partition]
     ) -> dict[Partition, CommittedOffset]:
-        """Return the commit markers that were read, except for the ``lost`` partitions.
+        """End the read of committed offsets, and return ``markers`` without ``lost`` partitions.
 
-        The markers must cover exactly the requested partitions.
+        ``markers`` must cover exactly the partitions that were passed to
+        `start_commit_marker_read`.
         """
         invariant(
             self._requested == frozenset(markers),
@@ -70,6 +71,10 @@ class CommitOutcomeCheck:
         return {each: found for each, found in markers.items() if each not in lost}
 
     def finish_check(self) -> CommitOutcomeCheckReason:
-        """End the check and return its reason. The markers were read, or no partition is left."""
+        """Mark the check as finished, and return the reason why it was needed.
+
+        Call this method after the committed offsets were read, or when the worker has lost all
+        partitions.
+        """
         reason, self.reason = self.reason, CommitOutcomeCheckReason.NONE
         return reason

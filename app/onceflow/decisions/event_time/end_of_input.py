@@ -1,9 +1,9 @@
-"""Decides when a bounded run (``--until-end``) is complete.
+"""Decides when a worker that was started with ``--until-end`` has finished its input.
 
-A run is complete when all input is read, and no window or timer is pending. The run works in
-rounds. The first round reads up to the end offsets that the partitions had at the start. Each later
-round reads up to the new end offsets, because the application may have written to its own input
-topics. The run is complete when no end offset has advanced.
+Such a *bounded run* is complete when all input is read, and no window or timer is pending. The
+worker reads in rounds. The first round reads up to the end offsets that the partitions had at the
+start. Each later round reads up to the new end offsets, because the application may have written to
+its own input topics. Reading is finished when no end offset has advanced.
 
 External producers may never stop, so the number of rounds with new records is limited to the number
 of topics. Each round moves the records one topic downstream. After that many rounds, every record
@@ -26,29 +26,38 @@ class WorkerExitCondition(StrEnum):
     """The condition on which a worker exits by itself."""
 
     STOPPED = "stopped"
-    """The worker runs until it is stopped."""
+    """The worker never exits by itself. It runs until it is told to stop."""
     READ = "read"
-    """Exit when all input is read. A different worker closes the windows."""
+    """The worker exits when all input is read.
+
+    It leaves open windows for another worker to close.
+    """
     CLOSED = "closed"
     """Exit when all input is read and all windows are closed."""
 
 
 class BoundedRunTracker:
-    """Decides whether a bounded run is complete or must continue to new end offsets."""
+    """Decides whether a worker that was started with ``--until-end`` has read all its input.
+
+    The worker reads in rounds, because the end offsets may advance while it reads.
+    """
 
     def __init__(self) -> None:
         self._previous_ends: Mapping[Partition, int] = {}
         self._rounds = 0
 
     def is_complete(self, ends: Mapping[Partition, int], sent_to: AbstractSet[str]) -> bool:
-        """Record the current end offsets and return whether the run is complete. Call this after
-        reading to the end offsets of the previous call.
+        """Return whether the worker has read all input, and remember the current end offsets.
+
+        Call this method after each round of reading. If the result is False, read up to ``ends``
+        and call it again. The number of rounds is limited, because external producers may never
+        stop.
 
         Args:
-            ends: the current end offsets of all input partitions (at least one). The run reads to
-                these offsets next.
-            sent_to: the topics that the application has produced to. Their growth does not count
-                towards the round limit, since an agent may keep sending work to itself.
+            ends: the current end offsets of all input partitions. It must not be empty.
+            sent_to: the topics that the application itself has produced to. A round does not count
+                towards the limit if only these topics grew, because an agent may keep sending work
+                to itself.
         """
         advanced_topics = {
             each.topic for each, end in ends.items() if self._previous_ends.get(each) != end
@@ -61,7 +70,7 @@ class BoundedRunTracker:
 
 
 class DueTimeRange(NamedTuple):
-    """The earliest and latest due time of stored windows or timers, in ms of event time."""
+    """The earliest and the latest event time at which a stored window or timer is due, in ms."""
 
     first_ms: int
     last_ms: int
@@ -82,30 +91,33 @@ class WindowClosingSchedule(NamedTuple):
     step_ms: int
 
     def get_time_before_next_close_ms(self, due_ms: int) -> int:
-        """Return the last millisecond before the next window closes after ``due_ms``."""
+        """Return the next window closing time after ``due_ms``, minus one millisecond."""
         return due_ms + self.step_ms - (due_ms - self.origin_ms) % self.step_ms - 1
 
 
 EACH_SECOND = WindowClosingSchedule(1, _SECOND_MS)
-"""The closing schedule for sessions, timers and joins, which may end at any time. Entries that are
-due within the same second are closed together.
+"""A schedule that closes windows once per second of event time.
+
+It is used for sessions, timers and joins, which can end at any time. Everything that is due within
+the same second closes together.
 """
 
 
 @dataclass(slots=True)
 class WindowClosingTargetWatermark:
-    """The watermark up to which a bounded run (``--until-end``) closes windows next.
+    """The next watermark to advance to, when an ``--until-end`` worker closes remaining windows.
 
-    The result of a window may be sent to one of the application's own topics, and count in a later
-    window. That later window must stay open until the result has been processed. The target
-    watermark therefore stops before the later window would close. Topics that feed no window do not
-    limit the target.
+    The watermark advances in steps, because windows can feed each other. A closing window may send
+    its result to a topic that feeds a later window. That later window must stay open until the
+    result has been processed. So each step stops before the later window would close. Topics that
+    feed no window do not limit the step.
 
     Attributes:
         until_ms: the target watermark.
-        awaited: for each topic, the closing schedules of the windows that the topic feeds.
-        limits_ms: for each set of input topics, the highest watermark that their tables may reach.
-            The limit exists because an upstream table can still emit results with later timestamps.
+        awaited: maps each topic to the closing schedules of the windows that it feeds.
+        limits_ms: maps a set of input topics to the highest watermark that their tables may reach.
+            The limit is needed because an upstream table can still emit results with later
+            timestamps.
     """
 
     until_ms: int
@@ -117,10 +129,10 @@ class WindowClosingTargetWatermark:
         return min(self.until_ms, self.limits_ms.get(feeds, self.until_ms))
 
     def limit_after_callback(self, due_ms: int, sent_to: Iterable[str]) -> None:
-        """Lower the target watermark after a callback has emitted a result.
+        """Lower the target watermark, after a window or timer callback has sent a result.
 
-        The callback sent the result to the topics in ``sent_to``. Windows that read these topics
-        must stay open until the result arrives.
+        The callback was due at ``due_ms``, and sent its result to the topics in ``sent_to``.
+        Windows that read these topics must stay open until the result arrives.
         """
         for topic in self.awaited.keys() & sent_to:
             watermarks_ms = [

@@ -1,17 +1,18 @@
-"""Arithmetic of tumbling and hopping windows, whose ranges are those of Faust.
+"""Computes which tumbling or hopping windows contain a timestamp, and when they expire.
 
-Decides which windows a timestamp falls into and when they are over. The ranges are part of keys in
-changelogs that stock Faust reads and writes, so they are exactly those of its compiled windows: a
-window of ``size`` seconds is ``(start, start + size - 0.1)``, as floats, and windows end at
-multiples of the step since 1970. Source:
+The window ranges are exactly the same as in Faust, because they are part of changelog keys that
+Faust also reads and writes. A window of ``size`` seconds is the pair of floats ``(start, start +
+size - 0.1)``. Windows end at multiples of the step since 1970. Source:
 https://github.com/faust-streaming/faust/blob/v0.15.3/faust/_cython/windows.pyx
 
-Faust's windows count in whole seconds. A fractional size or step would lose windows there or raise,
-and is rejected here. Since all bounds are whole, only the second of a timestamp matters. Integers
-keep the arithmetic exact where Faust's is not: it rounds timestamps before 1970 up into the next
-window, and counts steps in 32 bits, which overflows in 2038 for one-second steps.
+Sizes and steps must be whole seconds. With a fraction, Faust would lose windows or raise an error.
+So only the second of a timestamp matters.
 
-Times are seconds since 1970 and are always passed in; this module never reads a clock.
+This module uses exact integer arithmetic, which avoids two errors in Faust. Faust rounds timestamps
+before 1970 up into the next window. It also counts steps in 32 bits, which overflows in 2038 for
+one-second steps.
+
+Times are seconds since 1970, and are always passed in. This module never reads a clock.
 """
 
 from __future__ import annotations
@@ -32,9 +33,10 @@ _END_GAP_S: Final = 0.1
 
 @dataclass(frozen=True, slots=True)
 class HoppingWindows:
-    """Windows of ``size_s`` that begin every ``step_s``; tumbling if both are equal.
+    """Windows that last ``size_s`` seconds and begin every ``step_s`` seconds.
 
-    ``expires_s`` is 0 for windows that are kept forever, which is Faust's default.
+    If the size equals the step, the windows are tumbling windows. ``expires_s`` is how long a
+    window is kept after its end. The value 0 means forever, which is Faust's default.
     """
 
     size_s: float

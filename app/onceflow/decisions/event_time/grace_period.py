@@ -1,16 +1,16 @@
-"""Windows with a grace period: decides which windows are closed and which records are late.
+"""Decides which windows are closed and which records are late, for windows with a grace period.
 
-A window is closed once its task's watermark reaches its end plus ``grace``. Then its result is
-emitted once, and any further record for it is late. With hopping windows a record may be late for
-some of its windows and not for others: it counts in the open ones, and goes to the late topic with
-a list of the windows that it missed.
+A window closes when its task's watermark reaches the window's end plus ``grace``. Its result is
+then emitted once, and any further record for it is late. With hopping windows, a record can be too
+late for its older windows but on time for its newer windows. The record then counts in the open
+windows. It also goes to the late topic, with a list of the windows that it missed.
 
-A record costs only one comparison: ``LatenessCutoffs`` holds the event time before which a record
-can be late. It is the same for a whole epoch and a whole column of timestamps.
+The lateness check costs one comparison per record, against a time in ``LatenessCutoffs``. That time
+stays the same for a whole transaction, so it also works for a whole column of timestamps.
 
-Rows have the layout of windowed tables (``state/key_encoding.py``). Their keys begin with the
-window's start, and sort by time. So closed windows are one range, and the next window that is due
-is the first row. A record writes one row per open window, and reads no other.
+The state store has the same layout as for other windowed tables (``state/key_encoding.py``). Keys
+begin with the window's start, and sort by time. So the closed windows form one key range, and the
+first row is the next window to close. A record reads and writes only the rows of its open windows.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 
 
 class LatenessCutoffs(NamedTuple):
-    """The event times up to which records are late, in seconds.
+    """Two event times, in seconds, that decide which records are late and which windows closed.
 
     Fields:
         late_before_s: a record before this time is late for at least one of its windows.
-        first_open_s: windows that start earlier are closed.
+        first_open_s: a window that starts before this time is closed.
     """
 
     late_before_s: float = float("-inf")
@@ -54,8 +54,9 @@ class ClosedWindowBounds(NamedTuple):
     """The boundary between closed and open windows, in milliseconds.
 
     Fields:
-        until_ms: end of the last closed window; an earlier record is late for at least one window.
-        first_open_ms: start of the first open window.
+        until_ms: the end of the last closed window. A record before this time is late for at least
+            one window.
+        first_open_ms: the start of the first open window.
     """
 
     until_ms: int
@@ -101,8 +102,9 @@ class WindowsWithGracePeriod:
         return end_s // step_s * step_s * 1000 + self.grace_ms
 
     def bounds(self, watermark_ms: int | None) -> LatenessCutoffs:
-        """Return the times before which records are late and windows are closed. No record is late
-        while the watermark is unknown.
+        """Return the cutoff times for late records and closed windows, at this watermark.
+
+        If the watermark is None (unknown), no record is late and no window is closed.
         """
         if watermark_ms is None:
             return NOTHING_LATE
@@ -115,7 +117,10 @@ class WindowsWithGracePeriod:
 
 @dataclass(frozen=True, slots=True)
 class ExpiringWindows:
-    """Windows that are deleted some time after they end. A late record recreates its window."""
+    """Windows that are deleted when their retention time (``expires``) has passed.
+
+    If a record arrives for a deleted window, the window is created again.
+    """
 
     windows: HoppingWindows
 
@@ -129,7 +134,11 @@ class ExpiringWindows:
         return (int(start_s) + int(self.windows.size_s)) * 1000 + self.grace_ms
 
     def bounds(self, watermark_ms: int) -> LatenessCutoffs:
-        """Return the time before which windows have expired. No record counts as late."""
+        """Return the cutoff time for expired windows, at this watermark.
+
+        Windows that start before ``first_open_s`` have expired. With this window type, no record
+        counts as late.
+        """
         over_s = (watermark_ms - self.grace_ms) // 1000
         return LatenessCutoffs(first_open_s=over_s - int(self.windows.size_s) + 1)
 
@@ -149,12 +158,14 @@ def _window_start_s(window: WindowRange) -> float:
 def lateness_watermark_ms(
     closed_ms: int | None, grace_ms: int, watermark_ms: int | None
 ) -> int | None:
-    """Return the watermark that decides which records are late.
+    """Return the watermark to use for deciding whether a record is late.
+
+    The result is normally the task's watermark. It is raised if necessary, so that closed windows
+    never reopen. That is needed if an earlier application version read other topics or had a
+    shorter grace period.
 
     Args:
-        closed_ms: the time up to which windows were closed earlier, or None. These windows stay
-            closed even if the task's watermark is lower. That can happen if an earlier application
-            version read other topics or had a shorter grace period.
+        closed_ms: the time up to which windows have already been closed, or None.
         grace_ms: the current grace period.
         watermark_ms: the task's watermark; None if it is unknown.
     """
@@ -164,14 +175,19 @@ def lateness_watermark_ms(
 
 
 LATE_TABLE_HEADER = "onceflow-late-table"
-"""The header that names the table whose windows a late record missed."""
+"""The Kafka header that names the table for which a record in the late topic came too late."""
 
 LATE_WINDOWS_HEADER = "onceflow-late-windows"
-"""The header that lists a late record's missed windows, as JSON in the table's key format."""
+"""The Kafka header that lists the windows that were already closed when a late record arrived.
+
+The value is JSON. Each window has the same format as in the table's keys.
+"""
 
 LISTED_WINDOWS_MAX: Final = 100
-"""Maximum number of windows listed in the header (about 3 kB). A record may be in 100,000 windows,
-and the full list would exceed the record size limit.
+"""The maximum number of missed windows that are listed in a late record's header.
+
+That many windows take about 3 kB. A record may be in 100,000 windows, and the full list would
+exceed Kafka's record size limit.
 """
 
 

@@ -29,7 +29,10 @@ if TYPE_CHECKING:
 
 
 NOTHING_CLOSED = -(1 << 63)
-"""The cutoff for closed sessions while the watermark is unknown: no session is closed."""
+"""The lowest possible timestamp, used to say that no session window is closed yet.
+
+It is the cutoff time for closed sessions while the watermark is unknown.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,36 +89,45 @@ class SessionWindows:
 _LAST = itemgetter(1)
 
 ENTRIES_MAX: Final = 8_000
-"""Maximum number of sessions per row. The timestamps of each take up to 40 bytes."""
+"""The maximum number of a key's sessions that are stored in one state store row.
+
+The timestamps of each session take up to 40 bytes.
+"""
 
 BYTES_MAX: Final = 320_000
-"""The maximum total size of the values in a row that holds several sessions.
+"""The maximum total size of the session values that share one state store row.
 
-A session with a larger value is soon moved to a row of its own. `_is_row_full` does not count
-timestamps and small values. The limit leaves room for them, so a row stays below librdkafka's limit
-of 1 MB.
+A session with a larger value soon gets a separate row. A whole row must stay below librdkafka's
+record limit of 1 MB. This limit is much lower, because `_is_row_full` does not count timestamps and
+small values.
 """
 
 _SMALL_BYTES: Final = BYTES_MAX // ENTRIES_MAX
-"""The size up to which a session's value counts as small.
+"""The size up to which a session's value is added to a row without checking the row's size.
 
-A row of small values reaches ``ENTRIES_MAX`` sessions before it reaches ``BYTES_MAX`` bytes.
+The check is unnecessary for such small values. Their row reaches ``ENTRIES_MAX`` sessions before it
+reaches ``BYTES_MAX`` bytes.
 """
 
 HEAD_PAGE: Final = 1 << 62
-"""The id of a key's main row of sessions. The main row holds the newest sessions."""
+"""The id of the state store row that holds a key's newest sessions.
+
+A key with many sessions has further rows (pages) for its older sessions.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class PagedSessionRows:
-    """Reads and updates the sessions of one key, which may be spread over several rows.
+    """Reads and updates the sessions of one key, which may span several state store rows.
 
-    Each row (page) holds the sessions whose last timestamps lie in one time range.
+    Each row is called a page, and holds the sessions that end in one time range. The page
+    ``HEAD_PAGE`` holds the newest sessions.
 
     Attributes:
         windows: the session gap and grace period.
-        ends_ms: the upper time limit of each page, ascending.
-        read: returns a page, or the ``HEAD_PAGE`` row; None if there is no such row.
+        ends_ms: the end of each older page's time range, ascending. This time is also the page's
+            id.
+        read: returns the page with the given id, or None if there is no such page.
     """
 
     windows: SessionWindows
@@ -133,7 +145,10 @@ class PagedSessionRows:
     def find_touched_sessions(
         self, at_ms: int, closed_until_ms: int
     ) -> list[tuple[int, TimerOrSession]]:
-        """Return the open sessions that a record extends, in order, each with its page id."""
+        """Return the open sessions that a record at time ``at_ms`` extends, in time order.
+
+        Each session is paired with the id of the state store row (page) that holds it.
+        """
         found: list[tuple[int, TimerOrSession]] = []
         from_ms = max(at_ms - self.windows.gap_ms, closed_until_ms + 1)
         for end_ms in (*self.ends_ms[bisect_left(self.ends_ms, from_ms) :], HEAD_PAGE):
@@ -150,13 +165,16 @@ class PagedSessionRows:
         added: TimerOrSession | None,
         closed_until_ms: int,
     ) -> tuple[tuple[int, ...], dict[int, list[TimerOrSession]]]:
-        """Return the new page ids and the changed rows after one session replaces others.
+        """Compute the state store changes that replace the ``removed`` sessions with ``added``.
+
+        A key's sessions are stored in rows called pages. Return the key's new page ids, and the new
+        contents of each changed page.
 
         Args:
             removed: the sessions to remove, as `find_touched_sessions` returned them.
             added: the replacement session; None to only remove sessions.
-            closed_until_ms: empty pages up to this time are dropped, because their sessions are
-                closed.
+            closed_until_ms: the time up to which sessions are closed. Empty pages up to this time
+                are dropped.
         """
         ends_ms = list(self.ends_ms)
         rows = {end_ms: list(self._read_page(end_ms)) for end_ms, _ in removed}

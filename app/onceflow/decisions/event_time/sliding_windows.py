@@ -1,16 +1,18 @@
-"""Sliding windows: a record at ``t`` sees all records from ``t - size`` to ``t``, inclusive.
+"""Stores and reads the values of sliding windows.
 
-One value is kept per key and time. A key's values are stored in *blocks* of time as long as the
-window. A block holds the values themselves while they are few. A block with many values is split
-into sub-blocks. The split block then holds a summary of each sub-block: its first time, its last
-time and its merged value. So the window of a low-traffic key is read from two rows. With a busy
-key, a record changes one small block and its enclosing blocks, and merges a few dozen values,
-however many there are.
+The window of a record at time ``t`` covers ``t - size`` to ``t``, inclusive. One value is stored
+per key and timestamp.
 
-A record is late if its time is more than ``grace`` before its task's watermark. Blocks are deleted
-when no record that is on time can reach them.
+A key's values are grouped into *blocks*. A block is a time interval of the window's length, and is
+stored in one row. So the window of a low-traffic key is read from two rows. A block with many
+values is split into sub-blocks. The parent block then holds only a summary of each sub-block: its
+first time, its last time and its merged value. A record for a busy key changes one small block and
+its parents. It merges only a few dozen values, regardless of how many values the window has.
 
-Times are integer milliseconds since 1970 and may be negative.
+A record is late if its time is more than ``grace`` before its task's watermark. A block is deleted
+when only late records could still need it.
+
+Times are integer milliseconds since 1970, and may be negative.
 """
 
 from __future__ import annotations
@@ -29,22 +31,27 @@ from onceflow.decisions.event_time.grace_period import (
 )
 
 VALUES_MAX: Final = 64
-"""The maximum number of values that a time block holds before it is split. A higher limit slows
-writes, and a lower limit needs more rows.
+"""The maximum number of sliding-window values in one state store row (time block).
+
+A block with more values is split into shorter blocks. A higher limit slows writes, and a lower
+limit needs more rows.
 """
 
 SUB_BLOCKS_MAX: Final = 32
-"""Maximum number of sub-blocks that a block is split into."""
+"""The maximum number of shorter intervals into which a full time block is split.
+
+A time block is a state store row with the sliding-window values of one time interval.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class SlidingWindows:
-    """Windows that end at each record.
+    """The definition of sliding windows, where each record ends a window of fixed length.
 
     Attributes:
-        size_ms: the time from a window's first timestamp to its last.
-        merge: combines two values into one, the earlier one first.
-        grace_ms: how far a record may be behind its task's watermark.
+        size_ms: the time from a window's first timestamp to its last timestamp.
+        merge: combines two values into one value. The earlier value is the first argument.
+        grace_ms: how far a record may be behind its task's watermark without being late.
     """
 
     size_ms: int
@@ -55,15 +62,18 @@ class SlidingWindows:
         check_grace_not_negative(self.grace_ms)
 
     def due_ms(self, start_s: float) -> int:
-        """Return the watermark at which a stored time block can be deleted. A sub-block is deleted
-        together with its top-level block.
+        """Return the watermark at which the stored row that starts at ``start_s`` can be deleted.
+
+        Each row holds the values of one time interval (block). If a block was split, all its parts
+        are deleted together.
         """
         start_ms = round(start_s * 1000)
         return start_ms - start_ms % self.size_ms + 2 * self.size_ms + self.grace_ms
 
     def bounds(self, watermark_ms: int | None) -> LatenessCutoffs:
-        """Return the times before which records are late and stored blocks have expired. Nothing is
-        late or expired while the watermark is unknown.
+        """Return the cutoff times for late records and expired stored values, at this watermark.
+
+        If the watermark is None (unknown), nothing is late or expired.
         """
         if watermark_ms is None:
             return NOTHING_LATE
@@ -77,27 +87,31 @@ TimeBlock: TypeAlias = tuple[int, int]
 
 
 def block_range_s(block: TimeBlock) -> tuple[float, float]:
-    """Return a block's start (inclusive) and end (exclusive) in seconds."""
+    """Convert a time interval from (start, length) in ms to (start, end) in seconds.
+
+    The start is inclusive, and the end is exclusive.
+    """
     start_ms, length_ms = block
     return start_ms / 1000, (start_ms + length_ms) / 1000
 
 
 def find_sub_block(block: TimeBlock, at_ms: int) -> TimeBlock:
-    """Return the sub-block of a split block that contains a timestamp."""
+    """Divide the time interval ``block`` equally, and return the part that contains ``at_ms``."""
     start_ms, length_ms = block
     part_ms = -(-length_ms // SUB_BLOCKS_MAX)
     return at_ms - (at_ms - start_ms) % part_ms, part_ms
 
 
 class TimeBlockContent(NamedTuple):
-    """The stored entries of one time block of a sliding window, in time order.
+    """A key's stored sliding-window values for one time interval (block), in time order.
 
-    An entry is a single value, or the summary of a sub-block if the block is split. Treat objects
-    of this class as immutable.
+    Each entry is normally a single value. If the block was split into shorter sub-blocks, each
+    entry summarizes one sub-block. Treat objects of this class as immutable.
 
     Fields:
-        firsts, lasts: the first and the last time of each entry. If the block is not split, both
-            fields are the same list.
+        firsts: the first timestamp of each entry.
+        lasts: the last timestamp of each entry. If the block is not split, this is the same list
+            object as ``firsts``.
         values: the value of each entry.
     """
 
@@ -107,13 +121,17 @@ class TimeBlockContent(NamedTuple):
 
 
 BlockReader: TypeAlias = Callable[[TimeBlock], TimeBlockContent | None]
-"""Returns the content of one of a key's blocks, or None if the block is empty."""
+"""A function that reads a key's sliding-window values for one time interval (block).
+
+It returns None if nothing is stored for that interval.
+"""
 
 
 def read_values_between(read: BlockReader, size_ms: int, first_ms: int, last_ms: int) -> list[Any]:
-    """Return the values in a time range (both ends inclusive), in time order.
+    """Return a key's sliding-window values from ``first_ms`` to ``last_ms``, in time order.
 
-    A block that is wholly inside the range is represented by its merged value.
+    The range includes its two ends. To save reads, the result may contain one pre-merged value in
+    place of several adjacent values.
     """
     found: list[Any] = []
     for start_ms in range(first_ms - first_ms % size_ms, last_ms + 1, size_ms):
@@ -147,7 +165,10 @@ def _collect_block_values_in_range(
 
 @dataclass(frozen=True, slots=True)
 class SlidingBlockUpdater:
-    """Computes updates to the blocks of one key."""
+    """Computes how a write changes the stored sliding-window values of one key.
+
+    The values are stored in a tree of time intervals, called blocks.
+    """
 
     read: BlockReader
     merge_values: Callable[[list[Any]], Any]
@@ -156,10 +177,11 @@ class SlidingBlockUpdater:
     def compute_changed_blocks(
         self, at_ms: int, change: Callable[[Any], Any]
     ) -> dict[TimeBlock, TimeBlockContent]:
-        """Apply ``change`` to the value at ``at_ms``, and return the changed blocks.
+        """Apply ``change`` to the value at time ``at_ms``, and return the rows to store.
 
-        ``change`` receives the old value, or None if there is no value. The existing blocks are not
-        modified, so an error leaves them intact.
+        The result maps each affected time interval (block) to its new content. ``change`` receives
+        the old value, or None if there is no value. The existing blocks are not modified, so an
+        error leaves them intact.
         """
         block = (at_ms - at_ms % self.size_ms, self.size_ms)
         content = self.read(block)
@@ -190,7 +212,10 @@ class SlidingBlockUpdater:
         change: Callable[[Any], Any],
         written: dict[TimeBlock, TimeBlockContent],
     ) -> TimeBlockContent:
-        """Change a value in a block that is not split."""
+        """Apply ``change`` to the value at ``at_ms``, in a time block that has no sub-blocks.
+
+        Return the block's new content, and also add it to ``written``.
+        """
         if content is None:
             times, values = [at_ms], [change(None)]
         else:
@@ -210,7 +235,10 @@ class SlidingBlockUpdater:
         values: list[Any],
         written: dict[TimeBlock, TimeBlockContent],
     ) -> TimeBlockContent:
-        """Store values in a block, splitting it into sub-blocks if there are too many."""
+        """Build the content of a time block from these values, and add it to ``written``.
+
+        If there are too many values, the block is split into shorter sub-blocks.
+        """
         if len(times) <= VALUES_MAX:
             after = TimeBlockContent(times, times, values)
         else:

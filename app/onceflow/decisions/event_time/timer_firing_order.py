@@ -1,19 +1,23 @@
 """Orders a task's due windows and timers, so that each fires once, in event-time order.
 
-At the end of an epoch all entries that are due at the task's watermark are handled: a window's
-result is emitted, a timer fires. Each is deleted in the same transaction, so this happens once. If
-an epoch has no time for all of them, the rest stays in the store and comes first in the next epoch,
-also on another worker.
+Before each commit, the worker fires the windows and timers that are due at the task's watermark. A
+window fires by emitting its result. A fired window or timer is deleted in the same transaction, so
+it fires only once. If time runs out, the remaining windows and timers stay in the store. They fire
+first in the next transaction, even on another worker.
 
-Entries are found through a timer index, which holds the time at which to check each entry. That
-time may be early, but never late (INV-ALARM-1). A window is indexed by its due time, which its key
-contains.
+A timer index holds the time at which to check each window or timer. That time may be earlier than
+the due time, but never later (INV-ALARM-1). A window is indexed by its due time, which is part of
+its key.
 
-Handling one entry may change other tables: counts per key, for instance, may go into a table of
-maxima, which has to be handled after them. So the order is that of due times over all tables. At
-equal times it is the order in which the app declares the tables, with timers last (INV-DUE-1),
-and within a table the order of the keys. During a call, every window that comes later in this order
-is open, even if the watermark has passed it.
+A callback may write to other tables. For example, a window of counts may feed a table of maxima,
+which must fire afterwards. So all tables share one firing order (INV-DUE-1):
+
+1. Earlier due times fire first.
+2. At equal times, tables fire in the order of their declaration, and timers fire last.
+3. Within a table, keys fire in sorted order.
+
+During a callback, every window that comes later in this order is still open, even if the watermark
+has passed it.
 """
 
 from __future__ import annotations
@@ -34,10 +38,10 @@ class DueWindowOrTimerQueue(Generic[Key]):
     """The windows or timers of one table that are due at a watermark, earliest first.
 
     Fields:
-        complete_until_ms: the queue returns every window or timer that is due up to this time. The
-            queue skips entries that are due after the watermark. All skipped entries are due later
-            than this time.
-        earliest_ms: nothing is due before this time.
+        complete_until_ms: the time up to which this queue is complete. The queue skips windows and
+            timers that are not due at the watermark yet. Every skipped due time is later than this
+            time.
+        earliest_ms: a lower bound on the due time of the next window or timer in the queue.
     """
 
     def __init__(
@@ -46,13 +50,14 @@ class DueWindowOrTimerQueue(Generic[Key]):
         due_of: Callable[[Key], int | None],
         watermark_ms: int,
     ) -> None:
-        """Create the queue.
+        """Create the queue of one table's due windows or timers.
 
         Args:
-            index_entries: the timer index entries up to the watermark, as sorted (time, key) pairs.
-                Read lazily.
-            due_of: returns an entry's current due time, or None if it was deleted. Called again
-                before an entry is returned, because earlier callbacks may have changed it.
+            index_entries: sorted (time, key) pairs from the timer index, up to the watermark. The
+                queue reads them lazily.
+            due_of: returns the current due time for a key, or None if its window or timer was
+                deleted. The queue calls it again just before it returns a key, because earlier
+                callbacks may have changed the due time.
             watermark_ms: the task's watermark.
         """
         self.complete_until_ms = _END_MS
@@ -62,10 +67,14 @@ class DueWindowOrTimerQueue(Generic[Key]):
         self._due_of = due_of
         self._watermark_ms = watermark_ms
         self._due_heap: list[tuple[int, Key]] = []
-        """A heap of (due time, key). Invariant: its first entry is due before all others."""
+        """A min-heap of (due time, key) pairs. Invariant: the first pair is due first."""
 
     def requeue(self, key: Key) -> None:
-        """Queue an entry that was created or changed after its index entry was read."""
+        """Queue the window or timer of ``key`` at its current due time.
+
+        Call this method if the window or timer was created or changed after the queue read the
+        timer index.
+        """
         due_ms = self._due_of(key)
         if due_ms is not None:
             self._enqueue(due_ms, key)
@@ -78,7 +87,7 @@ class DueWindowOrTimerQueue(Generic[Key]):
             self.earliest_ms = min(self.earliest_ms, due_ms)
 
     def next_due_ms(self) -> int | None:
-        """Return the due time of the next entry, or None if no entry is due."""
+        """Return the due time of the next window or timer, or None if nothing is due."""
         while self._load_earliest_due_entry():
             expected_ms, key = self._due_heap[0]
             if self._due_of(key) == expected_ms:
@@ -112,14 +121,18 @@ class DueWindowOrTimerQueue(Generic[Key]):
         return bool(self._due_heap)
 
     def pop(self) -> Key:
-        """Remove and return the key that ``next_due_ms`` found. The caller deletes the entry."""
+        """Remove the earliest window or timer from the queue, and return its key.
+
+        Call ``next_due_ms`` first. The caller must delete the window or timer from the store.
+        """
         return heappop(self._due_heap)[1]
 
 
 class FiringOrderKey(NamedTuple):
-    """The sort key that determines when a window or timer fires.
+    """The sort key that determines the order in which windows and timers fire.
 
-    Windows and timers are sorted by their due time first, and then by the rank of their table.
+    They are sorted by due time first. Ties are broken by ``rank``, which is the position of their
+    table in the task's list of tables.
     """
 
     due_ms: int
@@ -130,8 +143,8 @@ class FiringQueue(Generic[Key]):
     """Merges the due windows and timers of all tables of a task into one firing order.
 
     Fields:
-        now: the position of the entry being handled. Advanced by ``pop``. Invariant (INV-DUE-1): it
-            never decreases.
+        now: the sort key of the window or timer that is currently firing. ``pop`` advances it.
+            Invariant (INV-DUE-1): it never decreases.
     """
 
     def __init__(self, tables: Sequence[DueWindowOrTimerQueue[Key]]) -> None:
@@ -139,9 +152,10 @@ class FiringQueue(Generic[Key]):
         self._tables = tables
 
     def peek_next(self) -> FiringOrderKey | None:
-        """Return the position of the next due window or timer, or None if none is left.
+        """Return the sort key of the next due window or timer, or None if nothing is due.
 
-        The commit marker records whether any due entry is left.
+        The result also tells a commit whether due windows or timers remain. That fact is stored in
+        the offset metadata.
         """
         while self._tables:
             least_ms = [each.earliest_ms for each in self._tables]
@@ -168,13 +182,18 @@ class FiringQueue(Generic[Key]):
         return self._tables[position.rank].pop()
 
     def complete_until_ms(self) -> int:
-        """Return the time up to which this epoch's queue contains every due window and timer."""
+        """Return the time up to which this queue is complete.
+
+        The queue contains all windows and timers that are due by that time.
+        """
         return min([each.complete_until_ms for each in self._tables], default=_END_MS)
 
     def get_watermarks_during_callback_ms(self) -> list[int]:
-        """Return the watermark of each table, as the running window or timer callback sees it.
+        """Return each table's watermark for the duration of the current window or timer callback.
 
-        These watermarks decide whether the callback's writes are late.
+        These watermarks decide whether the callback's writes are late. A table's watermark is the
+        callback's due time. It is 1 ms lower for tables that fire later, so their windows are still
+        open.
         """
         due_ms, now = self.now
         return [due_ms if rank <= now else due_ms - 1 for rank in range(len(self._tables))]

@@ -1,9 +1,9 @@
-"""The due times of a table's keys: a key's timer, or the ends of its open sessions.
+"""Defines how a key's timer or open session windows are stored, and when a timer fires.
 
-Each key has one row, and each row has one entry in the timer index, which is sorted
-by time (`decisions.event_time.timer_firing_order`). The index entry is updated immediately only if
-the due time moves earlier. If it moves later, the entry is updated when it becomes due. So
-resetting a timer a thousand times, or extending a session, rewrites only one row.
+Each key has one row in the state store. Each row has one entry in the timer index, which is sorted
+by time (`decisions.event_time.timer_firing_order`). If the due time moves earlier, the index entry
+is updated immediately. If the due time moves later, the entry is updated only when its old time is
+reached. So resetting a timer a thousand times, or extending a session, rewrites only one row.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ class TimerOrSession(NamedTuple):
 
 
 class TimerOrSessionRow(Struct, frozen=True, gc=False):
-    """The stored timer or open sessions of one key.
+    """The state store row that holds the timer or the open sessions of one key.
 
     Fields:
-        index_time_ms: the time of the row's timer index entry.
+        index_time_ms: the time under which the row is listed in the timer index.
         spans: the timer or the sessions, sorted by ``last_ms``. Never empty.
-        pages: the upper time limits of the key's additional rows, ascending. Their sessions precede
-            ``spans``. Only a key with many sessions has such rows.
+        pages: the end times of the additional rows that hold the key's older sessions, ascending.
+            Only a key with many sessions has such rows.
     """
 
     index_time_ms: int
@@ -56,14 +56,14 @@ def total_value_bytes(spans: Iterable[TimerOrSession]) -> int:
 def timer_due_ms(wanted_ms: int, watermark_ms: int | None, closing_ms: int | None) -> int:
     """Return the watermark at which a timer set for ``wanted_ms`` fires.
 
-    A timer set in the past fires as soon as possible, but after all entries that were already
-    handled. Otherwise its callback would see closed windows as open.
+    A timer that is set in the past fires as soon as possible. It is still ordered after the windows
+    and timers that have already fired. Otherwise its callback would see closed windows as open.
 
     Args:
         wanted_ms: the timer's time plus its grace period.
         watermark_ms: the watermark that currently decides which writes are late; None if unknown.
-        closing_ms: the watermark up to which windows and timers are firing now. None unless a
-            callback sets the timer.
+        closing_ms: None, unless a window or timer callback sets the timer. In that case, it is the
+            watermark up to which windows and timers are being fired.
     """
     if watermark_ms is None or wanted_ms > watermark_ms:
         return wanted_ms

@@ -25,29 +25,32 @@ from onceflow.decisions.event_time.grace_period import NOTHING_LATE, LatenessCut
 from onceflow.errors import ConfigError
 
 ENTRIES_MAX: Final = 32
-"""The maximum number of versions in a leaf, and of children in an inner node. A higher limit slows
-writes, and a lower limit needs more rows.
+"""The maximum number of entries in one node of the tree that stores a key's past values.
+
+A leaf's entries are versions of the value, and an inner node's entries are child nodes. A higher
+limit slows writes, and a lower limit needs more rows.
 """
 
 BYTES_MAX: Final = 64_000
-"""The maximum size of a leaf that holds several versions.
+"""The maximum total size of the past values (versions) that share one leaf of a version tree.
 
-A larger version is soon moved to a leaf of its own. A shared leaf might exceed Kafka's record size
-limit.
+Each leaf is written as one Kafka record, and must stay below Kafka's record size limit. A larger
+value soon gets a separate leaf.
 """
 
 LEAF: Final = 0
 TOMBSTONE_LEVEL: Final = -1
-"""The tree level of a special row that schedules the cleanup of a deleted key.
+"""A special tree level that marks the cleanup row of a deleted key.
 
-The cleanup removes the root of the key's version tree. Real nodes have the level ``LEAF`` or
-higher.
+A key's past values are stored in a tree, whose real nodes have the level ``LEAF`` or higher. When
+the key is deleted, a row with this level is written. When that row expires, the root of the tree is
+removed.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class HistoryRetention:
-    """How long a version is retained after the next version replaces it."""
+    """How long a table keeps a key's old value after a newer value has replaced it."""
 
     grace_ms: int
 
@@ -59,14 +62,17 @@ class HistoryRetention:
             )
 
     def due_ms(self, end_s: float) -> int:
-        """Return the watermark at which a row of old versions can be deleted. ``end_s`` is the time
-        at which the row's last version was replaced.
+        """Return the watermark at which a stored row of a key's old values can be deleted.
+
+        ``end_s`` is the time at which the newest value in the row was replaced.
         """
         return round(end_s * 1000) + self.grace_ms
 
     def bounds(self, watermark_ms: int | None) -> LatenessCutoffs:
-        """Return the time before which old versions have expired. No version expires while the
-        watermark is unknown.
+        """Return the cutoff time for a key's old values, at this watermark.
+
+        Values that were replaced before the cutoff have expired. If the watermark is None
+        (unknown), no value has expired.
         """
         if watermark_ms is None:
             return NOTHING_LATE
@@ -74,10 +80,11 @@ class HistoryRetention:
         return LatenessCutoffs(retained_from_ms / 1000, (retained_from_ms + 1) / 1000)
 
     def choose_new_leaf_end_ms(self, end_ms: int, watermark_ms: int | None) -> int:
-        """Return the end time for a new leaf of the version tree.
+        """Choose the end time of a new leaf in the tree that stores a key's past values.
 
-        The leaf's first version ends at ``end_ms``, and this time is rounded up. The rounding
-        extends the remaining lifetime of that version by at most an eighth.
+        The leaf's first value was replaced at ``end_ms``. The result is that time rounded up, so
+        that later values can share the leaf. The rounding extends the first value's remaining
+        retention time by at most an eighth.
         """
         stays_ms = self.grace_ms + max(
             0, end_ms - (end_ms if watermark_ms is None else watermark_ms)
@@ -87,7 +94,10 @@ class HistoryRetention:
 
 
 class ValueVersion(NamedTuple):
-    """A key's value from ``since_ms`` onwards; ``row`` is None if the key was deleted then."""
+    """One version of a key's value, which is valid from ``since_ms`` until the next version.
+
+    ``row`` is the encoded value. It is None if the key was deleted at ``since_ms``.
+    """
 
     since_ms: int
     row: bytes | None
@@ -97,7 +107,7 @@ NO_VERSION: Final = ValueVersion(0, None)
 
 
 class VersionNodeAddress(NamedTuple):
-    """Identifies a node in a key's version tree by its end time and level."""
+    """Identifies a node in the tree of a key's past values, by its end time and tree level."""
 
     end_ms: int
     level: int
@@ -105,11 +115,12 @@ class VersionNodeAddress(NamedTuple):
 
 @dataclass(slots=True)
 class VersionNode:
-    """A leaf or inner node of a key's version tree.
+    """A leaf or inner node of the tree that stores the past values (versions) of one key.
 
     Attributes:
-        ends_ms: the end times of its versions or child nodes, ascending.
-        versions: the versions, ordered by end time; empty in an inner node.
+        ends_ms: the end time of each version or child node, ascending. A version ends when the next
+            version replaces it.
+        versions: the versions, ordered by end time. The list is empty in an inner node.
     """
 
     ends_ms: list[int] = field(default_factory=list[int])
@@ -126,8 +137,8 @@ class VersionNode:
     def split(self, at: int) -> VersionNode:
         """Remove the earlier entries from this node, and return them as a new node.
 
-        The first half is removed. If ``at`` is the index of the last entry, all other entries are
-        removed instead.
+        The node normally keeps its later half. ``at`` is the index of the entry that was just
+        written. If that entry is the last entry, the node keeps only that entry.
         """
         cut = at if at == len(self.ends_ms) - 1 else len(self.ends_ms) // 2
         earlier = VersionNode(self.ends_ms[:cut], self.versions[:cut])
@@ -137,19 +148,22 @@ class VersionNode:
 
 @dataclass(slots=True)
 class VersionTreeHead:
-    """The root of a key's version tree.
+    """The root of the tree that stores the current and past values (versions) of one key.
 
     Attributes:
-        latest: the version with the largest time.
-        levels: the ascending end times of the nodes at each level, leaves first. Nodes of a higher
-            level end earlier.
+        latest: the version with the newest timestamp.
+        levels: one list per tree level, starting with the leaves. Each list holds the end times of
+            the root's children at that level, ascending. Higher levels hold older versions.
     """
 
     latest: ValueVersion
     levels: list[list[int]] = field(default_factory=lambda: [[]])
 
     def drop_expired_nodes(self, before_ms: int) -> None:
-        """Remove the references to nodes that ended before ``before_ms`` and have been deleted."""
+        """Remove the root's references to tree nodes that end before ``before_ms``.
+
+        These nodes have expired, and are already deleted from the store.
+        """
         for ends in reversed(self.levels):
             del ends[: bisect_left(ends, before_ms)]
             if ends:
@@ -160,29 +174,35 @@ class VersionTreeHead:
         return self.latest.row is None and self.get_latest_end_time_ms() <= retained_from_ms
 
     def get_latest_end_time_ms(self) -> int:
-        """Return the latest version's timestamp, or the latest node end time if that is later."""
+        """Return the highest time in this tree of versions.
+
+        The result is the maximum of the newest version's timestamp and the end times of all nodes.
+        """
         return max([self.latest.since_ms, *[ends[-1] for ends in self.levels if ends]])
 
 
 NodeReader: TypeAlias = "Callable[[VersionNodeAddress], VersionNode | None]"
-"""Returns a node of a key's version tree, or None if it is missing or has expired."""
+"""A function that reads one node from the tree of a key's past values.
+
+It returns None if the node is missing or has expired.
+"""
 
 
 def find_version_at(
     head: VersionTreeHead | None, at_ms: int, retained_from_ms: float, read: NodeReader
 ) -> ValueVersion | None:
-    """Return the version of a key's value that was valid at a given time. The version's ``row`` is
-    None if the key had no value then.
+    """Return the version of a key's value that was valid at time ``at_ms``.
 
     Args:
-        head: the key's head; None if the key has none.
+        head: the root of the key's version tree; None if nothing is stored for the key.
         at_ms: the time to look up.
         retained_from_ms: the start of the retained history. For earlier times, only the latest
             version can be found.
-        read: reads the key's other nodes.
+        read: reads the other nodes of the tree.
 
     Returns:
-        The version, or None if the history for that time has expired.
+        The version, or None if the history for that time has expired. If the key had no value at
+        that time, the version's ``row`` is None.
     """
     if head is not None and head.latest.since_ms <= at_ms:
         return head.latest
@@ -195,9 +215,9 @@ def find_version_at(
 def _find_first_version_ending_from(
     head: VersionTreeHead, end_ms: int, read: NodeReader
 ) -> tuple[int, ValueVersion] | None:
-    """Find the first version that ends at or after ``end_ms``.
+    """Find the oldest version of a key's value that was replaced at or after ``end_ms``.
 
-    Return a pair of its end time and the version, or None if there is no such version.
+    Return ``(time of the replacement, version)``, or None if there is no such version.
     """
     for level in reversed(range(len(head.levels))):
         found = _find_version_in_subtrees(level, head.levels[level], end_ms, read)
@@ -225,7 +245,7 @@ def _find_version_in_subtrees(
 
 @dataclass(frozen=True, slots=True)
 class VersionTreeWriter:
-    """Inserts versions into the version tree of one key."""
+    """Inserts values into the tree that stores the history (versions) of one key."""
 
     history: HistoryRetention
     watermark_ms: int | None
@@ -267,7 +287,10 @@ class VersionTreeWriter:
             self._store_version(head, at_ms, present)
 
     def _store_version(self, head: VersionTreeHead, end_ms: int, version: ValueVersion) -> None:
-        """Store a version with this end time, replacing any version with the same end."""
+        """Store a past version of the key's value that was valid until ``end_ms``.
+
+        A stored version with the same end time is overwritten.
+        """
         levels = head.levels
         for level in reversed(range(len(levels))):
             if levels[level] and end_ms <= levels[level][-1]:
@@ -287,10 +310,10 @@ class VersionTreeWriter:
     def _store_in_subtree(
         self, level: int, ends_ms: list[int], end_ms: int, version: ValueVersion
     ) -> None:
-        """Store a version in the subtree that covers its end time.
+        """Store a past version of the key's value in the child node that covers ``end_ms``.
 
-        ``ends_ms`` has the end times of the subtrees at ``level``. A node that becomes full is
-        split.
+        ``ends_ms`` lists the end times of the candidate nodes, which are at tree level ``level``.
+        If a node becomes full, it is split, and the new node is added to ``ends_ms``.
         """
         child_index = bisect_left(ends_ms, end_ms)
         address = VersionNodeAddress(ends_ms[child_index], level)

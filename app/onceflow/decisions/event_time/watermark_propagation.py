@@ -1,23 +1,26 @@
-"""Propagates watermarks to partitions that the application itself produces to.
+"""Computes watermarks for partitions that the application itself produces to.
 
-After a ``group_by`` the records of all source partitions are interleaved, so their timestamps do
-not show which timestamps are still to come. The source watermarks do. They are stored in the commit
-markers, which are committed together with the forwarded records. The reader of a downstream
-partition therefore repeats two steps, in this order: it reads the commit markers of all source
-partitions, and then the read_uncommitted end offset of its own partition. Every record that the
-sources sent up to these watermarks lies before that offset. Once the reader has passed the offset,
-its partition takes the sources' watermark. If Kafka lost the end of the log, the remaining records
-lie before the new end offset.
+After a ``group_by``, a downstream partition mixes records from all source partitions. Its
+timestamps therefore do not show how far event time has advanced. The watermarks of the source
+partitions do show that. They are stored in the offset metadata, and are committed together with the
+forwarded records. The reader of a downstream partition repeats these steps:
 
-The combined watermark is that of the slowest source. The source owners know the delay of their
-data, and commit an advancing watermark once a second while idle. A source whose watermark is
-stalled thus holds the others back until it has been fully read and idle for `HOLD_MS_MAX`. A source
-without any record may be excluded sooner if the other sources have live data. A source that is
-itself downstream of a ``group_by`` is never excluded once it has a watermark: it may be idle only
-because its own sources are slow.
+1. Read the committed watermarks of all source partitions.
+2. Read the end offset (read_uncommitted) of the downstream partition. All records that the sources
+   sent up to their watermarks lie before this offset.
+3. Adopt the sources' watermark after reading up to that offset. If Kafka has lost the end of the
+   log, the new, lower end offset is used.
 
-Control records in the partition would carry the same information, but would cost each worker one
-record per partition and second, and every consumer would have to understand them.
+The slowest source determines the combined watermark. The owner of an idle source commits its
+advancing watermark once a second. A source with a stalled watermark holds back the result until it
+has been fully read and idle for `HOLD_MS_MAX`. There are two exceptions:
+
+- A source that never had a record may be ignored sooner, if the other sources have live data.
+- A source that is itself downstream of a ``group_by`` is never ignored once it has a watermark. It
+  may be idle only because its own sources are slow.
+
+Watermarks could instead be sent as control records. But each worker would have to send one record
+per partition and second, and every consumer would have to understand these records.
 """
 
 from __future__ import annotations
@@ -38,23 +41,24 @@ from onceflow.ids import Partition
 _PENDING_MAX = 64
 """The maximum number of upstream watermarks that are queued for one partition.
 
-A partition that is read slowly can exceed this limit. Every second watermark is then dropped, so
-the partition's watermark advances in larger steps.
+A watermark stays queued until the partition's earlier records are processed. If the queue
+overflows, every other watermark is dropped. The partition's watermark then advances in larger
+steps.
 """
 
 
 class SourcePartitionSnapshot(NamedTuple):
-    """The committed offset and watermark of one upstream partition, at one poll.
+    """The committed offset and watermark of one upstream partition, as read in one poll.
 
     Fields:
         offset: the committed offset; None before the first commit.
         watermark_ms: the watermark that was committed with the offset, or None. Offsets from before
             onceflow supported event time have no watermark.
-        is_read: whether the partition is fully read. The end offset for this check is fetched after
-            the committed offset. For a partition downstream of a ``group_by``, the flag is False if
-            any of its own sources has a watermark.
-        has_due_left: whether some results that are due at this watermark have not been sent yet.
-            The previous watermark then still applies.
+        is_read: whether the committed offset has reached the partition's end offset. The end offset
+            is fetched after the committed offset. The flag is always False if the partition is
+            itself fed by a ``group_by`` whose sources have a watermark.
+        has_due_left: whether windows or timers are due at this watermark, but have not sent their
+            results yet. The previous watermark then still applies.
     """
 
     offset: int | None
@@ -64,12 +68,12 @@ class SourcePartitionSnapshot(NamedTuple):
 
 
 class _SourcePartitionState(NamedTuple):
-    """The tracked state of one source partition.
+    """Tracks the watermark of one upstream partition, and how long the partition has been idle.
 
     Fields:
-        snapshot: the latest snapshot.
-        since_ms: the time when the snapshot last changed; None if there are unread records.
-        is_idle_advancing: whether the watermark has advanced without a record.
+        snapshot: the partition's committed offset and watermark at the last poll.
+        since_ms: the time when ``snapshot`` last changed; None if the partition has unread records.
+        is_idle_advancing: whether the watermark has advanced without a new record.
     """
 
     snapshot: SourcePartitionSnapshot
@@ -107,13 +111,13 @@ class SourceWatermarks:
         age_ms: Callable[[int], int],
         idle_timeout: PartitionIdleTimeout,
     ) -> SourceWatermarks:
-        """Return the state after another poll of all source partitions.
+        """Return a copy that is updated with newly polled watermarks of the source partitions.
 
         Args:
-            snapshots: the result of the poll, by partition.
+            snapshots: the committed offset and watermark of each source partition.
             now_ms: the current monotonic time.
-            age_ms: returns the age of an event time.
-            idle_timeout: applies to sources that never had a record.
+            age_ms: returns how far a given event time is behind the wall clock.
+            idle_timeout: determines how long to wait for a source that has never had a record.
         """
         sources = {
             each: self._next_source_state(each, snapshot, now_ms)
@@ -159,8 +163,10 @@ class SourceWatermarks:
         return _SourcePartitionState(snapshot, before.since_ms, before.is_idle_advancing)
 
     def find_blocking_source(self) -> WatermarkBlockingPartition | None:
-        """Return the source partition that holds the watermark back. Return None if there is no
-        such partition, or if its watermark advances without records.
+        """Return the source partition that keeps the combined watermark from advancing.
+
+        Return None if there is no such partition. Also return None if the slowest source is idle
+        and its watermark already advances without records.
         """
         holder = self.holder
         return (
@@ -168,10 +174,10 @@ class SourceWatermarks:
         )
 
     def with_failed_poll(self) -> SourceWatermarks:
-        """Return a copy of the state in which no source counts as idle.
+        """Return a copy in which no source partition counts as idle, after a poll has failed.
 
-        This method is called when a poll fails, because idle sources may have received records by
-        now.
+        Without a poll result, the worker cannot know whether idle sources have received new
+        records.
         """
         sources = {
             each: _SourcePartitionState(at.snapshot, None) for each, at in self._sources.items()
@@ -180,17 +186,24 @@ class SourceWatermarks:
 
 
 class PendingWatermarks:
-    """Queues the upstream watermarks of a partition until they apply. A watermark applies once the
-    partition has been read up to the offset recorded with it.
+    """Queues the watermarks from upstream partitions until a downstream partition can use them.
+
+    Each watermark is queued with an offset of the downstream partition. The watermark takes effect
+    when that partition has been read up to the offset.
     """
 
     def __init__(self) -> None:
         self._pending: list[tuple[int, int]] = []
-        """(end offset, watermark) pairs. Invariant: both increase."""
-        self._idle: tuple[int, int] | None = None
-        """Set while all sources are idle, and None otherwise.
+        """The queued (offset, watermark) pairs.
 
-        The pair holds the partition's last end offset, and the time when the sources became idle.
+        Each watermark takes effect when the partition is read up to its offset. Invariant: offsets
+        and watermarks increase along the list.
+        """
+        self._idle: tuple[int, int] | None = None
+        """The pair (end offset, idle start time) while all upstream partitions are idle.
+
+        The offset is the last known end of this partition. The time is when the upstream partitions
+        became idle. The value is None if they are not known to be idle.
         """
 
     def add(self, end: int, sources: SourceWatermarks) -> None:
@@ -216,13 +229,14 @@ class PendingWatermarks:
             del self._pending[1:-1:2]
 
     def clear_idle_state(self) -> None:
-        """Record that it is unknown whether the sources are still idle."""
+        """Stop treating the upstream partitions as idle, because their state is unknown."""
         self._idle = None
 
     def progress_at(self, position: int) -> UpstreamWatermarkProgress:
-        """Return the upstream watermark and idle time that apply at offset ``position``.
+        """Return the upstream watermark that applies once this partition is read to ``position``.
 
-        All records below ``position`` must have been processed.
+        The result also says since when the upstream partitions have been idle. All records below
+        ``position`` must have been processed.
         """
         idle = self._idle
         return UpstreamWatermarkProgress(
@@ -231,6 +245,9 @@ class PendingWatermarks:
         )
 
     def discard_reached_watermarks(self, watermark_ms: int | None) -> None:
-        """Discard the queued watermarks up to the partition's committed watermark."""
+        """Remove the queued watermarks that are at or below ``watermark_ms``.
+
+        ``watermark_ms`` is the watermark that the partition has already committed.
+        """
         if watermark_ms is not None:
             self._pending = [mark for mark in self._pending if mark[1] > watermark_ms]

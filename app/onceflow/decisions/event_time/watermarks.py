@@ -1,33 +1,33 @@
-"""Watermarks of a task's input partitions and of the tables that they feed.
+"""Computes the watermarks of a task's input partitions, and of the tables that they feed.
 
-1. A window, join or timer waits only for the topics that feed it, so each table has its own
-   watermark.
-2. Records advance time. A partition's watermark is its newest timestamp, and a table's is that of
-   its slowest partition.
-3. Idleness advances time only once it exceeds the usual delay of the data. So live data closes its
-   last window without another record, while a pause in historical data closes nothing.
-4. A topic that the application itself produces to takes the watermark of its sources
+1. Each table has its own watermark, so a window, join or timer waits only for the topics that feed
+   it.
+2. A partition's watermark is the newest timestamp of its records. A table's watermark is the lowest
+   watermark of its input partitions.
+3. An idle partition's watermark advances only after the pause exceeds the usual delay of the data.
+   So live data closes its last window without another record, while a pause in historical data
+   closes nothing.
+4. If the application itself produces to a topic, the topic takes the watermark of its sources
    (`decisions.event_time.watermark_propagation`).
 
-**The delay of the data** (`InputWatermark.delay_ms`) is the median age of the last ten records that
-ended an idle period. An idle partition's watermark first stays put for twice the delay. It then
-advances with the wall clock, lagging by that amount. For historical data the delay is days, so the
-watermark does not move. Until it moves, the partition holds back the tables that it feeds, for at
-most `HOLD_MS_MAX`.
+A partition is *idle* if it is read to its end and no records arrive. A partition that only waits
+while other partitions are read is not idle.
 
-*Idle* means that the partition is read to its end and no records arrive. A partition that waits
-while others are read is not idle.
+The *delay of the data* (`InputWatermark.delay_ms`) is how far event times lag behind the wall
+clock. It is the median over the last ten records that ended an idle period. An idle partition's
+watermark first stands still for twice the delay, and then advances at the speed of the wall clock.
+For historical data the delay is days, so the watermark does not move. While the watermark stands
+still, it holds back the partition's tables, for at most `HOLD_MS_MAX`.
 
-The engine holds the `WatermarkState` of the last committed epoch and adopts the next one on commit.
-So time advances between epochs: there is no cost per record, and an abort has nothing to undo. Only
-tasks with timers also advance it per record (`engine.event_time.punctuation`).
+The engine replaces its `WatermarkState` at each commit. So watermarks advance only between
+transactions: there is no cost per record, and an abort has nothing to undo. Only tasks with timers
+also advance watermarks per record (`engine.event_time.punctuation`).
 
-Input watermarks are stored in the commit markers. Table watermarks are not: after a restart they
-are derived from the inputs, and each table records which windows it has closed
-(`WindowCloseTimeStore`).
+Partition watermarks are stored in the offset metadata. Table watermarks are derived from them after
+a restart. Each table also stores which windows it has closed (`WindowCloseTimeStore`).
 
-Times are milliseconds since 1970; ``now_ms`` is monotonic process time. This module must not import
-anything with side effects.
+Times are milliseconds since 1970, except that ``now_ms`` is monotonic process time. This module
+must not import anything with side effects.
 """
 
 from __future__ import annotations
@@ -48,28 +48,28 @@ from delaying results forever.
 """
 
 _AGES_MAX: Final = 10
-"""The number of record ages that are sampled to estimate a partition's delay.
+"""The number of samples used to estimate how far a partition's event times lag behind.
 
-A record's age is the wall-clock time minus the record's event time.
+Each sample is the age of a record: the wall-clock time minus the record's event time.
 """
 
 _AGE_SAMPLE_INTERVAL_MS: Final = 60_000
-"""The time between two samples of record age in a partition that is never idle.
+"""How often a busy partition measures the lag of its event times behind the wall clock.
 
-The samples estimate how far event time lags behind the wall clock. When a topic moves from
-historical records to live records, the estimate adapts within minutes.
+When a topic moves from historical records to live records, the estimated lag adapts within minutes.
 """
 
 FeedingTopics: TypeAlias = frozenset[str]
-"""The topics that feed a table."""
+"""The names of the input topics whose records update a table."""
 
 
 class EventTimeSummary(NamedTuple):
-    """A summary of the event times in a sequence of consecutive records.
+    """The first and the largest event time of a batch of consecutive records.
 
     Fields:
-        latest_ms: the largest event time; None if there is none.
-        future_count: the number of records ignored because they are too far in the future.
+        latest_ms: the largest event time; None if no record has a usable timestamp.
+        future_count: the number of timestamps that were ignored because they are too far in the
+            future.
         first_ms: the first record's event time; None if it is missing or ignored.
     """
 
@@ -79,12 +79,13 @@ class EventTimeSummary(NamedTuple):
 
 
 def summarize_timestamps(timestamps_ms: Sequence[int], limit_ms: int) -> EventTimeSummary:
-    """Summarize the event times of consecutive records, to advance a watermark.
+    """Return the first and the largest event time of consecutive records, for the watermark.
 
     Args:
-        timestamps_ms: the records' timestamps (at least one); negative if a record has none.
-        limit_ms: a record with a later time is processed but does not advance the watermark, since
-            its timestamp must be wrong.
+        timestamps_ms: the records' timestamps. The sequence must not be empty. A negative value
+            means that a record has no timestamp.
+        limit_ms: the latest plausible event time. A record with a later timestamp is still
+            processed, but does not advance the watermark.
     """
     latest_ms, future_count, first_ms = max(timestamps_ms), 0, timestamps_ms[0]
     if latest_ms > limit_ms:
@@ -98,12 +99,13 @@ def summarize_timestamps(timestamps_ms: Sequence[int], limit_ms: int) -> EventTi
 
 
 class PartitionIdleTimeout(NamedTuple):
-    """The time that a topic must be idle before its watermark advances without records.
+    """The time that a partition must be idle before its watermark advances without records.
 
     Fields:
-        idle_after_ms: the minimum timeout.
-        is_exact: whether the application set the timeout for this topic. It then applies exactly,
-            regardless of the data's delay.
+        idle_after_ms: the minimum timeout. The actual timeout is longer if the partition's event
+            times lag far behind the wall clock.
+        is_exact: whether the application has set the timeout for this topic. The timeout is then
+            exactly ``idle_after_ms``.
     """
 
     idle_after_ms: int
@@ -125,19 +127,21 @@ class PartitionIdleTimeout(NamedTuple):
 
 
 class Progress(NamedTuple):
-    """The event-time progress of one input partition during one epoch.
+    """The event-time progress of one input partition during one transaction (epoch).
+
+    An age is the wall-clock time minus an event time.
 
     Fields:
-        latest_ms: largest event time that was processed; None if no record was.
+        latest_ms: the largest event time that was processed; None if no record was processed.
         is_caught_up: whether the partition is read up to its last stable offset, and none of its
             records is buffered, paused or held back.
-        first_age_ms: how old the epoch's first record was; None if no record was processed.
-        latest_age_ms: the age of the record with the largest event time, or of the sources'
-            watermark.
-        limit_ms: the upper limit of the watermark if the application itself produces to this
-            partition. 0 while the limit is unknown; None if there is no limit.
-        upstream: the progress of the sources, if only the application produces to this partition.
-            The timestamps of its own records are then ignored.
+        first_age_ms: the age of the first processed record; None if no record was processed.
+        latest_age_ms: the age of ``latest_ms``. If ``upstream`` is set, it is the age of the
+            upstream watermark.
+        limit_ms: an upper limit for the watermark, used if the application itself produces to this
+            partition. It is 0 while the limit is unknown, and None if there is no limit.
+        upstream: the progress of the upstream partitions, if the application is this partition's
+            only producer. The timestamps in this partition are then ignored.
     """
 
     latest_ms: int | None = None
@@ -149,14 +153,16 @@ class Progress(NamedTuple):
 
 
 class UpstreamWatermarkProgress(NamedTuple):
-    """The event-time progress of the upstream partitions that feed a partition.
+    """The combined watermark and idle state of the upstream partitions that feed a partition.
 
-    The progress takes effect only after the downstream partition has processed all records that
-    were sent to it up to that point.
+    These values apply to the downstream partition only after it has processed all records that were
+    sent before them.
 
     Fields:
-        watermark_ms: the sources' watermark; None if unknown, or if no source ever had a record.
-        idle_since_ms: the time when all sources became idle; None if more records may arrive.
+        watermark_ms: the combined watermark; None if unknown, or if no upstream partition ever had
+            a record.
+        idle_since_ms: the time when all upstream partitions became idle; None if more records may
+            arrive.
     """
 
     watermark_ms: int | None = None
@@ -169,12 +175,15 @@ class InputWatermark:
 
     Attributes:
         watermark_ms: the watermark; None before the first record.
-        base_ms: the watermark without idle advancement and limits.
+        base_ms: the watermark as of the last records, before idle time is added or an upper limit
+            is applied.
         idle_since_ms: the time when the partition became idle; None if it is not idle.
-        ages_ms: the ages of the records that ended idle periods, most recent last.
-        estimated_delay_ms: the estimated delay of the data, used while ``ages_ms`` is empty.
+        ages_ms: samples of how far event time lags behind the wall clock, most recent last. Each
+            sample comes from the first record after an idle period.
+        estimated_delay_ms: an estimate of that lag, used while ``ages_ms`` is empty.
         prior_idle_ms: how long the partition had been idle when this worker took it over.
-        follows_upstream: whether the watermark is derived from upstream sources.
+        follows_upstream: whether the watermark comes from upstream partitions, as after a
+            ``group_by``.
     """
 
     watermark_ms: int | None = None
@@ -210,12 +219,15 @@ class InputWatermark:
     def is_holding_back(
         self, now_ms: int, idle_timeout: PartitionIdleTimeout, peer_delay_ms: int
     ) -> bool:
-        """Return whether table watermarks still have to wait for this partition.
+        """Return whether the tables that this partition feeds must still wait for its watermark.
+
+        Tables stop waiting for a partition after it has been idle for long enough.
 
         Args:
             now_ms: the current monotonic time.
             idle_timeout: the idle timeout of the partition's topic.
-            peer_delay_ms: the other partitions' delay, used if this partition has had no record.
+            peer_delay_ms: how far the event times of the other partitions lag behind the wall
+                clock. It is used if this partition has never had a record.
         """
         if self.idle_since_ms is None:
             return True
@@ -229,8 +241,8 @@ class InputWatermark:
     def _idle_duration_ms(self, now_ms: int, idle_timeout: PartitionIdleTimeout) -> int:
         """Return how long the partition has been idle.
 
-        The partition may already have been idle before it was assigned to this worker. That earlier
-        time is added only after the partition has been idle here for the idle timeout.
+        The result can include idle time from before this worker took over the partition. That time
+        is added only after this worker has itself seen the partition idle for the idle timeout.
         """
         idle_ms = now_ms - (now_ms if self.idle_since_ms is None else self.idle_since_ms)
         return idle_ms + (self.prior_idle_ms if idle_ms >= idle_timeout.idle_after_ms else 0)
@@ -238,7 +250,11 @@ class InputWatermark:
     def after_epoch(
         self, progress: Progress, now_ms: int, idle_timeout: PartitionIdleTimeout
     ) -> InputWatermark:
-        """Return a copy that is advanced by the partition's progress in one epoch."""
+        """Return the partition's new watermark state after one transaction (epoch).
+
+        The watermark advances with the processed records, with idle time, or with the upstream
+        watermark.
+        """
         if progress.upstream is not None:
             watermark_ms = max_ignoring_none(self.watermark_ms, progress.upstream.watermark_ms)
             idle_since_ms = progress.upstream.idle_since_ms
@@ -280,9 +296,10 @@ class InputWatermark:
     def _with_age_sample(
         self, progress: Progress, now_ms: int, idle_timeout: PartitionIdleTimeout
     ) -> InputWatermark:
-        """Return a copy with an updated estimate of the partition's delay.
+        """Return a copy with an updated estimate of how far event time lags the wall clock.
 
-        If a sample is due, the estimate includes the age of a new record.
+        The estimate uses the records that were just processed. A new sample is stored only after an
+        idle period, or when the sampling interval has passed.
         """
         idle_since_ms, age_ms = self.idle_since_ms, progress.first_age_ms
         if idle_since_ms is None:
@@ -312,13 +329,13 @@ class WatermarkBlockingPartition(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class WatermarkState:
-    """The input and table watermarks of one task after a committed epoch.
+    """The watermarks of one task's input partitions and tables, as of the last commit.
 
     Attributes:
-        inputs: the watermarks of its partitions.
-        table_watermarks: the table watermarks, keyed by the topics that feed each table. An entry
-            is missing until every partition that may have records has processed one; until then
-            nothing is late or due.
+        inputs: the watermark of each input partition.
+        table_watermarks: the watermark of each table, keyed by the set of topics that feed the
+            table. A table has no entry while it still waits for the first record of an input
+            partition. Until then, no record is late and no window is due.
     """
 
     inputs: Mapping[Partition, InputWatermark] = field(
@@ -340,9 +357,9 @@ class WatermarkState:
         idle_timeout: Callable[[str], PartitionIdleTimeout],
         feeds: Collection[FeedingTopics],
     ) -> WatermarkState:
-        """Return a copy that is advanced by the progress of one epoch.
+        """Return the task's new watermarks, given each partition's progress in one transaction.
 
-        The caller must use the copy only after that epoch has been committed.
+        The caller must use the result only after that transaction (epoch) has committed.
         """
         inputs = {
             partition: watermark.after_epoch(
@@ -361,7 +378,7 @@ class WatermarkState:
         return after
 
     def table_watermark_ms(self, feeds: FeedingTopics) -> int | None:
-        """Return the watermark of the table that the topics in ``feeds`` write to.
+        """Return the watermark of a table, which is identified by its input topics ``feeds``.
 
         Right after a rebalance, the table has no watermark yet. The lowest watermark of the table's
         input partitions is returned instead.
@@ -395,9 +412,10 @@ class WatermarkState:
         return max_ignoring_none(known_ms, min_watermark(watermarks_ms))
 
     def with_final_watermarks(self, watermarks_ms: Mapping[FeedingTopics, int]) -> WatermarkState:
-        """Return a copy with the table watermarks that apply when the input has ended.
+        """Return a copy whose table watermarks are advanced because the input has ended.
 
-        Each table advances to at least its value in ``watermarks_ms``. Other tables are left out.
+        Each table in ``watermarks_ms`` advances to at least the given value. All other tables have
+        no watermark in the copy.
         """
         reached = {
             each: max(self.table_watermarks.get(each, at), at) for each, at in watermarks_ms.items()
@@ -417,7 +435,7 @@ class WatermarkState:
         return replace(after, table_watermarks=reached)
 
     def with_tables_advanced(self, reached: Mapping[FeedingTopics, int]) -> WatermarkState:
-        """Return a copy in which these tables have at least the given watermarks."""
+        """Return a copy in which each table in ``reached`` has at least the given watermark."""
         raised = {
             each: max(self.table_watermarks.get(each, at_ms), at_ms)
             for each, at_ms in reached.items()
@@ -437,9 +455,10 @@ class WatermarkState:
         }
 
     def with_tables_capped(self, watermark_ms: int, read: WatermarkState) -> WatermarkState:
-        """Return a copy in which each table's watermark is capped.
+        """Return a copy in which table watermarks are lowered to at most ``watermark_ms``.
 
-        The cap is ``watermark_ms`` or the table's watermark in ``read``, whichever is later.
+        If a table has a higher watermark in the state ``read``, that watermark is the table's limit
+        instead.
         """
         bounds = {
             each: max(watermark_ms, read.table_watermarks.get(each, watermark_ms))

@@ -1,17 +1,18 @@
-"""Joins of two streams: records of equal keys whose times lie within an interval.
+"""Defines which records match in a stream-stream join, and how long they are buffered.
 
-A left record at ``l`` and a right one at ``r`` are a pair if ``l + first <= r <= l + last``. Each
-record searches the buffered earlier records for matches, and is then buffered itself. So
-each pair is found once, by the later arrival, whatever the order is.
+Two records match if their keys are equal and their times are within an interval. For a left record
+at time ``l`` and a right record at time ``r``, the condition is ``l + first <= r <= l + last``.
+Each arriving record searches the buffer for matches, and is then added to the buffer. So each pair
+is found exactly once, when its second record arrives.
 
-A record is late if its time is more than ``grace`` before its task's watermark. So a record can be
-dropped once all its matches would be late.
+A record is late if its time is more than ``grace`` before its task's watermark. A buffered record
+can be dropped once every future match would be late.
 
-Buffered records are stored in time blocks, which are deleted as a whole. Only a few block lengths
-exist, so that the length mostly stays the same when a program's interval changes. Blocks of another
-length are still found.
+The buffer groups records into *blocks*. A block covers a fixed length of event time, and is deleted
+as a whole. Only a few block lengths are possible, so a change of the join interval rarely changes
+the length. If the length does change, the existing blocks are still searched.
 
-Times are whole milliseconds since 1970.
+Times are integer milliseconds since 1970.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ class JoinKind(StrEnum):
     OUTER = "outer"
 
     def emits_unmatched(self, side: JoinSide) -> bool:
-        """Return whether unmatched records of this side are emitted."""
+        """Return whether this join type emits the records of ``side`` that have no match."""
         return self is JoinKind.OUTER or self.value == side.value
 
 
@@ -61,19 +62,19 @@ _LENGTHS_MS = tuple(4**power * 1000 for power in range(20))
 class JoinInterval:
     """The time interval within which two records of a stream-stream join match.
 
-    The join buffers its records in time blocks of a fixed length.
+    The join buffers its records in *blocks*. Each block covers a fixed length of event time.
 
     Attributes:
-        first_ms: the earliest time of a matching right record, relative to the left record.
-        last_ms: the latest time of a matching right record, relative to the left record.
-        grace_ms: how far a record may be behind its task's watermark.
-        longest_ms: the length of the longest stored blocks. Matters only if it exceeds
-            ``block_ms``.
-        block_ms: the length of new blocks. A block is at least as long as the interval, so all
+        first_ms: The earliest time of a matching right record, relative to the left record.
+        last_ms: The latest time of a matching right record, relative to the left record.
+        grace_ms: How far a record may be behind its task's watermark without being late.
+        longest_ms: The length of the longest blocks that are already stored. This value matters
+            only if it exceeds ``block_ms``.
+        block_ms: The length of new blocks. A block is at least as long as the interval, so all
             matches of a record are in at most two blocks.
 
     Raises:
-        ConfigError: the interval is empty or too long, or the grace is negative.
+        ConfigError: The interval is empty or too long, or the grace period is negative.
     """
 
     first_ms: int
@@ -99,29 +100,36 @@ class JoinInterval:
         object.__setattr__(self, "block_ms", block_ms)
 
     def match_range_ms(self, side: JoinSide) -> tuple[int, int]:
-        """Return the offsets in ms from a record to its earliest and latest possible match."""
+        """Return the earliest and latest time at which a record of ``side`` can have a match.
+
+        Both times are in milliseconds, relative to the record's own time.
+        """
         if side is JoinSide.LEFT:
             return self.first_ms, self.last_ms
         return -self.last_ms, -self.first_ms
 
     @property
     def _retention_ms(self) -> int:
-        """How long the join keeps a time block of buffered records.
+        """How long a block of buffered records is kept, counted from the block's start time.
 
-        The time is counted from the start of the block. During this time, a record that is not late
-        may still match a record in the block.
+        A block holds the records of a fixed length of event time. The block is kept for as long as
+        a new record that is not late could match one of its records.
         """
         return max(self.block_ms, self.longest_ms) + max(self.last_ms, -self.first_ms, 0)
 
     def due_ms(self, start_s: float) -> int:
-        """Return the watermark at which a block of buffered records can be deleted."""
+        """Return the watermark at which a time block of buffered records can be deleted.
+
+        ``start_s`` is the event time at which the block starts.
+        """
         return round(start_s * 1000) + self._retention_ms + self.grace_ms
 
     def bounds(self, watermark_ms: int | None) -> LatenessCutoffs:
-        """Return the cutoff times for late records and for expired blocks of the buffer.
+        """Return two cutoff times for a watermark: for late records and for the join buffer.
 
-        Records before the first cutoff are late. Blocks before the second cutoff have expired.
-        While the watermark is unknown, nothing is late or expired.
+        Records before the first cutoff are late. Buffered records are grouped into time blocks, and
+        blocks that start before the second cutoff have expired. If ``watermark_ms`` is None,
+        nothing is late or expired.
         """
         if watermark_ms is None:
             return NOTHING_LATE
@@ -135,10 +143,10 @@ def block_starts_between(first_ms: int, last_ms: int, block_ms: int) -> range:
 
 
 class BlockAlignedRange(NamedTuple):
-    """A range of event times whose records can be joined as one group.
+    """A range of event times whose records a stream-stream join can process together.
 
-    A join buffers its records in time blocks. All records in this range are stored in the same
-    block. They also search the same blocks for matches.
+    The join buffers its records in blocks, each covering a fixed length of time. All records in
+    this range are stored in the same block. They also search the same blocks for matches.
     """
 
     since_ms: int
@@ -148,12 +156,17 @@ class BlockAlignedRange(NamedTuple):
 def find_block_aligned_range(
     at_ms: int, distances_ms: Iterable[int], lengths_ms: Iterable[int]
 ) -> BlockAlignedRange:
-    """Return the time range whose records use the same buffer blocks as a given record.
+    """Return the time range around ``at_ms`` whose records a join can process together.
+
+    A stream-stream join buffers its records in blocks, each covering a fixed length of time. All
+    records in the returned range are stored in the same block, and search the same blocks for
+    matches.
 
     Args:
-        at_ms: the record's timestamp.
-        distances_ms: the time offsets from a record to its first and last possible matches.
-        lengths_ms: the lengths of all stored blocks.
+        at_ms: The timestamp of one record.
+        distances_ms: The times of a record's earliest and latest possible match, relative to the
+            record.
+        lengths_ms: The lengths of all stored blocks.
     """
     since_ms: list[int] = []
     until_ms: list[int] = []

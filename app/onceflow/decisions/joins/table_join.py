@@ -1,11 +1,12 @@
 """Computes the results of table-table joins, and decides when to emit them.
 
-With equal keys, both entries are local. With a foreign key, the match may be on another worker. The
-left entry then subscribes to it, and gets a response immediately and on every change, until it
-subscribes to another key. A response identifies its subscription, so that responses to earlier
-subscriptions are dropped.
+In a join on equal keys, the left and the right entry are on the same worker. In a foreign-key join,
+the right entry may be on another worker. The left entry therefore *subscribes* to the key of the
+right entry. The right table responds immediately, and again whenever the right entry changes. This
+continues until the left entry subscribes to another key. Each response names its subscription, so
+that responses to earlier subscriptions can be dropped.
 
-Entries are the stored bytes, or None if missing.
+In this module, an entry is its stored bytes, or None if the entry does not exist.
 """
 
 from __future__ import annotations
@@ -17,14 +18,17 @@ from onceflow.decisions.joins.stream_join import JoinKind, JoinSide
 
 
 class JoinedPair(NamedTuple):
-    """The left and right values of a join result; None if that side has no match."""
+    """The left and right values of a join result. A side without a match is None."""
 
     left: bytes | None
     right: bytes | None
 
 
 def join_values(kind: JoinKind, left: bytes | None, right: bytes | None) -> JoinedPair | None:
-    """Return the join result for two values, or None if the join type yields none."""
+    """Join a left and a right table value. None stands for a missing value.
+
+    Return None if this join type has no result, for example an inner join with a missing value.
+    """
     if left is None:
         has_result = right is not None and kind.emits_unmatched(JoinSide.RIGHT)
     else:
@@ -33,19 +37,19 @@ def join_values(kind: JoinKind, left: bytes | None, right: bytes | None) -> Join
 
 
 class TableValueChange(NamedTuple):
-    """An entry's value at the last commit and at the end of the current epoch."""
+    """A table entry's value at the last commit, and at the end of the current transaction."""
 
     before: bytes | None
     now: bytes | None
 
 
 class ForeignKeySubscription(NamedTuple):
-    """A left table entry's request for updates of one key of the right table.
+    """In a foreign-key join, a left entry's request for updates of one right-table key.
 
     Fields:
-        key: the key in the right table.
-        partition_number: the partition that holds that key.
-        version: the offset of the record that caused the subscription.
+        key: The key in the right table.
+        partition_number: The partition of the right table that holds ``key``.
+        version: The offset of the record that caused the subscription.
     """
 
     key: bytes
@@ -54,12 +58,15 @@ class ForeignKeySubscription(NamedTuple):
 
 
 class SubscriptionResponseStatus(StrEnum):
-    """Whether and how the right table has responded to a foreign-key subscription."""
+    """The status of a left entry's request for its right entry, in a foreign-key join."""
 
     FIRST = "first"
-    """No response yet, and no result has been emitted for the left entry."""
+    """The right table has not responded yet, and the left entry has no earlier join result."""
     NEXT = "next"
-    """No response has arrived yet. The previously emitted join result is still valid."""
+    """The right table has not responded yet, and the left entry has an earlier join result.
+
+    The earlier result stays valid until the response arrives.
+    """
     MISSING = "missing"
     """The response says that the right table has no entry for the key."""
     FOUND = "found"
@@ -67,14 +74,15 @@ class SubscriptionResponseStatus(StrEnum):
 
     @property
     def is_pending(self) -> bool:
-        """Whether the response has yet to arrive."""
+        """Whether the left entry is still waiting for the right table's response."""
         return self in {SubscriptionResponseStatus.FIRST, SubscriptionResponseStatus.NEXT}
 
 
 class SubscriptionState(NamedTuple):
-    """The stored foreign-key subscription of a left table entry.
+    """The state that a foreign-key join stores for one entry of the left table.
 
-    It includes the status of the response and the value from the right table.
+    The left entry subscribes to a key of the right table. The state consists of that subscription,
+    the status of the response, and the value that the right table returned.
     """
 
     subscription: ForeignKeySubscription
@@ -83,14 +91,16 @@ class SubscriptionState(NamedTuple):
 
 
 class ForeignKeyJoinActions(NamedTuple):
-    """The actions that a foreign-key join takes for one left entry in an epoch.
+    """The actions that a foreign-key join takes for one left entry in one transaction.
+
+    A left entry *subscribes* to a key of the right table in order to receive that key's value.
 
     Fields:
-        state: the subscription state to store; None if the entry has no subscription.
-        cancelled: the subscription to cancel, if any.
-        is_new: whether the subscription is new.
-        is_sent: whether the result must be emitted.
-        pair: the result; None retracts the previous result.
+        state: The subscription state to store, or None if the entry has no subscription.
+        cancelled: The subscription to cancel, or None.
+        is_new: Whether the subscription in ``state`` is new.
+        is_sent: Whether ``pair`` must be emitted.
+        pair: The join result. Emitting None retracts the previous result.
     """
 
     state: SubscriptionState | None
@@ -110,15 +120,18 @@ def plan_foreign_key_join_actions(
 ) -> ForeignKeyJoinActions:
     """Decide what a foreign-key join does for one entry of the left table.
 
-    The entry has either changed, or received a response from the right table.
+    The entry has either changed, or received a response from the right table. A left entry
+    *subscribes* to a key of the right table in order to receive that key's value.
 
     Args:
-        kind: inner or left.
-        row: the left entry.
-        subscription: the subscription that it needs; None without an entry or a foreign key.
-        before: its subscription state at the last commit.
-        now: that state after this epoch's responses.
-        last_result: see `last_emitted_result`; None if there is none.
+        kind: The join type, inner or left.
+        row: The value of the left entry.
+        subscription: The subscription that the entry needs now. None if the entry does not exist or
+            has no foreign key.
+        before: The entry's subscription state at the last commit.
+        now: The entry's subscription state after the responses of the current transaction.
+        last_result: The entry's join result at the last commit (see `last_emitted_result`), or None
+            if it had no result.
     """
     if subscription is None:
         state = None
@@ -142,15 +155,16 @@ def plan_foreign_key_join_actions(
 
 
 STALE = JoinedPair(None, None)
-"""A placeholder for a previously emitted result whose value is unknown."""
+"""A placeholder that means: a join result was emitted earlier, but its value is unknown."""
 
 
 def last_emitted_result(
     kind: JoinKind, row: bytes | None, state: SubscriptionState | None
 ) -> JoinedPair | None:
-    """Return the join result that a left table entry had at the last commit.
+    """Return the foreign-key join result that a left table entry had at the last commit.
 
-    ``state`` is the entry's subscription state at that commit.
+    ``row`` and ``state`` are the entry's value and subscription state at that commit. Return None
+    if the entry had no result, and `STALE` if the result's value is unknown.
     """
     if state is None:
         return join_values(kind, row, None)
@@ -168,10 +182,12 @@ KeyRange = tuple[bytes, bytes]
 def plan_subscriber_ranges_to_notify(
     pending: tuple[KeyRange, ...], all_subscribers: KeyRange
 ) -> tuple[KeyRange, ...]:
-    """Return the key ranges of the subscribers to notify after a right entry changed.
+    """Return the key ranges of the left entries to notify after a right entry changed.
 
-    Notification resumes at the first pending key and wraps around. Otherwise the last subscribers
-    of a constantly changing entry would never get a response.
+    In a foreign-key join, many left entries may subscribe to the same right entry. ``pending``
+    holds the subscribers that have not yet been notified of the previous change. The new round
+    starts at the first pending key and wraps around. If each round started at the beginning,
+    frequent changes would keep the last subscribers from ever being notified.
     """
     if not pending:
         return (all_subscribers,)

@@ -1,23 +1,23 @@
-"""Decides how a new version of an application takes over from the old one, at an exact record.
+"""Defines the stages by which a new application version takes over from the old version.
 
-Each version has its own id, tables and offsets. The new version runs in *shadow mode*: it builds
-its state from the input, but its external output and sink rows are dropped. It reads the input only
-up to the old version's committed offsets, and closes no window that the old version has not closed.
-So it is never ahead, and there is a cutover point at which the old version's results end and the
-new version's begin without a gap.
+Each version has its own id, tables and offsets. The new version first runs in *shadow mode*: it
+builds its state from the input, but its external output and sink rows are dropped. It reads the
+input only up to the old version's committed offsets. It closes only windows that the old version
+has closed. So the new version is never ahead. At the *cutover*, its results begin at the exact
+record where the old version's results end.
 
-The cutover has these steps. Each changes both roles in one transaction:
+The cutover has four steps. Each step changes the roles of both versions in one transaction:
 
-1. Old ACTIVE, new SHADOW, until a cutover is requested.
-2. Old DRAINING, new SHADOW. The old version stops reading input and reads its internal topics to
-   the end. Its final offsets are the cutover offsets. The step ends when the new version has
-   reached them and has read its own internal topics.
-3. Old DRAINING, new READY. The new version closes the windows that the old one has closed, and
-   processes the resulting records in its internal topics.
-4. Old INACTIVE (reads nothing), new ACTIVE.
+1. Old ACTIVE, new SHADOW. This step lasts until a cutover is requested.
+2. Old DRAINING, new SHADOW. The old version stops reading input, and reads its internal topics to
+   the end. Its final offsets are the *cutover offsets*. The step ends when the new version has
+   reached these offsets and has read its own internal topics.
+3. Old DRAINING, new READY. The new version closes the windows that the old version has closed. It
+   then processes the resulting records in its internal topics.
+4. Old INACTIVE, new ACTIVE. The old version reads nothing.
 
-Shadow mode applies to the whole application. A worker switches between two epochs, and none reads
-beyond a cutover offset before it is active.
+Shadow mode applies to the whole application. A worker changes its stage only between two
+transactions. No worker reads beyond a cutover offset before it is active.
 
 This module must not import anything with side effects.
 """
@@ -41,20 +41,21 @@ class UpgradeStage(StrEnum):
 
 
 SHADOW_STAGES: Final = frozenset({UpgradeStage.SHADOW, UpgradeStage.READY, UpgradeStage.INACTIVE})
-"""Stages in which the application's external output is dropped."""
+"""The blue/green upgrade stages in which a version's external output is dropped."""
 
 FROZEN_TIME_STAGES: Final = frozenset(
     {UpgradeStage.DRAINING, UpgradeStage.READY, UpgradeStage.INACTIVE}
 )
-"""Stages in which watermarks do not advance."""
+"""The blue/green upgrade stages in which a version's watermarks do not advance."""
 
 
 class UpgradeRole(NamedTuple):
-    """Whether an application version is active or on standby in a blue/green upgrade.
+    """An application version's role in a blue/green upgrade, such as active or shadow.
 
     Fields:
-        other: id of the other version; "" if there never was one.
-        number: increases whenever either version changes its role.
+        other: The application id of the other version, or "" if there has never been another
+            version.
+        number: A counter that increases whenever either version changes its role.
     """
 
     stage: UpgradeStage = UpgradeStage.ACTIVE
@@ -69,8 +70,8 @@ class Windows(NamedTuple):
     """The settings of a windowed table that determine when its windows close.
 
     Fields:
-        lag_ms: how long after its end, in event time, a row is closed.
-        step_ms: windows end at multiples of this step; 0 if they can end at any time.
+        lag_ms: The event time that passes between the end of a window and its closing.
+        step_ms: Windows end at multiples of this value. 0 means that they can end at any time.
     """
 
     lag_ms: int
@@ -78,12 +79,16 @@ class Windows(NamedTuple):
 
 
 class WindowClosingProgress(NamedTuple):
-    """The watermarks up to which an application has closed the windows of a table.
+    """How far one application version has closed the windows of one table.
+
+    In a blue/green upgrade, the standby version closes only windows that the active version has
+    closed.
 
     Fields:
-        windows: the table's window parameters.
-        partitions: the table's partition count.
-        clocks_ms: by partition, the watermark up to which all due windows are closed.
+        windows: The table's window settings.
+        partitions: The table's partition count.
+        clocks_ms: Maps each partition to a watermark. All windows that are due at this watermark
+            are closed.
     """
 
     windows: Windows
@@ -91,7 +96,7 @@ class WindowClosingProgress(NamedTuple):
     clocks_ms: Mapping[int, int]
 
     def merge(self, other: WindowClosingProgress) -> WindowClosingProgress:
-        """Return a copy that includes the progress of another worker."""
+        """Combine the progress of two workers, keeping the later watermark of each partition."""
         watermarks_ms = dict(self.clocks_ms)
         for number, watermark_ms in other.clocks_ms.items():
             watermarks_ms[number] = max(watermark_ms, watermarks_ms.get(number, watermark_ms))
@@ -112,16 +117,16 @@ class WindowClosingProgress(NamedTuple):
         return end_ms // step_ms * step_ms if step_ms else end_ms
 
     def watermark_limit_ms(self, number: int, partitions: int, windows: Windows) -> int | None:
-        """Return how far the watermark of the other application version may advance.
+        """Return how far the other version's watermark may advance in a blue/green upgrade.
 
-        The limit lets the other version close only windows that this version has already closed.
-
-        A window that extends beyond the range closed here is therefore closed later, as a whole.
+        The limit lets the other version close only windows that end within the time that this
+        version has closed. A window that ends later stays open, and is closed later as a whole.
+        Return None if this version's watermark is not known yet.
 
         Args:
-            number: partition of the other version's table.
-            partitions: that table's partition count.
-            windows: that table's window parameters.
+            number: The partition of the other version's table.
+            partitions: The partition count of the other version's table.
+            windows: The window settings of the other version's table.
         """
         end_ms = self.end_ms
         if partitions == self.partitions:
@@ -131,9 +136,10 @@ class WindowClosingProgress(NamedTuple):
 
 
 def window_overlap_ms(active: WindowClosingProgress, windows: Windows) -> int:
-    """Return how far the new version's first window overlaps already closed windows.
+    """Return how far the new version's first window overlaps the old version's closed windows.
 
-    The result is 0 if the new windows begin where the old ones end.
+    An overlap can arise when a blue/green upgrade changes a table's window size. The result is 0 if
+    the new version's windows begin exactly where the closed windows end.
     """
     if active.end_ms is None or not windows.step_ms:
         return 0

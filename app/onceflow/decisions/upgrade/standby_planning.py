@@ -1,14 +1,15 @@
-"""Plans how the inactive version in a blue/green upgrade builds its state.
+"""Plans how the standby (inactive) version in a blue/green upgrade builds its state.
 
-The `StandbyPlan` is derived from the manifests of both versions and from the standby's dataflow.
+Each table of the standby is either *carried* (copied from the active version) or *computed* from
+the input. `decisions.upgrade.table_manifest` explains both kinds. The `StandbyPlan` is derived from
+the manifests of both versions and from the standby's dataflow, in three steps:
 
-`decisions.upgrade.table_manifest` explains the plan. It is made in three steps:
-
-1. `match_tables_across_versions` pairs each table with its counterpart, and decides whether it can
-   be carried.
-2. Every processor that a computed table depends on has to run. A callback or a join runs only if
-   its own state is computed too, because a carried table never fires or emits.
-3. The topics that running agents need are read. All other input is skipped or deferred.
+1. `match_tables_across_versions` pairs each table with its counterpart in the active version, and
+   decides whether the table can be carried.
+2. Every agent, callback or join that a computed table depends on is selected to run. The state of a
+   selected callback or join must be computed too, because a carried table never fires or emits.
+3. The topics that the running agents need are selected for reading. All other input is skipped, or
+   left until the standby becomes active.
 """
 
 from __future__ import annotations
@@ -32,17 +33,21 @@ from onceflow.errors import ConfigError
 
 
 class DataflowProcessor(NamedTuple):
-    """An agent, table callback or join, as determined by inspecting its code.
+    """The topics and tables that one agent, table callback or join uses.
+
+    They are determined by inspecting the processor's code.
 
     Attributes:
-        agent: the name of the agent; "" for other processors.
-        reads: the topics that it gets records from. Empty for an agent that reads an in-memory
+        agent: The agent's name, or "" if the processor is not an agent.
+        reads: The topics that the processor reads. Empty for an agent that reads an in-memory
             channel.
-        sends: the topics that it sends to.
-        through: the topics in ``sends`` that it may read back, as ``through()`` does.
-        uses: the tables that it may read or write.
-        driven_by: the tables whose state makes it emit, such as a callback's own table.
-        has_output: whether it may send records or write to sinks.
+        sends: The topics that the processor sends to.
+        through: The topics in ``sends`` that the processor may also read back, as ``through()``
+            does.
+        uses: The tables that the processor may read or write.
+        driven_by: The tables whose state triggers the processor's output, such as the table that a
+            callback is attached to.
+        has_output: Whether the processor may send records or write to sinks.
     """
 
     agent: str = ""
@@ -55,14 +60,14 @@ class DataflowProcessor(NamedTuple):
 
 
 class StandbyDataflow(NamedTuple):
-    """The processors and topics of the standby.
+    """The agents, callbacks, joins and topics of the standby version in a blue/green upgrade.
 
     Attributes:
-        shared: the topics that both versions read.
-        internal: the topics that only the standby writes and reads.
-        added: the other topics that only the standby reads.
-        timed: the tables whose entries become due by event time.
-        external: the topics in ``added`` that neither version's code names as an output.
+        shared: The topics that both the active and the standby version read.
+        internal: The topics that only the standby writes and reads.
+        added: The topics that only the standby reads, except those in ``internal``.
+        timed: The tables that event time drives, such as windowed tables.
+        external: The topics in ``added`` that neither version's code names as an output.
     """
 
     processors: Sequence[DataflowProcessor]
@@ -74,13 +79,13 @@ class StandbyDataflow(NamedTuple):
 
 
 class UpgradeVersionPair(NamedTuple):
-    """The standby and the active version.
+    """The standby and the active application version of a blue/green upgrade.
 
     Attributes:
-        standby: the standby's manifest.
-        active: the active version's manifest.
-        names: maps the standby's renamed tables to their names in the active version.
-        is_rollback: whether the standby is the older of the two.
+        standby: The description of the standby's tables and topics.
+        active: The description of the active version's tables and topics.
+        names: Maps the standby's renamed tables to their names in the active version.
+        is_rollback: Whether the standby is older than the active version.
     """
 
     standby: Manifest
@@ -98,11 +103,14 @@ class UpgradeVersionPair(NamedTuple):
 
 
 def match_tables_across_versions(pairing: UpgradeVersionPair) -> dict[str, StandbyTablePlan]:
-    """Pair each standby table with its counterpart in the active version.
+    """Decide for each table of the standby version whether it is copied, rebuilt or new.
+
+    In a blue/green upgrade, a table can be copied from its counterpart in the active version if the
+    two tables are compatible.
 
     Raises:
-        ConfigError: a table of a new version cannot be carried, and ``rebuild=`` does not list it,
-            or ``renamed=`` gives two tables the same source.
+        ConfigError: A table of a new version cannot be copied, and ``rebuild=`` does not list it.
+            Or ``renamed=`` gives two tables the same source table.
     """
     sources = _resolve_source_table_names(pairing)
     tables = {name: _plan_standby_table(name, source, pairing) for name, source in sources.items()}
@@ -123,9 +131,10 @@ def match_tables_across_versions(pairing: UpgradeVersionPair) -> dict[str, Stand
 
 
 def _resolve_source_table_names(pairing: UpgradeVersionPair) -> dict[str, str]:
-    """Map each standby table to its name in the active version.
+    """Map each table of the standby version to its name in the active version.
 
-    A table maps to "" if ``renamed=`` gives the state of that name to a different table.
+    A table maps to "" if ``renamed=`` assigns the active version's table of the same name to a
+    different table.
     """
     tables = pairing.standby.tables
     sources = {
@@ -169,10 +178,13 @@ def _build_rebuild_error(
 
 
 def plan_standby(pairing: UpgradeVersionPair, flow: StandbyDataflow, period: int) -> StandbyPlan:
-    """Return the standby's plan for its tables, agents and topics.
+    """Plan how the standby version of a blue/green upgrade builds its state.
+
+    The plan says which tables are copied or computed, which agents run, and which topics are read.
 
     Raises:
-        ConfigError: ``rebuild=`` of a new version lacks a table that has to be computed.
+        ConfigError: A table of a new version must be computed from the input, but ``rebuild=`` does
+            not list it.
     """
     tables = match_tables_across_versions(pairing)
     running = list(flow.processors)
@@ -213,10 +225,11 @@ def plan_standby(pairing: UpgradeVersionPair, flow: StandbyDataflow, period: int
 def _mark_dormant_tables(
     tables: Mapping[str, StandbyTablePlan], flow: StandbyDataflow
 ) -> dict[str, StandbyTablePlan]:
-    """Mark the new internal tables that stay empty until their version is active.
+    """Return the table plans, with ``DORMANT`` set on tables that stay empty until cutover.
 
-    Such a table belongs to a join or table whose state is copied from the active version. It starts
-    to fill after the cutover, just as if a rolling restart had added it.
+    A dormant table is an internal table that the standby version adds to an existing join or table.
+    The existing state is copied from the active version. The dormant table starts to fill after the
+    cutover, just as if a rolling restart had added it.
     """
     carried = {name for name, table in tables.items() if table.treatment is TableTreatment.CARRIED}
     joined = _union_names(each.driven_by for each in flow.processors if each.driven_by & carried)
@@ -233,16 +246,17 @@ def _mark_dormant_tables(
 def _mark_required_tables_computed(
     pairing: UpgradeVersionPair, flow: StandbyDataflow, tables: dict[str, StandbyTablePlan]
 ) -> tuple[dict[str, StandbyTablePlan], list[DataflowProcessor]]:
-    """Decide which processors the standby runs, and which tables it must recompute.
+    """Decide which processors the standby version runs, and which tables it must recompute.
 
-    A table that is copied from the active version emits nothing. So a table that triggers a running
-    processor must be computed from the input instead.
+    A table that is copied from the active version triggers no callbacks or joins. So if a running
+    processor needs to be triggered by a table, that table must be computed from the input instead.
 
-    An old version may always do this, because it has its own state as of the cutover. A new version
-    would lose copied state, so the user has to request it with ``rebuild=``.
+    In a rollback, the standby may always switch a table to being computed, because it has its own
+    state as of the cutover. In an upgrade, the switch discards the old version's state, so the user
+    must request it with ``rebuild=``.
 
     Returns:
-        The table plans and the running processors.
+        The updated table plans, and the processors that run.
     """
     replaced: dict[str, StandbyTablePlan] = {}
     while True:
@@ -275,9 +289,9 @@ def _mark_required_tables_computed(
 def _find_running_processors(
     computed: set[str], dormant: set[str], flow: StandbyDataflow
 ) -> list[DataflowProcessor]:
-    """Return the processors that must run so that the standby can compute its tables.
+    """Return the agents, callbacks and joins that must run to fill the ``computed`` tables.
 
-    These are the processors that use such a table, and all processors upstream of them.
+    The result holds the processors that use a computed table, and all processors upstream of them.
     """
     found = [
         each
@@ -294,9 +308,10 @@ def _add_upstream_processors(
     candidates: Sequence[DataflowProcessor],
     flow: StandbyDataflow,
 ) -> list[DataflowProcessor]:
-    """Return ``found`` plus all candidates that are upstream of these processors.
+    """Return the processors in ``found``, plus all ``candidates`` that feed them records.
 
-    The search does not continue through topics that both versions read.
+    A candidate counts even if it feeds them indirectly. The search stops at topics that both
+    application versions read.
     """
     while True:
         topics = _union_names(each.reads for each in found) - flow.shared
@@ -314,9 +329,9 @@ def _add_upstream_processors(
 def _find_input_topics(
     table: str, computed: set[str], running: Sequence[DataflowProcessor], flow: StandbyDataflow
 ) -> tuple[str, ...]:
-    """Return the input topics that a recomputed table depends on, even indirectly.
+    """Return the input topics from which the standby version computes ``table``.
 
-    Only topics that both versions read are returned.
+    Indirect inputs are included. Only topics that both application versions read are returned.
     """
     tables = {table}
     while True:
@@ -338,15 +353,15 @@ def _is_read_before_cutover(
     computed: set[str],
     tables: Collection[str],
 ) -> bool:
-    """Return whether the standby processes one of its own topics before the cutover.
+    """Return whether the standby version reads ``topic`` before it becomes active.
 
-    The active version does not read this topic. Before the cutover, the standby discards its
-    output, and cannot write to tables that it copies from the active version. So the topic is read
-    only if both conditions hold:
+    ``topic`` is a topic that the active version does not read. Until the cutover, the standby
+    discards its output, and cannot write to the tables that it copies from the active version. So
+    the standby reads the topic only if both conditions hold:
 
-    - The topic's readers use no copied table.
-    - The readers have no output, or they feed an event-time table. The windows of that table could
-      otherwise close before the records are read.
+    - The processors that read the topic use no copied table.
+    - These processors have no output, or they write to an event-time table. If the topic were not
+      read, the windows of that table could close without the topic's records.
     """
     readers = [each for each in flow.processors if topic in each.reads]
     used = _union_names(each.uses for each in readers)
@@ -358,10 +373,12 @@ def _is_read_before_cutover(
 
 
 def find_invalidated_tables(published: StandbyPlan, plan: StandbyPlan) -> list[str]:
-    """Return the tables whose state would be wrong if the standby switched to a new plan.
+    """Return the tables whose state would be wrong if the standby version changed its plan.
 
-    A table that is computed from the input must not miss input that the standby has skipped. A
-    table that is copied from the active version must not have entries of its own.
+    The standby of a blue/green upgrade has followed the plan ``published`` so far, and would switch
+    to ``plan``. A table that is computed from the input is wrong if it needs input that the standby
+    has skipped. A table that is copied from the active version is wrong if it already has computed
+    entries.
     """
     has_skipped = bool(published.skipped or published.idle_agents)
 

@@ -1,20 +1,20 @@
-"""Describes where each table of an inactive version gets its state from.
+"""Describes where the standby version's tables get their state in a blue/green upgrade.
 
-`decisions.upgrade.cutover` defines the roles of two versions and the steps of a cutover. This
-module plans the state of the *standby*: the new version before the cutover, or the old one after
-it.
+The *standby* is the new version before the cutover, or the old version after the cutover.
+`decisions.upgrade.cutover` defines the roles and the steps. The standby has two kinds of table:
 
-- A **carried** table is a copy of the active version's table. The standby appends the records of
-  that table's changelog to its own changelog, and never changes the table in any other way.
+- A **carried** table is a copy of the active version's table. The standby copies the records of the
+  active version's changelog to its own changelog. It never changes the table in any other way.
 - A **computed** table is written by the standby's own agents, which process the input in shadow
-  mode. It is *rebuilt* if the active version has a table of that name, and *new* otherwise.
+  mode. The table is *rebuilt* if the active version has a table of that name, and *new* otherwise.
 
-Only the agents that computed tables depend on run. Input that no running agent needs is *skipped*:
-the standby does not fetch it, and commits the active version's offsets and stream time as its own.
-At the cutover both kinds of table therefore reflect exactly the input below the cutover offsets.
+An agent of the standby runs only if a computed table depends on it. Input that no running agent
+needs is *skipped*: the standby does not fetch it, and commits the active version's offsets and
+stream time instead. At the cutover, both kinds of table therefore reflect exactly the input before
+the cutover offsets.
 
-Every version publishes a `Manifest`, and a standby publishes its `StandbyPlan`, so neither the
-other version nor a command needs its code.
+Every version publishes a `Manifest`, and a standby also publishes its `StandbyPlan`. So neither the
+other version nor a CLI command needs to load that version's code.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ from onceflow.ids import Offset
 
 
 class TtlDefinition(Struct, frozen=True):
-    """A table's TTL. It does not affect whether another version can reuse the table's state."""
+    """A table's time-to-live (TTL) settings.
+
+    In a blue/green upgrade, a table's state can be reused even if these settings change.
+    """
 
     ttl_ms: int
     is_wall_clock: bool = False
@@ -40,12 +43,13 @@ class TableDefinition(Struct, frozen=True):
     """A table's storage layout, used to check if another version can reuse its state.
 
     Attributes:
-        changelog: the name of its changelog topic.
-        partitions: the partition count of that topic.
-        traits: the properties that determine its storage format, such as ``{"kind": "timers"}``. A
-            trait that is missing is unknown, and compatible with any value.
-        owner: the join or table for which onceflow keeps this table; "" if the user declared it.
-        ttl: its TTL; None if its entries do not expire.
+        changelog: The name of the table's changelog topic.
+        partitions: The partition count of the changelog topic.
+        traits: The properties that determine the table's storage format, such as ``{"kind":
+            "timers"}``. A missing trait counts as unknown, and is compatible with any value.
+        owner: For an internal table, the name of the join or table that it belongs to. "" for a
+            table that the user declared.
+        ttl: The table's time-to-live settings, or None if its entries do not expire.
     """
 
     changelog: str
@@ -68,19 +72,22 @@ class TableDefinition(Struct, frozen=True):
 class Manifest(Struct, frozen=True):
     """A description of the tables and topics of one application version.
 
-    A worker publishes the manifest whenever it takes ownership of partitions.
+    A worker publishes the manifest whenever it takes ownership of partitions. Blue/green upgrades
+    use it to compare two versions.
 
     Attributes:
-        tables: its tables and aggregates, by name.
-        repartition_counts: the partition counts of its repartition topics, by their names without
+        tables: The version's tables and aggregates, by name.
+        repartition_counts: Maps each repartition topic to its partition count. The topic names omit
             the application id.
-        carries_state: whether it began with ``upgrade_from=`` rather than ``after=``.
-        rebuild: the tables and joins that it computed instead of carrying them.
-        ancestors: the ids of the versions that it descends from, the most recent one first.
-        allows_calls: whether its agents may call external services in shadow mode.
-        agents: the names of its agents.
-        repartition_topics: the topics that onceflow keeps between its agents.
-        outbox_topics: the topics of its outbox sinks.
+        carries_state: Whether the version copies its predecessor's tables. True if it was started
+            with ``upgrade_from=`` rather than ``after=``.
+        rebuild: The tables and joins that the version computed from the input instead of copying
+            them.
+        ancestors: The application ids of the version's predecessors, most recent first.
+        allows_calls: Whether the version's agents may call external services in shadow mode.
+        agents: The names of the version's agents.
+        repartition_topics: The internal topics that pass records between the version's agents.
+        outbox_topics: The topics of the version's outbox sinks.
     """
 
     tables: dict[str, TableDefinition] = field(default_factory=dict[str, TableDefinition])
@@ -109,15 +116,18 @@ class TableTreatment(StrEnum):
 
 
 class StandbyTablePlan(Struct, frozen=True):
-    """The plan for filling one table of the inactive version in a blue/green upgrade.
+    """The plan for filling one table of the standby version in a blue/green upgrade.
 
     Attributes:
-        definition: the definition of the standby's table.
-        source: the name of the corresponding table of the active version; "" if there is none.
-        source_changelog: the changelog of that table.
-        difference: why the entries of the two tables have different forms; "" if they do not, or
-            if the active version's release publishes no manifest.
-        inputs: for a computed table, the topics that both versions read and that it depends on.
+        definition: The definition of the standby's table.
+        source: The name of the corresponding table in the active version, or "" if there is no such
+            table.
+        source_changelog: The changelog topic of the ``source`` table.
+        difference: A description of how the storage formats of the two tables differ. It is "" if
+            they do not differ, or if the active version runs a onceflow release that publishes no
+            manifest.
+        inputs: The input topics from which the table is computed, if it is not copied. Only topics
+            that both versions read are listed.
     """
 
     treatment: TableTreatment
@@ -133,20 +143,27 @@ class StandbyTablePlan(Struct, frozen=True):
 
 
 class StandbyPlan(Struct, frozen=True):
-    """The plan for a version's tables, agents and topics while another version is active.
+    """The plan by which the standby version of a blue/green upgrade builds its state.
+
+    The standby copies some tables from the active version, and computes the other tables from the
+    input. Its output is discarded until it becomes active.
 
     Attributes:
-        period: `Deactivation.period` of the standby; 0 if it was never active.
-        tables: the standby's tables, by name.
-        dropped: the tables that only the active version has.
-        idle_agents: the agents that get no records.
-        shared_reads: the carried tables that running agents or callbacks use.
-        skipped: the input topics whose offsets follow those of the active version.
-        deferred: the topics that only the standby reads, and only once it is active.
-        consumed: the topics that only the standby reads and that an event-time table needs. Their
-            records are processed in shadow mode, although this discards their output.
-        unfed: the topics between running agents that count as input, because the code sends to them
-            only indirectly. Shadow mode discards those records.
+        period: The number of the cutover at which the standby last became inactive
+            (`Deactivation.period`). 0 if the standby was never active.
+        tables: The plan for each of the standby's tables, by name.
+        dropped: The tables that only the active version has.
+        idle_agents: The standby's agents that receive no records.
+        shared_reads: The copied tables that the standby's running agents or callbacks use.
+        skipped: The input topics that the standby does not fetch. It commits the active version's
+            offsets for them.
+        deferred: The topics that the standby starts to read only when it becomes active. The active
+            version does not read them.
+        consumed: The topics that the standby reads now because an event-time table needs them,
+            although the resulting output is discarded. The active version does not read them.
+        unfed: The topics between two running agents that receive no records from the standby. The
+            code sends to them only indirectly, so they count as external input, and the standby
+            discards what it sends to them.
     """
 
     period: int = 0
@@ -161,10 +178,10 @@ class StandbyPlan(Struct, frozen=True):
 
     @property
     def expendable_topics(self) -> frozenset[str]:
-        """The topics that the standby version does not need to read.
+        """The topics whose records Kafka may delete without harming the standby version.
 
-        Kafka may delete their records without harm to the standby. The topics in ``deferred`` are
-        included only until the version first becomes active.
+        These are the input topics that the standby skips. If the standby has never been active, the
+        topics in ``deferred`` are included too.
         """
         return self.skipped if self.period else self.skipped | self.deferred
 
@@ -178,12 +195,12 @@ class StandbyPlan(Struct, frozen=True):
 
 
 class ActiveVersionPosition(NamedTuple):
-    """The active version's position in an input partition.
+    """How far the active version of a blue/green upgrade has read one input partition.
 
     Attributes:
-        offset: its committed offset.
-        clock_ms: the stream time of the partition; None if it has none.
-        delay_ms: how late the partition's records arrive, as in `decisions.event_time.watermarks`.
+        offset: The active version's committed offset.
+        clock_ms: The stream time of the partition, or None if it is not known.
+        delay_ms: How late the partition's records arrive. See `decisions.event_time.watermarks`.
     """
 
     offset: Offset
@@ -192,17 +209,18 @@ class ActiveVersionPosition(NamedTuple):
 
 
 class ChangelogCopyPosition(Struct, frozen=True):
-    """The progress of copying one partition of the active version's changelog.
+    """How far a standby version has copied one partition of the active version's changelog.
 
-    The standby's table contains at least the records below ``offset``. Copying later records again
-    is harmless, so the position is recorded only periodically, and at every commit of a cutover.
+    The standby's table contains at least the records before ``offset``. Copying a record twice is
+    harmless. So the position is saved only periodically, and at every commit during a cutover.
 
     Attributes:
-        period: as in `StandbyPlan`. A position of another period is obsolete.
-        topic_id: the topic id of the source changelog.
-        offset: the next offset to copy.
-        complete_ms: the Unix time at which the copy began, or last caught up. Kafka may have
-            removed tombstones that the copy needs once this is too long ago.
+        period: The `StandbyPlan.period` at the time of copying. If the plan now has a different
+            period, this position is obsolete.
+        topic_id: The topic id of the active version's changelog.
+        offset: The next offset to copy.
+        complete_ms: The Unix time at which the copy began or last caught up. If this time is too
+            long ago, Kafka may have removed tombstones that were not copied yet.
     """
 
     period: int
@@ -212,13 +230,13 @@ class ChangelogCopyPosition(Struct, frozen=True):
 
 
 class Deactivation(Struct, frozen=True):
-    """A record of the cutover at which an application version last became inactive.
+    """Describes the blue/green cutover at which an application version last became inactive.
 
-    The upgrade command writes this record.
+    The upgrade command writes this description.
 
     Attributes:
-        period: the `UpgradeRole.number` of that cutover.
-        allows_calls: whether a rollback was requested with ``--with-calls``.
+        period: The value of the role-change counter, `UpgradeRole.number`, at that cutover.
+        allows_calls: Whether a rollback was requested with ``--with-calls``.
     """
 
     period: int
@@ -226,9 +244,10 @@ class Deactivation(Struct, frozen=True):
 
 
 def resolve_source_table_name(name: str, table: TableDefinition, names: Mapping[str, str]) -> str:
-    """Return a table's name in the other version, applying the renames in ``names``.
+    """Return the name that a table has in the other version of a blue/green upgrade.
 
-    The internal tables of a join and the key index of a table are renamed with their owner.
+    ``names`` maps renamed tables and joins to their names in the other version. An internal table,
+    such as a key index, is renamed along with the join or table that it belongs to.
     """
     if name in names:
         return names[name]
@@ -238,5 +257,8 @@ def resolve_source_table_name(name: str, table: TableDefinition, names: Mapping[
 
 
 def is_listed_for_rebuild(name: str, table: TableDefinition, rebuild: Collection[str]) -> bool:
-    """Return whether ``rebuild=`` names a table, or the join or table that owns it."""
+    """Return whether the application's ``rebuild=`` option covers a table.
+
+    An internal table is also covered if the option lists the join or table that it belongs to.
+    """
     return name in rebuild or table.owner in rebuild

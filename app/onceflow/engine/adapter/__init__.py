@@ -1,4 +1,4 @@
-"""The engine's versions of Faust's classes: app, agents, streams, topics and services."""
+"""Replacements for Faust's app, agents, streams, topics and services, which use the engine."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Agents whose failures abort the epoch instead of losing the record.
+"""Defines `Agent`, a Faust agent that aborts the transaction when it fails on a record.
 
-Faust skips the record on which an agent raised. Here the epoch aborts, new actors read from the
-committed offsets again, and the agent's ``on_error`` policy decides about the record.
+Faust skips a record on which an agent raised an exception. In onceflow, the transaction is aborted
+instead. New instances of the agent (actors) then read again from the committed offsets. The agent's
+``on_error`` policy decides what happens to the failed record.
 """
 
 from __future__ import annotations
@@ -78,7 +79,7 @@ It is short because a partition revocation must finish within 5 s.
 """
 _current_agent = cast("Any", faust_agent)._current_agent  # noqa: SLF001 - faust.current_agent()
 _current_actor: ContextVar[ActorRef] = ContextVar("current_actor")
-"""The actor that runs in the current task."""
+"""The agent instance (actor) that runs in the current asyncio task."""
 
 
 class EmptyStateStoreStub:
@@ -103,7 +104,10 @@ class EmptyStateStoreStub:
 
 
 def open_in_memory_tables(app: AppT) -> None:
-    """Open the app's tables in memory, unless a worker runs in this process."""
+    """Give each of the app's tables an empty in-memory partition, for unit tests.
+
+    Do nothing if the app's worker is running in this process.
+    """
     runtime = get_runtime(app)
     if not runtime.inbox.is_running:
         for table in runtime.state_registry.list_tables():
@@ -111,7 +115,10 @@ def open_in_memory_tables(app: AppT) -> None:
 
 
 class _LazyDebugLogger(CompositeLogger):
-    """A logger that formats DEBUG lines only if enabled, since Faust logs every yielded value."""
+    """A logger that formats DEBUG messages only if that level is enabled.
+
+    This saves time, because Faust logs every value that an agent yields.
+    """
 
     def debug(self, message: str, *args: Any, **options: Any) -> None:
         if self.logger.isEnabledFor(logging.DEBUG):
@@ -131,13 +138,14 @@ class Agent(faust.Agent):
             Must be awaited.
 
     Internal:
-        policy: the agent's ``on_error`` policy; None uses the setting.
-        retries_max, retry_backoff_ms: the agent's retry options; None uses the settings.
-        participants: the agent's two-phase sinks.
-        outbox_sinks: the agent's outbox sinks.
-        after: the tables that its records wait for, at most for ``wait_s``.
-        ahead: the function that is called for each record before the agent gets it, or None.
-        deduplication: the table of its ``deduplicate`` call, or None.
+        policy: The agent's ``on_error`` policy. None uses the app's setting.
+        retries_max, retry_backoff_ms: The agent's retry options. None uses the app's settings.
+        participants: The agent's two-phase commit sinks.
+        outbox_sinks: The agent's outbox sinks.
+        after: The tables that must catch up before the agent receives a record. A record waits
+            at most ``wait_s`` seconds.
+        ahead: The async function to call for each record before the agent receives it, or None.
+        deduplication: The state table of the agent's ``deduplicate`` call, or None.
     """
 
     deduplication: Any = None
@@ -194,7 +202,11 @@ class Agent(faust.Agent):
         declare_state(self, find_deduplicate_call(fun))
 
     def declare_hidden_state(self) -> None:
-        """Declare the state of a ``deduplicate`` call that was not yet visible at declaration."""
+        """Declare the state table for the agent's ``deduplicate`` call, if it is still missing.
+
+        The table is normally declared together with the agent. However, the call cannot always be
+        found in the agent's code at that time.
+        """
         if self.deduplication is None:
             declare_state(self, self.referenced_objects.deduplication)
             if self.deduplication is not None:
@@ -229,7 +241,10 @@ class Agent(faust.Agent):
 
     @property
     def hidden_tables(self) -> list[Any]:
-        """The tables that the agent's input updates, although its code does not name them."""
+        """The internal tables that this agent writes to for a join or for ``deduplicate``.
+
+        The agent's code does not mention these tables.
+        """
         return [each for each in (*self.join_tables, self.deduplication) if each is not None]
 
     @property
@@ -259,9 +274,10 @@ class Agent(faust.Agent):
                 await maybe_async(cast("Callable[[Any], Any]", sink)(value))
 
     def _add_rows_to_sinks(self, value: Any) -> bool:
-        """Pass a yielded value to the exactly-once sinks.
+        """Pass a value that the agent yielded to its two-phase commit and outbox sinks.
 
-        Return False if a sink rejected the value. The record is then skipped or dead-lettered.
+        Return False if a sink rejected the value. The input record is then skipped or
+        dead-lettered.
         """
         reader = cast("Stream", _current_actor.get().stream.get_active_stream()).reader
         runtime = get_runtime(self.app)
@@ -296,7 +312,7 @@ class Agent(faust.Agent):
             **options: Arguments of `faust.Stream`.
 
         Internal:
-            The subscriptions that are derived from the stream outlive the actor.
+            Topic subscriptions that the stream creates are kept when the instance is replaced.
         """
         stream = cast(
             "Stream", super().stream(channel, active_partitions=active_partitions, **options)
@@ -310,7 +326,10 @@ class Agent(faust.Agent):
         return stream
 
     def register_async_calls(self, calls: AsyncCallManager) -> None:
-        """Register the agent's ``ahead`` function with the worker's async I/O."""
+        """Register the agent's ``ahead=`` function with the worker's manager of async I/O calls.
+
+        The worker calls that function for each record before the agent receives the record.
+        """
         if not isinstance(self.channel, Topic):
             raise ConfigError(
                 f"Agent {self.name}: ahead= (async I/O) needs a Kafka topic, but {self.channel} is "
@@ -321,7 +340,10 @@ class Agent(faust.Agent):
         calls.register_agent(self.name, cast("AsyncCallSpec", self.ahead), self.channel)
 
     async def _attach_async_result(self, value: Any) -> Any:
-        """Return ``(value, result)``, where the result comes from the ``ahead`` function."""
+        """Pair a record's value with the result of the agent's ``ahead=`` (async I/O) function.
+
+        Return ``(value, result)``, which is what the agent then receives.
+        """
         plain, record = self._maybe_unwrap_reply_request(value), current_record()
         if record is None:  # in a unit test without a worker
             ahead = cast("AsyncCallSpec", self.ahead)
@@ -384,7 +406,10 @@ class Agent(faust.Agent):
             raise
 
     async def on_stop(self) -> None:
-        """Stop the actors, including one that the supervisor restarted during the stop."""
+        """Stop all running instances of the agent.
+
+        This includes an instance that Faust's supervisor restarted while the agent was stopping.
+        """
         if self.supervisor and not isinstance(self.channel, Topic):
             await self.supervisor.stop()
             self.cancel()
@@ -393,9 +418,9 @@ class Agent(faust.Agent):
         await super().on_stop()
 
     async def _report_failure(self, aref: ActorRef, error: BaseException, aborts: int) -> None:
-        """Pass an agent's failure to the error policy and to the user's callback.
+        """Pass an agent's exception to its error policy, and then to the user's error callback.
 
-        An exception in either of them ends the worker.
+        If the policy or the callback raises an exception, the worker exits.
         """
         runtime, stream = get_runtime(self.app), cast("Stream", aref.stream.get_active_stream())
         _keep_subscriptions_for_new_actor(stream)
@@ -422,26 +447,29 @@ class Agent(faust.Agent):
         return tested
 
     def cancel(self) -> None:
-        """Stop the agent after the records that it is processing. `restart` starts it again."""
+        """Stop the agent once it has finished its current records. `restart` starts it again."""
         self._cancelled = frozenset(self._actors)
         super().cancel()
 
     def get_live_actors(self) -> list[ActorRef]:
-        """Return the actors that have a task."""
+        """Return the instances (actors) of this agent that have an asyncio task."""
         return [aref for aref in self._actors if aref.actor_task is not None]
 
     async def replace_actors(self) -> None:
-        """Replace all actors after an abort; the new ones use the same subscriptions."""
+        """Replace all instances (actors) of this agent after a transaction abort.
+
+        The new instances take over the topic subscriptions of the old instances.
+        """
         if isinstance(self.channel, Topic):
             async with self._changing_actors:
                 if not self.should_stop:  # The stop would wait for the new actors forever.
                     await self._replace_actors(self.get_live_actors())
 
     def replace_actor_for_record(self, record: object) -> Coroutine[Any, Any, None]:
-        """Replace the actor that last received ``record``, leaving the other actors running.
+        """Replace only the agent instance (actor) that last received ``record``.
 
-        If that actor cannot be identified, because several tasks read its stream, all actors are
-        replaced.
+        The other instances keep running. The instance cannot be identified if several asyncio tasks
+        read its stream. In that case, all instances are replaced.
         """
         live = self.get_live_actors()
         own = [aref for aref in live if aref.stream.get_active_stream().current_event is record]
@@ -490,7 +518,10 @@ class Agent(faust.Agent):
             work.close()  # it was cancelled before it began; Python would warn of that
 
     async def on_isolated_partitions_revoked(self, revoked: set[TP]) -> None:
-        """Stop the actors of revoked partitions and remove their subscriptions."""
+        """Stop the agent instances of revoked partitions, and remove their subscriptions.
+
+        An agent with ``isolated_partitions`` runs one instance (actor) per partition.
+        """
         async with self._changing_actors:
             actors = [aref for tp, aref in self._actor_by_partition.items() if tp in revoked]
             await super().on_isolated_partitions_revoked(revoked)
@@ -501,12 +532,12 @@ class Agent(faust.Agent):
                 cast("Conductor", self.app.topics).remove_subscription(cast("Topic", channel))
 
     async def on_isolated_partitions_assigned(self, assigned: set[TP]) -> None:
-        """Start an actor for each new partition."""
+        """Start one instance (actor) of the agent for each newly assigned partition."""
         async with self._changing_actors:
             await super().on_isolated_partitions_assigned(assigned)
 
     async def restart(self) -> None:
-        """Restart the agent and return when it runs. Uncommitted records are reprocessed."""
+        """Restart the agent, and wait until it is running. Uncommitted records are reprocessed."""
         runtime = get_runtime(self.app)
         if isinstance(self.channel, Topic) and runtime.inbox.is_running:
             await runtime.epochs.abort_and_reprocess()
@@ -514,10 +545,11 @@ class Agent(faust.Agent):
             await super().restart()
 
     async def _cancel_actors(self, actors: list[asyncio.Task[Any]]) -> None:
-        """Cancel actors repeatedly: user code or ``asyncio.wait_for`` may swallow a cancellation.
+        """Cancel the asyncio tasks of agent instances, retrying until the tasks end.
 
-        Actors that still run are left alone. They do no harm: writes and sends of an aborted
-        attempt are rejected.
+        Retries are needed because user code or ``asyncio.wait_for`` may swallow a cancellation.
+        Tasks that survive all retries are logged and abandoned. They do no harm, because writes and
+        sends that belong to an aborted transaction are rejected.
         """
         left = {actor for actor in actors if not actor.done()}
         for _ in range(_CANCELS):
@@ -643,7 +675,10 @@ class Agent(faust.Agent):
         timestamp: float | None,
         headers: Any,
     ) -> None:
-        """Send a request; if that fails, the promise of its reply fails as well."""
+        """Send a request to the agent. If the send fails, pass the error on to ``promise``.
+
+        The caller waits on ``promise`` for the agent's reply.
+        """
         if current_record() is None:
             await wait_until_active()
         value, headers = self._create_req(
@@ -780,7 +815,11 @@ def _check_ask_not_in_callback() -> None:
 
 
 def _keep_subscriptions_for_new_actor(stream: Stream) -> None:
-    """Keep an actor's topic subscriptions for the actor that replaces it."""
+    """Mark a stream so that its topic subscriptions are kept when the stream stops.
+
+    The stream's agent instance (actor) is being replaced, and the new instance reuses the
+    subscriptions.
+    """
     for each in cast("Stream", stream.get_root_stream()).chain():
         each.is_replaced = True
 

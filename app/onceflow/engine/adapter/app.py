@@ -1,4 +1,7 @@
-"""``onceflow.App``: an exactly-once Faust app that takes onceflow's settings as arguments."""
+"""Defines ``onceflow.App``, a Faust app with exactly-once processing.
+
+The app also accepts onceflow's settings as keyword arguments.
+"""
 
 from __future__ import annotations
 
@@ -71,11 +74,19 @@ _SCHEMES = ("kafka", "aiokafka", "confluent")
 AgentDecorator: TypeAlias = Callable[
     [Callable[[Stream[V]], Awaitable[object] | AsyncIterable[object]]], Agent
 ]
-"""The result of `App.agent`: a decorator for a function that reads values of type ``V``."""
+"""The type of the decorator that `App.agent` returns.
+
+The decorated function reads a stream of values of type ``V``.
+"""
 
 
 def attach_table_sinks(table: Table, sinks: Any) -> None:
-    """Send the rows that a table's callback yields to one sink, or to several."""
+    """Connect sinks to a table, so that they receive the rows that its callback yields.
+
+    The callback is, for example, ``on_window_close``. ``sinks`` is one sink or a list of sinks.
+    This function declares an internal topic for the rows, and an agent that writes them to the
+    sinks.
+    """
     callback, app, name = table.callback_function, table.app, f"{table.name}-rows"
     if callback is None or inspect.iscoroutinefunction(callback):
         raise ConfigError(
@@ -787,7 +798,7 @@ class App(faust.App):
 
     @property
     def is_silent(self) -> bool:
-        """The original name of `App.is_shadow`."""
+        """An alias of `App.is_shadow`, under its original name."""
         return self.is_shadow
 
     @property
@@ -842,7 +853,7 @@ class App(faust.App):
 
 
 def normalize_broker_url(broker: Any) -> Any:
-    """Return the URL of a broker, or a list of URLs, with the scheme ``onceflow``."""
+    """Convert a broker address, or a list of addresses, to ``onceflow://`` URLs."""
     if isinstance(broker, (list, tuple)):
         return [normalize_broker_url(one) for one in broker]
     text = str(broker)

@@ -1,4 +1,7 @@
-"""The names of `App`'s ``**options``, with which type checkers find misspelt settings."""
+"""Declares the keyword arguments that `App` accepts in ``**options``, for type checkers.
+
+With these declarations, a type checker reports misspelt settings.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,10 @@ from onceflow.engine.api_types import Duration
 
 
 class FaustAppOptions(TypedDict, total=False):
-    """The arguments of `faust.App`, including deprecated ones. A test keeps them complete."""
+    """The keyword arguments of `faust.App`, including the deprecated arguments.
+
+    A test checks that no argument is missing.
+    """
 
     aerospike_retries_on_exception: Any
     aerospike_sleep_seconds_between_retries_on_exception: Any
@@ -136,7 +142,10 @@ class FaustAppOptions(TypedDict, total=False):
 
 
 class AppOptions(FaustAppOptions, total=False):
-    """Faust's arguments, and the original names of the onceflow settings that were renamed."""
+    """The keyword arguments that `App` accepts in ``**options``.
+
+    They are Faust's arguments, plus the old names of renamed onceflow settings.
+    """
 
     keep_past: str
     record_bound_s: float

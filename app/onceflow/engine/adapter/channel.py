@@ -12,7 +12,10 @@ from onceflow.engine.execution.processing_gate import get_delivery_gate
 
 
 class Channel(faust.Channel):
-    """Faust's channel, whose queue is accessed only on the worker's event loop."""
+    """An in-memory Faust channel that accepts values from any thread.
+
+    Calls from other threads are passed to the worker's event loop.
+    """
 
     async def send(self, **record: Any) -> Awaitable[RecordMetadata]:  # pyright: ignore[reportIncompatibleMethodOverride] - all are passed on
         """Send a value to the channel's readers."""

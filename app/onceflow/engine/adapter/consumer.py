@@ -1,7 +1,8 @@
-"""Faust's consumer and table manager, on top of the engine.
+"""Replaces Faust's consumer, table manager and conductor with versions that use the engine.
 
-Faust passes the subscription and reads the assignment. The engine fetches, commits and restores, so
-Faust's own fetcher, commit handler and recovery do nothing.
+Faust only says which topics to subscribe to, and learns which partitions are assigned. The engine
+fetches records, commits, and restores state. So Faust's own fetcher, commit handler and recovery do
+nothing.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ class Consumer(FaustConsumer):
         return []
 
     async def on_start(self) -> None:
-        """Start the engine, unless the process only sends."""
+        """Start the engine, unless the app is in client-only or producer-only mode."""
         app = self.app
         # Only channels in memory use Faust's flow control. It is never stopped, so that they lose
         # no values at a rebalance.
@@ -83,7 +84,10 @@ class Consumer(FaustConsumer):
         self.runtime.epochs.start()
 
     async def subscribe(self, topics: Iterable[str]) -> None:
-        """Subscribe to all topics that have a reader; missing topics are created."""
+        """Subscribe the consumer group to ``topics``, creating any topics that are missing.
+
+        Changelog topics and reply topics are left out.
+        """
         if not self.runtime.inbox.is_running:
             return
         changelogs = self.app.tables.changelog_topics
@@ -102,7 +106,10 @@ class Consumer(FaustConsumer):
             await self.runtime.membership.subscribe(names)
 
     def on_group_assigned(self, assignment: PartitionAssignment) -> None:
-        """Pass a new assignment to Faust. `wait_for_assignment` waits until it is applied."""
+        """Start to apply a new partition assignment to Faust's agents, in the background.
+
+        Use `wait_for_assignment` to wait until the assignment is applied.
+        """
         tps = {TP(p.topic, p.number) for p in assignment.partitions}
         if not self.app.rebalancing:
             self.app.on_rebalance_start()
@@ -123,9 +130,9 @@ class Consumer(FaustConsumer):
             self.end_rebalance()
 
     async def wait_for_assignment(self) -> None:
-        """Wait until all agents and subscriptions have the current assignment.
+        """Wait until the latest partition assignment is applied to all agents and topics.
 
-        Records that arrive before that would have no reader.
+        Records that are delivered earlier would have no agent to read them.
         """
         async with self._applying:
             return
@@ -172,7 +179,10 @@ class Consumer(FaustConsumer):
             await self.runtime.epochs.stop(timeout_s)
 
     async def commit(self, topics: Any = None, start_new_transaction: bool = True) -> bool:  # noqa: ARG002, FBT001, FBT002 - Faust's signature
-        """Request a commit (``app.commit()``), and return whether an epoch is open."""
+        """Request a commit of the open transaction. This implements ``app.commit()``.
+
+        Return False if no transaction is open.
+        """
         if self.runtime.inbox.is_running and self.runtime.inbox.is_open:
             self.runtime.inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
             return True
@@ -201,7 +211,10 @@ class Consumer(FaustConsumer):
 
     @Service.task
     async def _commit_livelock_detector(self) -> None:
-        """Check for slow records and update the metrics, once a second."""
+        """Once a second, check for records that exceed their timeout, and update the metrics.
+
+        This task overrides Faust's livelock detector, and therefore has its name.
+        """
         while not self.should_stop and self.runtime.inbox.is_running:
             await asyncio.sleep(1.0)
             # The commit handler sends no heartbeat during a takeover.
@@ -211,7 +224,10 @@ class Consumer(FaustConsumer):
 
     @Service.task
     async def _poll_upstream_progress(self) -> None:
-        """Check once a second how far the input topics that feed repartition topics are read."""
+        """Once a second, check the read progress of the topics that feed repartition topics.
+
+        The watermarks of the repartition topics depend on this progress.
+        """
         with _exit_on_fatal_error(self.runtime):
             while not self.should_stop and self.runtime.inbox.is_running:
                 await asyncio.sleep(1.0)
@@ -219,14 +235,14 @@ class Consumer(FaustConsumer):
 
     @Service.task
     async def _watch_versions(self) -> None:
-        """Watch for a blue/green upgrade that changes this version's role."""
+        """Watch for changes of this application version's role in a blue/green upgrade."""
         if self.runtime.inbox.is_running:
             with _exit_on_fatal_error(self.runtime):
                 await self.runtime.upgrade_watcher.run()
 
     @Service.task
     async def _stop_bounded_run(self) -> None:
-        """Send SIGTERM to this process once a bounded run has read all its input."""
+        """Send SIGTERM to this process once a run with ``--until-end`` has read all its input."""
         bounded_run = self.runtime.bounded_run
         if self.runtime.inbox.is_running and bounded_run.is_unfinished:
             with _exit_on_fatal_error(self.runtime):
@@ -235,7 +251,10 @@ class Consumer(FaustConsumer):
 
     @Service.task
     async def _scan_branches(self) -> None:
-        """Periodically resolve orphaned prepared transactions in two-phase sinks, if any."""
+        """Periodically commit or roll back orphaned prepared transactions in the sinks.
+
+        Do nothing if the app has no two-phase commit sinks.
+        """
         if self.runtime.inbox.is_running and self.runtime.participants.handles:
             with _exit_on_fatal_error(self.runtime):
                 await resolve_orphaned_txns_periodically(self.runtime.branches)
@@ -272,7 +291,10 @@ class Consumer(FaustConsumer):
         return self.runtime.inbox.machine.committed_offsets.get(cast("Partition", tp))
 
     def highwater(self, tp: TP) -> int:
-        """Return the end offset from the client's last statistics, or 0."""
+        """Return a partition's end offset from the Kafka client's latest statistics.
+
+        Return 0 if the end offset is not known.
+        """
         at = self.runtime.intake.inputs.get(Partition(tp.topic, tp.partition))
         return 0 if at is None else at.end_offset or 0
 
@@ -299,12 +321,15 @@ class Consumer(FaustConsumer):
         await self.app.producer.create_topic(*args, **options)
 
     def close(self) -> None:
-        """Do nothing: `on_stop` leaves the group."""
+        """Do nothing, because `on_stop` leaves the consumer group and closes the clients."""
 
 
 @contextmanager
 def _exit_on_fatal_error(runtime: EngineRuntime) -> Generator[None]:
-    """End the worker with the exit code of an `OnceflowError`; Faust would always use 1."""
+    """If the ``with`` block raises an `OnceflowError`, stop the worker with its exit code.
+
+    The error is re-raised. Faust on its own would always exit with code 1.
+    """
     try:
         yield
     except OnceflowError as error:
@@ -319,7 +344,10 @@ class TableManager(FaustTableManager):
     """
 
     async def on_start(self) -> None:
-        """Create the changelog topics and start the tables, then allow the subscription."""
+        """Create the changelog topics, and start the tables.
+
+        The worker subscribes to its input topics only after this method has finished.
+        """
         runtime = get_runtime(self.app)
         with _exit_on_fatal_error(runtime):
             await self.add_leftover_outer_join_timers(runtime.clients.admin)
@@ -346,9 +374,11 @@ class TableManager(FaustTableManager):
         self._tables_registered.set()
 
     async def add_leftover_outer_join_timers(self, admin: KafkaAdmin) -> None:
-        """Register the leftover timers of joins that were changed from outer to inner.
+        """Register the timer tables that remain from joins that used to be outer joins.
 
-        Timers are registered only if their changelog topic still exists.
+        An outer join uses timers to emit its unmatched records. If the user changes it to an inner
+        join, the timers' changelog topic may still exist. The timer table is registered only in
+        that case.
         """
         joins = {
             f"{self.app.conf.id}-{each.name}-alone-changelog": each
@@ -364,7 +394,7 @@ class TableManager(FaustTableManager):
             await table.stop()
 
     def on_partitions_revoked(self, revoked: set[TP]) -> None:
-        """Do nothing: the engine closes tasks after their last commit."""
+        """Do nothing, because the engine closes a partition's state after its last commit."""
 
     async def on_rebalance(
         self, assigned: set[TP], revoked: set[TP], newly_assigned: set[TP], generation_id: int = 0
@@ -385,16 +415,16 @@ class TableManager(FaustTableManager):
 
 
 class Conductor(FaustConductor):
-    """Faust's registry of subscriptions, adapted to deliver batches instead of messages."""
+    """Faust's registry of topic subscriptions, adapted to deliver records in batches."""
 
     # Every change of the subscription is a rebalance, so changes within this time are combined.
     _resubscribe_sleep_lock_seconds = 0.5
 
     @Service.task
     async def _subscriber(self) -> None:
-        """Subscribe when the agents have started, and after each change.
+        """Subscribe to the topics once the agents have started, and whenever the topics change.
 
-        Faust's own task loses changes made during a rebalance.
+        This task replaces Faust's version, which loses changes that are made during a rebalance.
         """
         app = self.app
         if not (app.client_only or app.producer_only):
@@ -411,10 +441,11 @@ class Conductor(FaustConductor):
                 await self.sleep(self._resubscribe_sleep_lock_seconds)
 
     async def _update_indices(self) -> Iterable[str]:
-        """Return the topics to subscribe to, including those of isolated agents without actors.
+        """Rebuild Faust's index of subscribed topics, and return the topics to subscribe to.
 
-        An agent with ``isolated_partitions`` has no readers while this worker owns none of its
-        partitions. Unsubscribing would break co-partitioning, because the range assignor needs all
+        The result always includes the topics of agents with ``isolated_partitions``. Such an agent
+        has no running instance while this worker owns none of its partitions, so Faust would
+        unsubscribe. That would break co-partitioning, because Kafka's range assignor needs all
         members to subscribe to the same topics.
         """
         await super()._update_indices()
@@ -425,7 +456,11 @@ class Conductor(FaustConductor):
         return self._topic_name_index
 
     def add(self, topic: TopicT) -> None:
-        """Register a subscription. Reply topics are read without the consumer group."""
+        """Register a subscription to a topic.
+
+        A topic for agents' replies is handed to the reply consumer, which is outside the consumer
+        group.
+        """
         if topic.value_type is ReqRepResponse:
             get_reply_reader(self.app).subscribe(cast("Topic", topic))
             return
@@ -435,11 +470,11 @@ class Conductor(FaustConductor):
             self._add_late_reader(cast("Topic", topic))
 
     def _add_late_reader(self, topic: Topic) -> None:
-        """Add a stream that starts reading after the partitions were assigned.
+        """Register a subscription that starts after its partitions were already assigned.
 
-        The stream receives only new records. Commits do not wait for the stream until it has
-        received its first record. If a partition had no reader at all, its unread records are
-        fetched again.
+        The subscription receives only new records. Commits do not wait for the subscription until
+        it has received its first record. If a partition had no other subscription, its unread
+        records are fetched again.
         """
         unread: set[Partition] = set()
         for tp in cast("Any", self.app)._assignment or ():  # noqa: SLF001 - Faust's record of it

@@ -1,7 +1,7 @@
-"""The keyword arguments with which an app declares topics, agents, tables and joins.
+"""Types of the keyword arguments with which an app declares topics, agents, tables and joins.
 
-The docstrings of `App`'s methods describe them. A class whose name starts with ``Rare`` has the
-arguments of Faust that are accepted, but that `help` does not list.
+The docstrings of `App`'s methods describe the arguments. A class whose name starts with ``Rare``
+holds rarely used arguments of Faust. These arguments are accepted, but `help` does not list them.
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ from onceflow.engine.api_types import (
 from onceflow.engine.execution.topic_subscription import SubscribedTopic
 
 EmptyValue: TypeAlias = list[Never] | dict[Never, Never] | set[Never] | tuple[Never, ...] | None
-"""The result of a default such as ``list``, which says too little about a table's values."""
+"""The type of an empty container or None, as returned by a table's ``default=list``.
+
+A type checker cannot infer the table's value type from such a default.
+"""
 
 
 class RareTopicOptions(TypedDict, total=False):
@@ -56,7 +59,11 @@ class TopicOptions(RareTopicOptions, Generic[K, V], total=False):
 
 
 class RareAgentOptions(TopicOptions, total=False):
-    """Faust's rarely used arguments of `App.agent`, and of a topic that it creates."""
+    """Faust's rarely used arguments of `App.agent`.
+
+    They include the options for the input topic, which apply if the agent declares that topic
+    itself.
+    """
 
     isolated_partitions: bool
     supervisor_strategy: type[Any] | None
@@ -135,7 +142,10 @@ class TableOptions(RareTableOptions, Generic[K, V], total=False):
 
 
 class PlainTableOptions(TableOptions[K, V], total=False):
-    """The arguments that `App.Table` passes on to a table that is neither global nor a set."""
+    """The arguments of `App.Table`: the common table arguments, plus the TTL options.
+
+    Global tables and set tables do not accept the TTL options.
+    """
 
     ttl: Duration | None
     ttl_clock: Clock

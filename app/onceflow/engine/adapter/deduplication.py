@@ -1,12 +1,15 @@
 """Implements ``Stream.deduplicate``: declares its state, and builds its stream processors.
 
-The call is inside the agent, but tables must exist before the worker starts. `declare_state`
-therefore creates them from the call that `topology.agent_inspection` finds in the agent's code.
+The user calls ``deduplicate`` inside an agent, but its table must exist before the worker starts.
+So `topology.agent_inspection` finds the call in the agent's source code, and `declare_state` then
+declares the table.
 
-If duplicates share their record key, the check is a processor of the agent's own stream. It writes
-its entry as an effect of the record, so a failure of the agent takes the entry back. Otherwise the
-records pass through two repartition topics: to the partition of their id, where they are checked,
-and back to their original key and partition.
+If duplicates always have the same record key, the check runs directly in the agent's stream. The id
+is stored in the same transaction as the agent's other writes. So if the agent fails on the record,
+the id is removed again.
+
+Otherwise each record passes through two repartition topics. The first topic is partitioned by id,
+and the check runs there. The second topic returns the record to its original key and partition.
 """
 
 from __future__ import annotations
@@ -44,9 +47,11 @@ from onceflow.errors import ConfigError, SerializationError
 from onceflow.kafka.errors import ProducerFull
 
 ORIGIN_HEADER: Final = "onceflow-origin"
-"""Holds the partition number of a record that is repartitioned by its id, then a space and its key.
+"""The header that stores a record's original partition and key during ``deduplicate``.
 
-A record without a key has only the number.
+``deduplicate`` repartitions records by their id, and uses this header to send them back afterwards.
+The value is the partition number, a space, and the key. For a record without a key, the value is
+only the number.
 """
 
 _GUIDE: Final = "See app/docs/deduplication.md."
@@ -96,7 +101,10 @@ def declare_state(agent: Any, call: DeduplicateCall | None) -> None:
 
 
 def _declare_topics(table: DeduplicationTable, source: Any) -> DeduplicationTopics:
-    """Declare the two repartition topics, with the partition count of the source."""
+    """Declare the two repartition topics of a ``deduplicate`` call.
+
+    Both topics get the same partition count as the topic ``source``.
+    """
     app, prefix = source.app, f"{source.app.conf.id}-{table.name.removesuffix('-deduplicate')}"
     internal = {"internal": True, "config": REPARTITION_CONFIG}
     by_id = app.topic(
@@ -151,7 +159,11 @@ def deduplicate_stream(stream: Any, options: DeduplicateOptions) -> Any:
 
 
 def _find_agent(stream: Any) -> Any:
-    """Return the agent whose own input the stream reads."""
+    """Return the agent that owns ``stream``, checking that ``deduplicate`` is allowed there.
+
+    Raise `ConfigError` unless the stream reads the agent's Kafka input topic directly, and is not
+    deduplicated yet.
+    """
     agent, channel = stream.app.agents.get(stream.reader.agent), stream.channel
     if agent is None or not isinstance(channel, Topic) or channel.join_tables:
         raise _build_error(
@@ -173,7 +185,11 @@ def _find_agent(stream: Any) -> Any:
 
 
 def _find_table(agent: Any, options: DeduplicateOptions) -> DeduplicationTable:
-    """Return the table that was declared for a call with these arguments."""
+    """Return the state table of an agent's ``deduplicate`` call.
+
+    Raise `ConfigError` unless the table was declared for these ``options`` before the worker
+    started.
+    """
     if options.scope not in ("topic", "key"):
         raise _build_error(agent.name, f"got scope={options.scope!r}", "Use 'topic' or 'key'")
     table: DeduplicationTable | None = agent.deduplication
@@ -208,7 +224,10 @@ def _parse_interval(agent: str, options: DeduplicateOptions) -> DeduplicationInt
 
 
 def _get_id_from_pair(get_id: Callable[[Any], Any], pair: tuple[Any, Any]) -> Any:
-    """Return the id of a value that comes with the result of the agent's ``ahead`` function."""
+    """Apply ``get_id`` to the value in a ``(value, result)`` pair.
+
+    An agent with an ``ahead=`` (async I/O) function receives such pairs instead of plain values.
+    """
     return get_id(pair[0])
 
 
@@ -223,10 +242,11 @@ def _build_error(agent: str, problem: str, remedy: str) -> ConfigError:
 
 @dataclass(frozen=True, slots=True)
 class _DeduplicationSteps:
-    """The stream processors of one ``deduplicate`` call.
+    """The stream processors that implement one ``deduplicate`` call.
 
     Fields:
-        get_id: returns the id of a value; None if the record key is the id.
+        get_id: The function that extracts the deduplication id from a record's value. None if the
+            record key is the id.
     """
 
     table: DeduplicationTable
@@ -234,7 +254,11 @@ class _DeduplicationSteps:
     get_id: Callable[[Any], Any] | None
 
     async def check_in_place(self, value: Any) -> Any:
-        """Return the value, or raise `Skip` if the agent must not get it."""
+        """Check whether the current record is a duplicate, without repartitioning it.
+
+        Raise `Skip` for a duplicate. If a topic for late records is configured, send a late record
+        there, and raise `Skip` too. Otherwise return ``value``.
+        """
         event = _get_current_record()
         key = event.batch.run.keys[event.index]
         if key is None:
@@ -254,7 +278,10 @@ class _DeduplicationSteps:
         return value
 
     async def send_to_id(self, value: Any) -> Any:
-        """Send the record to the partition of its id, with its origin in a header."""
+        """Forward the current record to the repartition topic that is keyed by deduplication id.
+
+        A header keeps the record's original partition and key.
+        """
         event, topics = _get_current_record(), self._get_topics()
         id_json = await _encode_id(self.get_id, value)
         key, number = event.batch.run.keys[event.index], event.batch.number
@@ -266,7 +293,11 @@ class _DeduplicationSteps:
         return value
 
     async def check_and_send_to_origin(self, value: Any) -> Any:
-        """Check a record in the partition of its id, and return it to its origin if it passes."""
+        """Drop the current record if it is a duplicate, or send it back to its original partition.
+
+        The record has been repartitioned by its deduplication id. A late record goes to the topic
+        for late records instead, if that topic is configured.
+        """
         event = _get_current_record()
         verdict = self.table.check_record(event, b"", self.interval)
         if verdict is Verdict.DUPLICATE:
@@ -289,7 +320,7 @@ class _DeduplicationSteps:
     async def _send(
         self, event: RecordEvent, topic: str, key: bytes | None, partition: int | None, headers: Any
     ) -> None:
-        """Send a record's encoded value with its event time."""
+        """Forward a record's original value bytes and event time to ``topic``."""
         sender, at_s = self.table.sender, event.known_timestamp
         if topic not in sender.existing:
             await sender.topic_creator.ensure_topic(topic)
@@ -304,7 +335,11 @@ class _DeduplicationSteps:
 
 
 def check_value_unchanged(value: Any) -> Any:
-    """Raise `ConfigError` if a processor replaced a value whose record is forwarded as it is."""
+    """Raise `ConfigError` if a stream processor replaced the value before ``deduplicate``.
+
+    ``deduplicate`` repartitions each record with its original value, so the replacement would be
+    lost. If the value is unchanged, return it.
+    """
     event = _get_current_record()
     if value is not event.value and not isinstance(event.value, ReqRepRequest):
         raise ConfigError(
@@ -325,7 +360,11 @@ def _get_headers(event: RecordEvent) -> list[Any]:
 
 
 def _readdress_key_header(event: RecordEvent, target: str) -> list[Any]:
-    """Return a record's headers. A header with the type of its key then applies to ``target``."""
+    """Return a record's headers, adjusted for forwarding the record to the topic ``target``.
+
+    One header may describe the type of the record's key. That header names the topic for which it
+    is valid, so the name is replaced with ``target``.
+    """
     own = f"{event.batch.run.topic} ".encode()
     return [
         (name, f"{target} ".encode() + value.removeprefix(own))
@@ -336,7 +375,10 @@ def _readdress_key_header(event: RecordEvent, target: str) -> list[Any]:
 
 
 async def _encode_id(get_id: Any, value: Any) -> bytes:
-    """Return the id of a value as JSON that is the same for all equal ids."""
+    """Extract the deduplication id from ``value``, and encode it as canonical JSON.
+
+    Equal ids always give the same bytes.
+    """
     found = get_id(value)
     if found.__class__ is not str and isawaitable(found):
         found = await found

@@ -1,7 +1,8 @@
-"""Enables the engine for Faust apps whose broker is ``onceflow://``, and for no others.
+"""Installs onceflow's engine in every Faust app whose broker URL is ``onceflow://``.
 
-The broker may be an argument, come from a handler of ``on_configured``, or be assigned to
-``app.conf`` before any part of the app exists.
+Other Faust apps are left unchanged. The broker URL can be set in three ways: as an argument of the
+app, in an ``on_configured`` handler, or by assigning to ``app.conf``. The assignment must come
+before any topic, table or agent is declared.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ FAUST_FIRST, FAUST_END = (0, 15, 3), (0, 16)
 
 
 _apps: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
-"""The app of each settings object. Faust's ``on_set`` hook receives only the settings."""
+"""Maps each Faust settings object to its app.
+
+The map is needed because Faust's ``on_set`` hook receives only the settings object.
+"""
 
 
 class Fixup(FaustFixup):
@@ -49,18 +53,24 @@ class Fixup(FaustFixup):
         signal.send = notify_and_install_engine
 
     def enabled(self) -> bool:
-        """Return True, because the broker is known only after the configuration."""
+        """Return True for every app, because the app's broker URL is not known yet."""
         return True
 
 
 def _has_onceflow_broker(conf: Any) -> bool:
-    """Return whether the broker is ``onceflow://``, without marking the setting as read."""
+    """Return whether the broker URL in Faust's settings starts with ``onceflow://``.
+
+    Faust warns if a setting is changed after it was read. This check does not count as a read.
+    """
     brokers = conf._broker  # noqa: SLF001 - see above
     return bool(brokers) and brokers[0].scheme == SCHEME
 
 
 def _watch_broker_setting(conf: Any) -> None:
-    """Intercept later assignments to the broker setting, for all apps in the process."""
+    """Install a hook that notices when an app's ``broker`` setting is assigned later.
+
+    The hook is installed once, and covers all apps in the process.
+    """
     setting = conf.SETTINGS["broker"]
     if "on_set" in vars(setting):
         return
@@ -83,7 +93,10 @@ def _normalize_broker_urls(app: Any, urls: Any) -> Any:
 
 
 def _on_broker_assigned(app: Any, conf: Any) -> None:
-    """Enable the engine if ``onceflow://`` was assigned after the configuration."""
+    """Install the engine if a configured app's broker was changed to ``onceflow://``.
+
+    Raise `ConfigError` if parts of the app were already created for a different broker.
+    """
     from onceflow.engine.adapter.faust_settings import CLASS_SETTINGS  # noqa: PLC0415 - only apps of ours load it
     from onceflow.engine.adapter.topic import Topic  # noqa: PLC0415
 

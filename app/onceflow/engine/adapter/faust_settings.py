@@ -1,7 +1,8 @@
-"""Translates the Faust settings of an app into onceflow's; see the guide ``faust-settings.md``.
+"""Translates an app's Faust settings into onceflow settings.
 
-Only explicit settings are translated: those in the app's arguments, its configuration source or the
-environment, and values that were changed afterwards. Faust's defaults are ignored.
+Only settings that the user set are translated, and Faust's defaults are ignored. The user can set
+them in the app's arguments, in its configuration source, in the environment, or by a later
+assignment. See the guide ``faust-settings.md``.
 """
 
 from __future__ import annotations
@@ -90,7 +91,10 @@ USED_BY_FAUST = frozenset(
         "topic_replication_factor",
     }
 )
-"""Settings that mean the same as in Faust and are read from ``app.conf``."""
+"""The Faust settings that keep their meaning in onceflow, and need no translation.
+
+They are read directly from ``app.conf``.
+"""
 
 IGNORED_SETTINGS: Mapping[str, str] = {
     "broker_api_version": "librdkafka negotiates API versions with the brokers",
@@ -119,7 +123,7 @@ IGNORED_SETTINGS: Mapping[str, str] = {
     "changelog",
     "tabledir": "state stores are always below datadir; Faust's own stores are left untouched",
 }
-"""Settings that are allowed but have no effect, each with the reason."""
+"""Maps each Faust setting that onceflow accepts but ignores to the reason for ignoring it."""
 
 STORE = "rocksdb://"
 """The state store URL that Faust shows in its startup banner."""
@@ -134,7 +138,7 @@ CLASS_SETTINGS = (
     "TableManager",
     "Topic",
 )
-"""The Faust settings that name classes which the engine replaces with its own."""
+"""The Faust settings that select a class, and that onceflow sets to its own classes."""
 _OLD_NAMES = {
     "broker_client_id": "client_id",
     "producer_linger": "producer_linger_ms",
@@ -144,13 +148,14 @@ _OLD_NAMES = {
     "topic_partitions": "default_partitions",
     "topic_replication_factor": "replication_factor",
 }
-"""Deprecated names that Faust still accepts."""
+"""Maps Faust settings to their deprecated names, which Faust still accepts."""
 
 
 def check_argument_spelling(names: Iterable[str], settings: type = faust.Settings) -> None:
-    """Raise `ConfigError` for a misspelt argument of `App`, which Faust would ignore.
+    """Raise `ConfigError` for a misspelt argument of `App`. Faust would silently ignore it.
 
-    A program's own ``settings`` class may take further arguments that resemble those of Faust.
+    If the app has a custom ``settings`` class, that class may define additional arguments. Names
+    that merely resemble Faust's arguments are then accepted.
     """
     of_faust = {*FaustAppOptions.__annotations__, "broker"}
     known = SETTING_NAMES if settings is not faust.Settings else (*SETTING_NAMES, *of_faust)
@@ -179,9 +184,10 @@ def is_setting_explicit(app: AppT, name: str, conf: Any = None) -> bool:
 
 
 def resolve_replication_factor(app: AppT, wanted: int | None = None) -> int:
-    """Return the replication factor of a new topic; -1 means the brokers' default.
+    """Return the replication factor for a new topic. -1 means the brokers' default.
 
-    Faust's default of 1 is ignored unless it was set: the state would be lost with one broker.
+    Faust's default factor of 1 is used only if the user set it explicitly. With that factor, the
+    loss of one broker would lose state.
     """
     if is_setting_explicit(app, "topic_replication_factor"):
         return wanted or int(app.conf.topic_replication_factor)
@@ -200,7 +206,7 @@ def _load_config_source(app: Any) -> Mapping[str, Any]:
 
 
 def translate_faust_settings(app: AppT) -> dict[str, object]:
-    """Return the app's explicit Faust settings as arguments of `Settings.load`."""
+    """Translate the Faust settings that the user set into arguments for `Settings.load`."""
     conf = app.conf
     arguments: dict[str, object] = dict(translate_credentials(conf))
     for name, translation in TRANSLATIONS.items():
@@ -225,10 +231,10 @@ def translate_faust_settings(app: AppT) -> dict[str, object]:
 
 
 def format_setting_origins(app: AppT, message: str) -> str:
-    """Return a hint that names the Faust settings behind an error message.
+    """Return a hint to append to an error message about a translated setting.
 
-    The message may mention an onceflow setting that was translated from a Faust setting. The hint
-    then names that Faust setting. Otherwise the result is "".
+    ``message`` may mention an onceflow setting whose value came from a Faust setting. The hint then
+    names that Faust setting. Otherwise the result is "".
     """
     found = [
         f"{becomes.name} comes from the app's Faust setting {name}."
@@ -239,7 +245,10 @@ def format_setting_origins(app: AppT, message: str) -> str:
 
 
 def find_ignored_settings(app: AppT) -> dict[str, str]:
-    """Return the settings and features of the app that have no effect, each with the reason."""
+    """Return the app's Faust settings and sensors that onceflow ignores fully or partly.
+
+    The result maps each name to an explanation.
+    """
     found = {name: why for name, why in IGNORED_SETTINGS.items() if is_setting_explicit(app, name)}
     sensors = {app.monitor, *app.sensors}
     for name in sorted({type(each).__name__ for each in sensors if type(each) is not Monitor}):
@@ -252,7 +261,7 @@ def find_ignored_settings(app: AppT) -> dict[str, str]:
 
 
 def log_ignored_settings(app: AppT) -> None:
-    """Log the settings and features of the app that have no effect."""
+    """Log the app's Faust settings and sensors that onceflow ignores fully or partly."""
     for name, why in find_ignored_settings(app).items():
         log.info(LogEvent.SETTING_WITHOUT_EFFECT, setting=name, reason=why)
 
@@ -301,9 +310,9 @@ def translate_credentials(conf: Any) -> dict[str, object]:
 
 
 def _translate_ssl_context(context: ssl.SSLContext | None) -> dict[str, object]:
-    """Return librdkafka's options for the CA certificates and checks of an SSL context.
+    """Translate an SSL context's CA certificates and verification flags for librdkafka.
 
-    The client certificate cannot be read from a context. It has to be set with
+    A client certificate cannot be read from an SSL context. The user has to set it with
     ``kafka.ssl.certificate.location`` and ``kafka.ssl.key.location``.
     """
     if context is None:
@@ -322,13 +331,16 @@ def _translate_ssl_context(context: ssl.SSLContext | None) -> dict[str, object]:
 async def _fetch_oauth_token(
     provider: Any, _config: str | None
 ) -> tuple[str, float, str, dict[str, str]]:
-    """Fetch a token from an aiokafka token provider, in the format of ``oauth_cb``."""
+    """Fetch an OAuth token from an aiokafka token provider.
+
+    Return the tuple that confluent-kafka expects from its ``oauth_cb`` callback.
+    """
     token = await provider.token()
     extensions = provider.extensions() if isinstance(provider, AbstractTokenProvider) else None
     return token, parse_token_expiry(token), "", dict(extensions or {})
 
 
 def set_without_warning(conf: Any, name: str, value: object) -> None:
-    """Change a Faust setting that was already read, bypassing Faust's warning."""
+    """Change a Faust setting without Faust's warning that the old value was already read."""
     setting = conf.SETTINGS[name]
     setting.on_set(conf, setting.to_python(conf, value))

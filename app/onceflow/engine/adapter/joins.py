@@ -1,10 +1,12 @@
 """Implements ``app.join``, which joins two topics into one stream of record pairs.
 
-An agent of the app reads both topics, and looks up the matches of each record (`join_table`).
-The pairs go through a topic of the application to the readers of the join, in the same transaction,
-as with ``group_by``. So a pair is a record like any other: it is processed exactly once, and if an
-agent fails on it, that agent's ``on_error`` applies. With ``at_once`` the user's agent reads both
-topics itself (`DirectJoinInput`).
+An internal agent reads both topics, and looks up each record's matches in the join's state table
+(`StreamJoinBufferTable`). It sends the resulting pairs to an internal topic, in the same
+transaction. The user's agents read that topic. So a pair is an ordinary record: it is processed
+exactly once, and if an agent fails on it, that agent's ``on_error`` policy applies.
+
+With ``at_once()``, the user's agent reads both input topics itself, and receives the pairs directly
+(`DirectJoinInput`).
 """
 
 from __future__ import annotations
@@ -46,7 +48,10 @@ if TYPE_CHECKING:
     from onceflow.engine.adapter.stream import Stream
 
 _PAIRS_PER_TURN: Final = 256
-"""The number of pairs to send before yielding to the event loop: about 2 ms of work."""
+"""The number of joined pairs to send before yielding to the event loop.
+
+Sending this many pairs takes about 2 ms.
+"""
 
 
 class JoinArguments(NamedTuple):
@@ -61,7 +66,7 @@ class JoinArguments(NamedTuple):
 
 
 class JoinInputTopics(Topic):
-    """The input topics of a join, read as raw bytes."""
+    """A `Topic` that subscribes to all input topics of a join, and reads them as raw bytes."""
 
     def __init__(self, app: AppT, *, given: Mapping[str, Topic], **options: Any) -> None:
         super().__init__(app, **options)
@@ -77,10 +82,13 @@ class JoinInputTopics(Topic):
 
 
 def find_declared_topic(app: AppT, name: str) -> Topic:
-    """Return the `Topic` with which the app reads, or else writes, the named topic.
+    """Return the app's `Topic` object for the Kafka topic ``name``.
 
-    An agent's topic is known before it runs. Another stream's topic is known only while that stream
-    runs.
+    Prefer an object that the app reads from, then any other object that the app declared. If there
+    is no such object, declare a new topic.
+
+    The input topics of agents are always found. The topic of a stream outside an agent counts as
+    being read only while that stream runs.
     """
     agents = [each.channel for each in app.agents.values()]
     topics = [each for each in (*agents, *app.topics) if isinstance(each, Topic)]
@@ -106,7 +114,10 @@ def _select_schema_encoded_values(
 
 
 class PairCodec(Codec):
-    """Encodes the pairs of a join, each side with the codec of its input topic."""
+    """The codec for the (left value, right value) pairs that a stream-stream join emits.
+
+    Each value is encoded with the codec of the input topic that it came from.
+    """
 
     def __init__(self, children: Any = None, *, left: Topic, right: Topic) -> None:
         super().__init__(children, left=left, right=right)
@@ -137,7 +148,7 @@ class PairCodec(Codec):
 
 
 class SchemaPairCodec(PairCodec, SchemaAwareCodec):
-    """A pair codec for inputs whose values carry Schema Registry ids."""
+    """The codec for a join's result pairs if an input topic uses the Schema Registry."""
 
     def iter_schema_payloads(self, values: Sequence[bytes | None]) -> Iterable[bytes | None]:
         pairs = [unpack_joined_values(value) for value in values if value is not None]
@@ -147,7 +158,7 @@ class SchemaPairCodec(PairCodec, SchemaAwareCodec):
 
 
 class LazilyDecodedJoinPair(Sequence[Any]):
-    """A read-only join pair that decodes each side on first access."""
+    """A join's read-only (left, right) pair, whose values are each decoded on first access."""
 
     __slots__ = ("_topics", "_values")
 
@@ -176,9 +187,10 @@ class Pairs(Topic[K, V]):
 
     @property
     def read_only_decoder(self) -> Callable[[Any], Any]:
-        """A decoder that decodes each side of a pair only when that side is accessed.
+        """A decoder for join pairs that decodes the left or right value only when it is used.
 
-        Functions that only read a pair use this decoder, because most of them need just one side.
+        The decoder is meant for functions that only read a pair, such as key functions. Most of
+        these functions need just one of the two values.
         """
         return partial(
             LazilyDecodedJoinPair, cast("PairCodec", self.schema.value_serializer).topics
@@ -197,7 +209,7 @@ class Pairs(Topic[K, V]):
     def build_side_batches(
         self, pairs: RecordBatch, lefts: list[bytes | None], rights: list[bytes | None]
     ) -> tuple[RecordBatch, RecordBatch]:
-        """Build one batch for the left values of the pairs, and one for the right values."""
+        """Split a batch of join pairs into a batch of left values and a batch of right values."""
         place, times = (pairs.topic, pairs.partition, pairs.keys), (pairs.offsets, pairs.timestamps)
         left, right = cast("PairCodec", self.schema.value_serializer).topics
         return build_record_batch(left, *place, lefts, *times), build_record_batch(
@@ -224,11 +236,12 @@ class Pairs(Topic[K, V]):
 
 
 class DirectJoinInput(JoinInputTopics):
-    """The input of an agent that reads a join without an intermediate topic.
+    """The input of an agent that reads a join with ``at_once()``, without an intermediate topic.
 
-    The agent reads both input topics itself, and receives the matching pairs directly. It also
-    reads the join's result topic. That topic carries unmatched records, and pairs that were sent
-    while another agent read the join.
+    The agent reads both input topics itself, and receives the matching pairs directly.
+
+    The agent still reads the join's result topic too. That topic carries the unmatched records of
+    outer joins. It may also hold pairs from before ``at_once()`` was used.
     """
 
     def __init__(
@@ -256,7 +269,7 @@ class DirectJoinInput(JoinInputTopics):
         return super().__aiter__()
 
     def reading(self) -> tuple[Callable[[Any], Any], Callable[[RecordRun], Any]]:
-        """Raise `ConfigError`: a direct join can only be read in batches."""
+        """Raise `ConfigError`, because a join with ``at_once()`` can only be read in batches."""
         raise ConfigError(
             f"The join {self.waiting.name} uses at_once(), so its results can only be read with "
             "`async for batch in stream.batches()`. No records were processed. Read them as "
@@ -264,7 +277,11 @@ class DirectJoinInput(JoinInputTopics):
         )
 
     def columns(self, event: RecordEvent, stop: int) -> tuple[int, RecordBatch]:
-        """Join the unread records and return the resulting pairs as columns, which may be empty."""
+        """Join the unread records from ``event`` up to index ``stop``, and return the pairs.
+
+        The result is (index after the last processed record, batch of pairs). The batch may be
+        empty.
+        """
         run = event.batch.run
         if run.topic in self.pairs.topics:
             return self.pairs.columns(event, stop)
@@ -278,7 +295,7 @@ class DirectJoinInput(JoinInputTopics):
 
 
 def declare_join(app: AppT, left: Any, right: Any, arguments: JoinArguments) -> Pairs:
-    """Declare a stream-stream join, and return the topic of its pairs."""
+    """Declare a stream-stream join, and return the topic that receives the joined pairs."""
     topics = _resolve_topic(app, left), _resolve_topic(app, right)
     name = arguments.name or "-".join([*topics[0].topics, *topics[1].topics])
     if name in app.tables:

@@ -1,4 +1,4 @@
-"""Shows the keyword arguments of `App`'s methods by name, and rejects misspelt ones."""
+"""Rejects unknown keyword arguments of `App`'s methods, and lists the valid ones in `help`."""
 
 from __future__ import annotations
 
@@ -17,15 +17,24 @@ from onceflow.settings import PREFERRED_NAMES, SIMILAR
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 _KNOWN_PACKAGES = frozenset({"onceflow", "faust", "mode", "abc", "builtins", "typing"})
-"""The packages whose classes have no arguments other than those in their signatures."""
+"""The packages whose classes accept only the arguments that their signatures name.
+
+A class from any other package might take further arguments from its ``**kwargs``.
+"""
 
 
 class UnknownArgumentError(ConfigError, TypeError):
-    """A call has an unknown keyword argument. Like Python's own error, it is a `TypeError`."""
+    """A call has an unknown keyword argument.
+
+    The error is also a `TypeError`, which is what Python itself raises for this mistake.
+    """
 
 
 def check_spelling(call: str, names: Iterable[str], known: Collection[str]) -> None:
-    """Raise `UnknownArgumentError` if a name is not known, but resembles one that is."""
+    """Raise `UnknownArgumentError` if any of ``names`` looks like a typo of a ``known`` name.
+
+    Unknown names that resemble no known name are accepted.
+    """
     for name in names:
         if name not in known and difflib.get_close_matches(name, known, n=1, cutoff=SIMILAR):
             raise _build_error(call, name, known)
@@ -42,7 +51,10 @@ def _build_error(call: str, name: str, known: Collection[str]) -> UnknownArgumen
 
 
 def has_custom_method(classes: Iterable[type], name: str) -> bool:
-    """Return whether a class of the program or of another library defines the method."""
+    """Return whether any user-defined or third-party class in ``classes`` defines ``name``.
+
+    Classes from onceflow, Faust and their base libraries do not count.
+    """
     return any(
         name in vars(each) and each.__module__.partition(".")[0] not in _KNOWN_PACKAGES
         for each in classes
@@ -54,13 +66,15 @@ def with_checked_arguments(
 ) -> Callable[[Method], Method]:
     """Return a decorator that makes a method reject unknown keyword arguments.
 
-    The method receives exactly the arguments that the caller passed.
+    The decorator adds no defaults: the method receives exactly the arguments that the caller
+    passed.
 
     Args:
-        named: the ``TypedDict`` of the method's ``**options``. Its keys become parameters of the
-            signature that `help` and `inspect.signature` show.
-        rare: a base of ``named``, whose keys are accepted but stay under ``**options``.
-        creates: the Faust setting that names the class to which the options are passed on.
+        named: The ``TypedDict`` that describes the method's ``**options``. `help` and
+            `inspect.signature` then show each of its keys as a parameter.
+        rare: A base class of ``named``. Its keys are accepted, but are not shown as parameters.
+        creates: The name of the Faust setting, such as ``"Table"``, that selects the class that
+            receives the options.
     """
 
     def decorate(method: Method) -> Method:
@@ -85,7 +99,11 @@ def with_checked_arguments(
 def _check_unknown_options(
     app: Any, method: Callable[..., Any], names: list[str], known: set[str], creates: str | None
 ) -> None:
-    """Raise `UnknownArgumentError`, unless some class that gets the options may know them."""
+    """Raise `UnknownArgumentError` for the unknown options ``names`` of an `App` method.
+
+    The method passes its options on to a class, such as a table class. No error is raised if that
+    class may accept them, for example because it is the user's own subclass.
+    """
     call = f"onceflow.{method.__qualname__}"
     if creates is None:
         raise _build_error(call, names[0], known)
@@ -120,7 +138,11 @@ def _list_keyword_names(function: Callable[..., Any]) -> list[str]:
 def _add_named_options(
     signature: inspect.Signature, method: str, named: Any, rare: Any
 ) -> inspect.Signature:
-    """Return a signature with one more parameter per option. The defaults are inherited."""
+    """Return ``signature`` with a keyword parameter added for each key of ``named``.
+
+    ``named`` and ``rare`` are ``TypedDict`` classes. The keys of ``rare`` are left out. Default
+    values come from Faust's method of the same name, or from `Table`.
+    """
     *own, options = signature.parameters.values()
     inherited = {
         **inspect.signature(Table.__init__).parameters,

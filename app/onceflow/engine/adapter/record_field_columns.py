@@ -1,8 +1,8 @@
 """Converts the fields of `faust.Record` values to the columns of a batch.
 
-Columns have the same values as single records. For classes with only plain types, they are read
-directly from the JSON. If a class converts, validates or runs code of its own, it is instantiated
-for each record.
+A column holds the same values that an agent would get from decoding the records one by one. If the
+record class has only plain field types, the columns are read directly from the JSON. If the class
+converts or validates values, or runs its own code, an instance is created for each record.
 """
 
 from __future__ import annotations
@@ -30,13 +30,19 @@ def build_record_batch(channel: SubscribedTopic, *columns: Any) -> RecordBatch:
 
 
 def get_value_to_dict_decoder(channel: SubscribedTopic) -> Callable[[bytes], Any] | None:
-    """Return a function that decodes the topic's values to dicts, or None for plain JSON."""
+    """Return a function that decodes the topic's Schema Registry values to dicts.
+
+    Return None if the topic's values do not use the Schema Registry, as with plain JSON.
+    """
     schemas = channel.codecs.schemas
     return None if schemas is None or schemas.values is None else schemas.values.read_plain
 
 
 def describe_record_fields(channel: SubscribedTopic) -> RecordDecodingSpec | None:
-    """Return the fields of a topic's `faust.Record`; None for other value types."""
+    """Describe the fields of a topic's `faust.Record` class, for decoding them as columns.
+
+    Return None if the topic's value type is not a `faust.Record`.
+    """
     record: Any = channel.schema.value_type
     if not isinstance(record, type) or not issubclass(record, faust.Record):
         return None

@@ -1,7 +1,8 @@
 """Implements ``group_by``, which repartitions records by a new key through a topic.
 
-A polled batch is forwarded in bulk if the key function is the only code that needs its individual
-records. `serde.key_codecs` explains how the new keys are written and read.
+Polled records are forwarded in bulk where possible. This requires that no code except the key
+function looks at the individual records. `serde.key_codecs` explains how the new keys are written
+and read.
 """
 
 from __future__ import annotations
@@ -45,24 +46,28 @@ from onceflow.kafka.partitioner import partition_for
 from onceflow.limits import WATCHED_KEYS_MAX
 
 _RAW_KEY_TYPES = (None, str, bytes, int, float, Decimal)
-"""The declared key types for which Faust applies no default key serializer.
+"""The values of a topic's ``key_type`` for which Faust uses no default key serializer.
 
-With these types and no explicit serializer, Faust accepts only str and bytes keys.
+If such a topic has no explicit serializer either, Faust accepts only str and bytes keys.
 """
 
 _TEXT_KEY_TYPES = (None, str, bytes)
 """The declared key types with which a string key needs neither checks nor a header."""
 
 _RECORDS_PER_TURN = 512
-"""The number of records to rekey before yielding to the event loop: a few ms of work."""
+"""The number of records that ``group_by`` handles before it yields to the event loop.
+
+Computing the new keys of this many records takes a few milliseconds.
+"""
 
 
 class RekeyedRecords(NamedTuple):
-    """Records with their new keys, as columns.
+    """Records that ``group_by`` has given new keys, and that are ready to be forwarded.
 
     Fields:
-        stop: the index after the last record that was handled.
-        keys, values, times_ms: the columns of the records to forward.
+        stop: The index in the input batch after the last record that was handled.
+        keys, values, times_ms: The new keys, the encoded values and the event times of the records
+            to forward.
     """
 
     stop: int
@@ -72,7 +77,7 @@ class RekeyedRecords(NamedTuple):
 
 
 class _EncodedKeyCache(dict[str, Any]):
-    """Encodes each string key on first access and caches the result."""
+    """A dict that maps each string key to its encoded form, which is computed on first access."""
 
     def __init__(self, encode: Callable[[Any], Any]) -> None:
         super().__init__()
@@ -96,11 +101,13 @@ class _RepartitionKeyEncoder:
         self._spellings: dict[bytes, bytes] = {}
 
     def encode_key(self, key: Any) -> tuple[bytes | None, tuple[str, bytes] | None]:
-        """Return the encoded key, and the header that is needed to decode it, if any.
+        """Encode a new key for the repartition topic, and return (bytes, header).
+
+        The header describes the key's type. It is None if the key can be decoded without it.
 
         Raises:
-            SerializationError: the key would collide with other keys, or go to a different
-                partition than an equal key.
+            SerializationError: The encoded key could be confused with a different key, or would go
+                to a different partition than an equal key.
         """
         encode, cls = self._codecs.encode_key, key.__class__
         is_text = cls is str and self._kind in _TEXT_KEY_TYPES
@@ -120,7 +127,7 @@ class _RepartitionKeyEncoder:
         )
 
     def _decodes_without_header(self, key: Any, raw: bytes) -> bool:
-        """Return whether the encoded key decodes correctly without a header."""
+        """Return whether ``raw`` decodes back to ``key`` without a header that gives its type."""
         if self._kind is None and (not self._is_raw or isinstance(key, str | ModelT)):
             return True  # As in Faust, a topic without a key type has bytes or JSON values.
         try:
@@ -136,7 +143,11 @@ class _RepartitionKeyEncoder:
         return (key_format is None or key_format.is_inherited) and was_written and is_converted
 
     def _check_equal_keys_colocated(self, key: Any, raw: bytes) -> None:
-        """Raise if two equal keys have different encodings and so go to different partitions."""
+        """Raise `SerializationError` if an equal key was sent to a different partition before.
+
+        Equal keys can have different encodings, such as ``1`` and ``1.0``, and therefore different
+        hashes.
+        """
         if len(self._spellings) > WATCHED_KEYS_MAX:
             self._spellings.clear()
         first = self._spellings.setdefault(
@@ -154,7 +165,10 @@ class _RepartitionKeyEncoder:
             )
 
     def encode_without_header(self, key: Any) -> Any:
-        """Return the encoded key, or `_NEEDS_HEADER` if decoding it requires a header."""
+        """Encode a new key for bulk forwarding, in which records cannot have headers.
+
+        Return `_NEEDS_HEADER` if the key can only be decoded with a header that gives its type.
+        """
         raw, header = self.encode_key(key)
         return raw if header is None else _NEEDS_HEADER
 
@@ -176,12 +190,16 @@ class Repartitioner:
         self._is_one_by_one = False
         """Whether records must be forwarded one by one instead of in bulk.
 
-        That is the case if the key function is async, or if its keys need a header to be decoded.
+        This is necessary if the key function is async, or if the new keys need a header that gives
+        their type.
         """
 
     @cached_property
     def _key_encoder(self) -> _RepartitionKeyEncoder | None:
-        """The key encoder, or None if the target is a user's topic with its own key codec."""
+        """The encoder for the new keys, if the target is an internal repartition topic.
+
+        The value is None for a user's topic, which encodes keys with its own codec.
+        """
         target = self.target
         if not isinstance(target, Topic) or not target.is_stock:
             return None
@@ -210,7 +228,10 @@ class Repartitioner:
         )
 
     async def forward(self, event: Any, value: Any) -> None:
-        """Forward one record under its new key. Errors count as failures of the record."""
+        """Forward one record to the target topic under its new key.
+
+        An exception here counts as a failure to process that record.
+        """
         key, new_keys = await maybe_async(self._key(value)), self._key_encoder
         if new_keys is None:
             await event.forward(self.target, key=key)
@@ -240,13 +261,14 @@ class Repartitioner:
         )
 
     def rekey_records(self, batch: InFlightBatch, start: int) -> RekeyedRecords:
-        """Compute new keys for the records from ``start`` on, omitting skipped records.
+        """Compute the new keys of a batch's records from index ``start`` on, for bulk forwarding.
 
-        Stops before a record that needs individual handling. That record is then processed alone,
-        so that any error is attributed to it.
+        Records for which the key function raises `Skip` are left out. The method stops before a
+        record that cannot be forwarded in bulk, for example because its key function fails. The
+        caller processes that record alone, so that any error is attributed to the right record.
 
         Raises:
-            Exception: the key function raised after it had sent or written something.
+            Exception: The key function failed after it had sent a record or written to a table.
         """
         stream, make_key, run = self._stream, self._key, batch.run
         source = cast("Topic", stream.channel)
@@ -313,7 +335,10 @@ class Repartitioner:
         return keys
 
     def _discard_key_result(self, key: Any) -> None:
-        """Discard the key function's result. If it is awaitable, disable bulk forwarding."""
+        """Discard a result of the key function, because the key will be computed again.
+
+        If the result is awaitable, the key function is async. Bulk forwarding is then turned off.
+        """
         if isawaitable(key):
             self._is_one_by_one = True
             if iscoroutine(key):
@@ -324,17 +349,22 @@ _NEEDS_SLOW_PATH: Any = object()
 """A sentinel key that marks a record that cannot be repartitioned in bulk."""
 
 _NEEDS_HEADER: Any = object()
-"""A sentinel key that marks a record whose new key can only be decoded with a header."""
+"""A sentinel that replaces a new key if that key needs a header to describe its type.
+
+Such a record cannot be repartitioned in bulk.
+"""
 
 _SKIPPED: Any = object()
-"""Placeholder key of a record that the key function skips."""
+"""A sentinel that replaces a record's new key if the key function raised `Skip`."""
 
 
 def build_key_function(key: Any, operation: str = "group_by") -> Callable[[Any], Any]:
-    """Return the function that computes the new key from a value.
+    """Turn the user's ``key`` argument into a function from a record's value to its new key.
+
+    ``key`` may be a model field, a field name such as ``"address.city"``, or a function.
 
     Raises:
-        ConfigError: ``key`` is neither a field nor a function.
+        ConfigError: ``key`` is none of these.
     """
     if _is_stock_field(key):
         # Faust's `getattr` would build this getter again for each value.

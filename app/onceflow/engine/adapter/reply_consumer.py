@@ -1,7 +1,7 @@
-"""Reads the replies to ``ask`` requests, outside the consumer group and epochs.
+"""Reads the replies to ``ask`` requests, outside the consumer group and its transactions.
 
-Each process has its own reply topic and reads it from the start, read_committed. It commits no
-offsets, because no request waits for its reply after a crash.
+Each process has its own reply topic, and reads it from the beginning with ``read_committed``. No
+offsets are committed, because after a crash, no caller is waiting for the old replies.
 """
 
 from __future__ import annotations
@@ -36,14 +36,19 @@ _POLL_RECORDS = 1000
 _POLL_S = 0.05
 _RETRY_S = 1.0
 _NO_ATTEMPT = AttemptId(-1, -1)
-"""The placeholder attempt id of replies, which are read outside of epochs."""
+"""The dummy attempt id that is attached to replies of ``ask`` requests.
+
+An attempt id normally identifies the transaction in which a record is processed. Replies are read
+outside of transactions.
+"""
 
 
 class ReplyConsumer(FaustReplyConsumer):
     """Delivers the replies of agents to the callers that are waiting in ``ask``.
 
-    It differs from Faust's class in three ways. It starts without a pause of 3 s. It forgets
-    requests that have been answered. It fails the promise of a request that could not be sent.
+    This class differs from Faust's class in three ways. It starts without Faust's pause of 3 s. It
+    forgets requests that have been answered. If a request cannot be sent, it passes the error to
+    the waiting caller.
     """
 
     def __init__(self, app: AppT, **options: Any) -> None:
@@ -52,12 +57,15 @@ class ReplyConsumer(FaustReplyConsumer):
         self._starting: dict[str, asyncio.Task[None]] = {}
 
     async def add(self, correlation_id: str, promise: ReplyPromise) -> None:
-        """Register a promise; return when its reply topic exists and is being read."""
+        """Register ``promise`` to receive the reply that has the id ``correlation_id``.
+
+        First wait until the reply topic exists and is being read.
+        """
         await self.start_reading(promise.reply_to)
         self._waiting[correlation_id].add(promise)
 
     async def start_reading(self, topic_name: str) -> None:
-        """Create this process's reply topic and start reading it, unless that was done."""
+        """Create this process's reply topic and start reading it. Later calls have no effect."""
         starting = self._starting.get(topic_name)
         if starting is None:
             starting = asyncio.ensure_future(self._create_and_read_topic(topic_name))
@@ -101,13 +109,16 @@ class ReplyConsumer(FaustReplyConsumer):
         self._waiting.pop(correlation_id, None)
 
     def fail_promise(self, correlation_id: str, error: BaseException) -> None:
-        """Fail the promise of a reply that cannot arrive."""
+        """Pass ``error`` to the callers that wait for the reply with this correlation id."""
         for promise in self._waiting.pop(correlation_id, ()):
             if not promise.done():
                 promise.set_exception(error)
 
     def fail_all(self, error: BaseException) -> None:
-        """Fail all promises, because replies can no longer be read."""
+        """Pass ``error`` to every caller that is waiting for a reply.
+
+        Call this method when the reply topics can no longer be read.
+        """
         for correlation_id in list(self._waiting):
             self.fail_promise(correlation_id, error)
 
@@ -121,7 +132,7 @@ class ReplyConsumer(FaustReplyConsumer):
 
 
 class ReplyReader:
-    """Reads reply topics and passes their records to the subscriptions."""
+    """Polls the topics on which replies to ``ask`` arrive, and feeds the streams that read them."""
 
     def __init__(self, runtime: EngineRuntime) -> None:
         self.runtime = runtime
@@ -133,7 +144,7 @@ class ReplyReader:
 
     @property
     def consumer(self) -> ReplyConsumer:
-        """The service that holds the promises."""
+        """The app's `ReplyConsumer`, which tracks the callers that are waiting for replies."""
         return cast("Any", self.runtime.app)._reply_consumer  # noqa: SLF001 - Faust's own wiring
 
     def subscribe(self, topic: Topic) -> None:
@@ -163,7 +174,10 @@ class ReplyReader:
             await asyncio.sleep(_RETRY_S)
 
     async def _poll_replies(self) -> None:
-        """Read until an error; open a new Kafka client whenever a topic is added."""
+        """Poll the reply topics and deliver their records, until an error occurs.
+
+        Whenever a reply topic is added, the Kafka client is replaced with a new client.
+        """
         while True:
             following = dict(self.positions)
             reader = await asyncio.to_thread(self.runtime.clients.open_reader, following)
@@ -206,5 +220,9 @@ def get_reply_reader(app: AppT) -> ReplyReader:
 
 
 def _ignore_finished_batch(batch: InFlightBatch) -> None:
-    """Do nothing: replies do not count towards back-pressure."""
+    """Do nothing when a batch of replies has been read.
+
+    For input records, this callback releases backpressure. Replies do not count towards
+    backpressure.
+    """
     del batch

@@ -1,8 +1,8 @@
 """Calls the application's Faust sensors for the records that agents process.
 
-Only sensors that override a record hook are called, so other applications pay nothing. Faust's
-monitor is omitted, because the worker's metrics cover the same data. An error in any sensor hook is
-logged and has no other effect.
+A sensor is called only if it overrides a per-record hook. So applications without such sensors have
+no overhead. Faust's built-in monitor is not called, because the worker's metrics cover the same
+data. An error in any sensor hook is logged and has no other effect.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ def has_record_hooks(sensor: Any) -> bool:
 
 
 class GuardedSensor:
-    """A sensor whose hooks log their errors and return None instead of raising."""
+    """A wrapper around a Faust sensor that logs exceptions from its hooks instead of raising.
+
+    A hook that fails returns None.
+    """
 
     def __init__(self, sensor: SensorT) -> None:
         self._sensor = sensor
@@ -49,9 +52,10 @@ class GuardedSensor:
 
 
 class GuardedSensors(SensorDelegate):
-    """A replacement for ``app.sensors`` that wraps each sensor in a `GuardedSensor`.
+    """A replacement for ``app.sensors`` that logs the sensors' exceptions instead of raising.
 
-    The sensors stay in Faust's own collection, to which a program may still hold a reference.
+    Each sensor is called through a `GuardedSensor`. The sensors themselves stay in Faust's original
+    collection, because the user's code may still refer to that collection.
     """
 
     def __init__(self, app: AppT) -> None:
@@ -89,14 +93,17 @@ class SensorHooks:
 
     @classmethod
     def for_stream(cls, app: AppT, stream: StreamT) -> SensorHooks | None:
-        """Return the hooks for a stream, or None if no sensor has record hooks."""
+        """Create the hooks for a stream, or return None if no sensor has per-record hooks."""
         sensors = cast("GuardedSensors", app.sensors)
         found = [each for each in dict.fromkeys([app.monitor, *sensors]) if has_record_hooks(each)]
         plain = [sensors.guarded(each) for each in found if not is_opentelemetry_sensor(each)]
         return cls(plain, get_runtime(app).tracing.traces, stream) if found else None
 
     def on_records_in(self, events: Sequence[RecordEvent]) -> None:
-        """Report that an agent receives these records."""
+        """Notify the sensors that the agent receives ``events``, and begin a tracing span.
+
+        The previous records are first reported as finished.
+        """
         self.on_records_out()
         self._begun = [
             (
@@ -114,7 +121,10 @@ class SensorHooks:
             self._span = self._traces.begin_span(self._stream, events)
 
     def on_records_out(self, *, is_done: bool = True) -> None:
-        """Report that the agent's current records are finished or aborted."""
+        """Notify the sensors that the agent's current records have ended, and end their span.
+
+        ``is_done`` is True if the records were processed, and False if processing was aborted.
+        """
         begun, self._begun = self._begun, []
         if begun and self._traces is not None and self._span is not None:
             self._traces.end_span(self._stream, begun[0][0], self._span, is_done=is_done)

@@ -1,11 +1,12 @@
-"""Streams over batches of records.
+"""Defines `Stream`, through which an agent iterates over its input records.
 
-An agent gets records one by one, as `RecordBatch` columns, or as lists from ``take()``. All three
-read through the same cursor, so an epoch can end between any two records. A record is finished when
-the agent asks for the next one. If the agent raises, the epoch aborts and ``on_error`` applies.
+An agent can receive records one by one, as `RecordBatch` columns, or as lists from ``take()``. All
+three forms share the same read position, so a transaction can end between any two records. A record
+is finished when the agent asks for the next record. If the agent raises an exception, the
+transaction is aborted and the ``on_error`` policy applies.
 
-Other channels (``app.channel()``, plain iterables) use Faust's own iteration. They have no offsets
-and take no part in epochs.
+Inputs other than Kafka topics, such as ``app.channel()`` or plain iterables, use Faust's own
+iteration. They have no offsets and take no part in transactions.
 """
 
 from __future__ import annotations
@@ -69,24 +70,34 @@ T = TypeVar("T")
 TURN_S = 0.005
 """How long an agent may process records before it yields to the event loop.
 
-Agents get equal time, however slow their records are. Timers and commits wait at most this long.
+So all agents get equal time, however slow their records are. Timers and commits wait at most this
+long.
 """
 
 _RECORDS_PER_TIME_CHECK = 8
-"""Records between two checks of the elapsed time. A power of two."""
+"""How many records an agent processes between two checks of whether it should yield.
+
+Each check reads the clock. The value is a power of two.
+"""
 
 _UNWRAP = cast("Any", faust.Agent)._maybe_unwrap_reply_request  # noqa: SLF001
-"""The processor that Faust adds to every agent; it unwraps the requests of ``ask``."""
+"""The stream processor that Faust adds to every agent, to unwrap requests sent by ``ask``."""
 
 
 @cache
 def _can_be_awaited(cls: type[Any]) -> bool:
-    """Return whether instances of a class need the slow `isawaitable` check."""
+    """Return whether instances of ``cls`` might be awaitable.
+
+    The cached result lets callers skip the slow `isawaitable` check for most values.
+    """
     return issubclass(cls, Awaitable | GeneratorType)
 
 
 async def wait_until_cancelled() -> None:
-    """Block an agent instance of an aborted transaction until the engine cancels it."""
+    """Wait forever, until the current asyncio task is cancelled.
+
+    After a transaction abort, an old agent instance waits here until the engine cancels it.
+    """
     await asyncio.get_running_loop().create_future()
 
 
@@ -152,7 +163,7 @@ class Stream(faust.Stream[V_co]):
         def noack(self) -> Self: ...
 
     def clone(self, **options: Any) -> Stream[V_co]:
-        """Return a copy that shares this stream's records: each record goes to one of the two.
+        """Return a copy of this stream. Each record goes to either the copy or the original.
 
         Args:
             **options: Arguments of `faust.Stream` that differ in the copy.
@@ -160,7 +171,11 @@ class Stream(faust.Stream[V_co]):
         return self._copy_reader_state_to(cast("Stream", super().clone(**options)))
 
     def get_active_stream(self) -> StreamT:
-        """Return the last stream of the chain. Faust's version allocates lists and sets."""
+        """Return the last stream derived from this stream by ``group_by`` or ``through``.
+
+        Return this stream itself if nothing was derived from it. This method overrides Faust's
+        version, which is slower because it allocates lists and sets.
+        """
         stream: Any = self
         while (following := stream._next) is not None:  # noqa: SLF001 - all are of this class
             stream = following
@@ -182,10 +197,11 @@ class Stream(faust.Stream[V_co]):
         return iterator
 
     def _set_current_event(self, event: EventT | None = None) -> None:
-        """Set the current event while Faust iterates over a list, a channel or another stream.
+        """Set the current event. Faust calls this method for inputs that are not Kafka topics.
 
-        If ``event`` is None, the current record stays unchanged. Sends and writes for the values of
-        a nested list or stream therefore belong to the record that is being processed.
+        If ``event`` is None, the Kafka record that is being processed stays the current record. So
+        when an agent iterates over a nested list or stream, its sends and table writes still belong
+        to that record.
         """
         self.current_event = event
         if event is not None:
@@ -318,7 +334,10 @@ class Stream(faust.Stream[V_co]):
             await self._stop_reading(channel, started_here=started_here)
 
     async def processed(self, value: Any) -> Any:
-        """Apply the stream's processors; return `FILTERED` if one of them drops the value."""
+        """Pass a value through the stream's processors, and return the result.
+
+        Return `FILTERED` if a processor drops the value.
+        """
         try:
             for processor in self._processors:
                 value = processor(value)
@@ -376,12 +395,15 @@ class Stream(faust.Stream[V_co]):
     async def parts(
         self, process: Callable[[RecordEvent, int], tuple[int, T]]
     ) -> AsyncGenerator[T, None]:
-        """Iterate over the results of a function that processes unread records of one partition.
+        """Pass slices of unread records to ``process``, and yield the result of each call.
+
+        All records of a slice come from one polled batch of one partition.
 
         Args:
-            process: gets the event of the first record, and the index after the last one. Returns
-                the index after the last record that it processed, and the result to yield. It must
-                not wait for anything: until it returns, the records count as unread.
+            process: A function that receives the event of the slice's first record, and the slice's
+                end index. It returns the index after the last record that it processed, and the
+                result to yield. It must not wait for anything, because the records count as unread
+                until it returns.
         """
         channel = cast("Topic", self.channel)
         event: RecordEvent | None = None
@@ -421,7 +443,10 @@ class Stream(faust.Stream[V_co]):
             await self._stop_reading(channel, started_here=started_here)
 
     def _set_failure_offset_range(self, event: RecordEvent, stop: int) -> None:
-        """Mark the records from ``event`` up to ``stop`` as the cause of any agent failure."""
+        """Note which records the agent is working on, so that a failure is attributed to them.
+
+        The records start at ``event``, and end before the index ``stop`` of the same batch.
+        """
         batch, start = event.batch, event.index
         offsets = batch.run.offsets
         self.reader.delivered_range = FailureOffsetRange(
@@ -500,7 +525,11 @@ class Stream(faust.Stream[V_co]):
         )
 
     def _missing_events_error(self, operation: str) -> ConfigError:
-        """Return the error for an operation that needs events but got plain values."""
+        """Return the error for using ``operation`` on a stream that has only plain values.
+
+        A stream over a list, a generator or another stream has no events, which the operation
+        needs.
+        """
         return ConfigError(
             f"{operation} cannot be used on {self}: it reads another stream, a generator or a "
             "list, so it has plain values instead of events. No records were processed. Call "
@@ -750,16 +779,25 @@ class Stream(faust.Stream[V_co]):
         return deduplicate_stream(self, DeduplicateOptions(key, within, grace, scope, late, name))
 
     def pin_processors(self) -> None:
-        """Keep the present processors in this stream if another stream is derived from it."""
+        """Make the processors added so far run before any later ``group_by`` or ``through``.
+
+        Faust would otherwise move these processors to the derived stream.
+        """
         self.pinned_processors = len(self._processors)
 
     def sent_on(self, target: Any, key: Any) -> Stream:
-        """Forward the records to a topic under new keys, without reading that topic here."""
+        """Make this stream forward each record to the topic ``target`` under a new key.
+
+        Unlike ``group_by``, this method returns the same stream, and does not read ``target``.
+        """
         self.add_processor(self._build_repartition_step(target, key))
         return self
 
     def _build_repartition_step(self, target: Any, key: Any) -> Any:
-        """Return the processor for records that cannot be repartitioned in bulk."""
+        """Set up repartitioning to ``target``, and return a processor that forwards one record.
+
+        The processor handles the records that cannot be forwarded in bulk.
+        """
         repartitioner = self._repartitioner = Repartitioner(self, key, target)
 
         async def repartition(value: Any) -> Any:
@@ -774,7 +812,10 @@ class Stream(faust.Stream[V_co]):
     async def _repartition_in_bulk(
         self, repartitioner: Repartitioner, batch: InFlightBatch
     ) -> bool:
-        """Repartition records in bulk. Return False if the next one needs individual handling."""
+        """Forward the next records of ``batch`` to the repartition topic in bulk.
+
+        Return False if the next record must be forwarded individually instead.
+        """
         channel, processors = cast("Topic", self.channel), self._processors
         if not (
             all(map(self._is_request_unwrapper, processors[:-1]))
@@ -816,9 +857,13 @@ class Stream(faust.Stream[V_co]):
         return derive_repartition_topic(source.channel, name, partitions, source.prefix)
 
     def chain_through_topic(self, target: Any, operation: str) -> tuple[Stream, Any]:
-        """Return the stream that reads ``target``, and a function that sets the forwarding step.
+        """Derive a stream that reads the intermediate topic ``target``, as in ``group_by``.
 
-        Restarted actors reuse the subscription, so that they read through the same cursor.
+        Return the derived stream and a function. Call the function with the processor that forwards
+        this stream's records to ``target``. That call starts the forwarding.
+
+        When the agent restarts, it reuses the subscription to ``target``, and so keeps its read
+        position.
         """
         if self.concurrency_index is not None:
             message = f"Agent with concurrency>1 cannot use stream.{operation}!"
@@ -854,7 +899,11 @@ class Stream(faust.Stream[V_co]):
         return derived, start_forwarding
 
     async def _passive_drainer(self, channel: ChannelT, declare: bool = False) -> None:  # noqa: FBT001, FBT002 - Faust's signature
-        """Run a forwarding stream. An error counts as a failure of the record being forwarded."""
+        """Consume this stream in the background, so that its processors forward the records.
+
+        ``group_by`` and ``through`` rely on this task. An exception counts as a failure of the
+        record that is being forwarded.
+        """
         try:
             if declare:
                 await channel.maybe_declare()
@@ -868,9 +917,9 @@ class Stream(faust.Stream[V_co]):
             self._passive = False
 
     async def _halt_after_abort(self) -> None:
-        """Block an agent instance after an abort, until a new instance replaces it.
+        """After a transaction abort, block the agent instance until a new instance replaces it.
 
-        Streams that are not read by an agent continue.
+        If the stream does not belong to an agent, return immediately.
         """
         if self.reader.is_restarted:
             await wait_until_cancelled()

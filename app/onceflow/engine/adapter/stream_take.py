@@ -1,7 +1,7 @@
-"""Collects lists of records for ``take()`` and its variants.
+"""Collects records into lists for ``Stream.take()`` and its variants.
 
-A list has records of one partition only, so that its table writes belong to that partition. Until
-it is handed out, its records count as unread and are not decoded.
+Each list holds records of only one partition, so the agent's table writes for that list belong to
+that partition. Until the agent receives the list, its records count as unread and are not decoded.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ class TakeBuffer:
     """Collects the records for one stream's ``take()``, in one list per partition.
 
     Fields:
-        held: the collected records of each partition. The cursor's ``collected`` holds the same
-            lists. A list that is missing there belongs to an aborted transaction or to a lost
-            partition.
+        held: Maps each partition to its collected records. The same lists are registered in
+            ``self.cursor.collected``. A list that is no longer registered there is stale: its
+            transaction was aborted, or its partition was lost.
     """
 
     stream: faust.Stream
@@ -81,7 +81,7 @@ class TakeBuffer:
             event.ack()
 
     def defer_acks(self, events: list[RecordEvent]) -> None:
-        """Leave the records unfinished until the agent acknowledges them."""
+        """Keep ``events`` marked as in progress until the agent itself acknowledges them."""
         for event in events:
             track_unacknowledged(event)
 
@@ -93,7 +93,10 @@ class TakeBuffer:
         self.attempt_id = self.gate.attempt_id
 
     def _count_deliverable_records(self, partition: Partition) -> int:
-        """Return how many collected records of ``partition`` may be delivered now."""
+        """Return how many of the records collected from ``partition`` the agent may receive now.
+
+        While a commit is pending, only the records that belong to that commit count.
+        """
         held = self.held[partition].records
         if not self.gate.closed:
             return len(held) if self.gate.only is None or partition in self.gate.only else 0
@@ -103,7 +106,11 @@ class TakeBuffer:
         return sum(1 for batch, index in held if batch.run.offsets[index] < limit)
 
     def _find_partition_to_deliver(self) -> Partition | None:
-        """Return a partition whose list is full, overdue, or needed for a commit."""
+        """Return a partition whose collected records should go to the agent now, or None.
+
+        A partition's list is due if it is full, if it has timed out, or if a commit waits for its
+        records.
+        """
         now_s = asyncio.get_running_loop().time()
         for partition, collected in self.held.items():
             admitted = self._count_deliverable_records(partition)
@@ -165,7 +172,11 @@ class TakeBuffer:
             return
 
     async def _take_due_events(self, partition: Partition) -> list[RecordEvent]:
-        """Decode and process the due records of ``partition``, and return their events."""
+        """Remove the next list of records of ``partition`` from the buffer, and return events.
+
+        Each record is decoded and passed through the stream's processors. Records that are filtered
+        out or cannot be decoded are omitted.
+        """
         collected = self.held[partition]
         count = min(self._count_deliverable_records(partition), self.max_size)
         due, collected.records = collected.records[:count], collected.records[count:]

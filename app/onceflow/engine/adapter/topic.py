@@ -1,4 +1,4 @@
-"""The engine's version of Faust's topic: it reads batches and sends transactionally."""
+"""Defines `Topic`, a Faust topic that reads in batches and sends within transactions."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ from onceflow.schemas.registry import RETRY_S
 
 
 class TopicArguments(NamedTuple):
-    """The arguments of a Faust topic that become Kafka's topic settings."""
+    """The arguments of ``app.topic()`` that determine the topic's configuration in Kafka."""
 
     config: Mapping[str, Any]
     compacting: bool | None
@@ -58,7 +58,7 @@ class TopicArguments(NamedTuple):
 
 
 def build_topic_config(topic: TopicArguments | Topic) -> dict[str, str]:
-    """Return Kafka's topic settings for Faust's arguments."""
+    """Translate a Faust topic's arguments into a Kafka topic config, such as ``retention.ms``."""
     config = {name: str(value) for name, value in (topic.config or {}).items()}
     policies = [
         policy
@@ -314,7 +314,11 @@ class Topic(SubscribedTopic[K, V]):
         return cast("FutureMessage", loop.relay_future(send)) if loop.is_other_thread else send()
 
     def columns(self, event: RecordEvent, stop: int) -> tuple[int, RecordBatch]:
-        """Return a copy of the unread records as columns, in the form `Stream.parts` expects."""
+        """Return the records from ``event`` up to the index ``stop`` as a `RecordBatch`.
+
+        The result is ``(stop, batch)``, as `Stream.parts` expects. The batch is a copy of the
+        polled data.
+        """
         run, start = event.batch.run, event.index
         columns = build_record_batch(
             self,
@@ -330,12 +334,19 @@ class Topic(SubscribedTopic[K, V]):
 
     @property
     def read_only_decoder(self) -> Callable[[Any], Any]:
-        """A value decoder for functions that only read the value."""
+        """The function that decodes record values for code that does not modify them.
+
+        A subclass may return a cheaper decoder whose results are read-only.
+        """
         return self.codecs.decode_value
 
     @property
     def accepts_encoded_records(self) -> bool:
-        """Whether already encoded records can be sent to this topic unchanged and immediately."""
+        """Whether records can be sent to this topic as raw bytes, with no preparation.
+
+        The value is false if, for example, the bytes would be encoded again, or the topic has yet
+        to be created.
+        """
         return (
             self.is_stock
             and not (self._has_named_keys or self._is_quoting_unknown)
@@ -348,7 +359,7 @@ class Topic(SubscribedTopic[K, V]):
     def _encode_columns(
         self, topic: str, keys: list[Any], values: list[Any]
     ) -> tuple[list[bytes | None], list[bytes | None]]:
-        """Encode columns of keys and values. Already encoded columns are returned unchanged."""
+        """Encode a list of keys and a list of values. Return them as is if both are encoded."""
         codecs = self._codecs or self.codecs
         if _is_already_encoded(keys, codecs.encode_key) and _is_already_encoded(
             values, codecs.encode_value
@@ -365,9 +376,10 @@ class Topic(SubscribedTopic[K, V]):
         return [key for key, _ in encoded], [value for _, value in encoded]
 
     async def _ensure_destination(self, name: str, partition: int | None = None) -> None:
-        """Ensure that the topic and the partition exist.
+        """Create the topic ``name`` if it is missing, and check that ``partition`` exists.
 
-        Either may be invalid, because an agent may derive them from a record's content.
+        The name is validated too, because an agent may compute the name or the partition from a
+        record's content.
         """
         topic_creator = self.sender.topic_creator
         if name not in self.sender.existing:
@@ -426,9 +438,10 @@ class Topic(SubscribedTopic[K, V]):
         return key_bytes, value_bytes, opened
 
     async def resolve_key_quoting(self) -> None:
-        """Determine whether this topic's keys are written with or without JSON quotes.
+        """Find out whether this topic's keys are written with JSON quotes, and cache the answer.
 
-        This concerns typed keys, such as a `UUID`.
+        The question arises only for keys with a declared type, such as `UUID`, and no explicit
+        serializer.
         """
         if self._is_quoting_unknown:
             await get_key_quoting(self.app).resolve_format(str(self))
@@ -437,7 +450,10 @@ class Topic(SubscribedTopic[K, V]):
     def prepare_key(
         self, key: Any, key_serializer: Any, schema: Any = None, headers: Any = None
     ) -> tuple[Any, Any]:
-        """Encode a key as Faust does. If Faust leaves it unencoded, use the topic's key type."""
+        """Encode a key as Faust does, falling back to the codec for the topic's key type.
+
+        The fallback applies if Faust returns the key unencoded.
+        """
         encoded, headers = super().prepare_key(key, key_serializer, schema, headers)
         if encoded is key and self.is_stock and schema is key_serializer is None:
             return self.codecs.encode_key(key), headers
@@ -446,14 +462,14 @@ class Topic(SubscribedTopic[K, V]):
     def prepare_value(
         self, value: Any, value_serializer: Any, schema: Any = None, headers: Any = None
     ) -> tuple[Any, Any]:
-        """Encode a value as Faust does, but keep None, which deletes the key (a tombstone)."""
+        """Encode a value as Faust does, except that None stays None, to send a tombstone."""
         if value is None:
             return None, headers
         return super().prepare_value(value, value_serializer, schema, headers)
 
     @property
     def sender(self) -> OutputRecordSender:
-        """The app's sender, cached."""
+        """The object that sends the app's output records to Kafka. It is cached on first use."""
         if self._sender is None:
             self._sender = get_runtime(self.app).sender
         return self._sender
@@ -463,7 +479,7 @@ class Topic(SubscribedTopic[K, V]):
         fut: FutureMessage,
         wait: bool = False,  # noqa: FBT001, FBT002 - Faust's signature
     ) -> Awaitable[RecordMetadata]:
-        """Send an already encoded message (Faust's internal path)."""
+        """Send a message whose key and value are already encoded. Faust calls this internally."""
         name = self._topic_name_or_default(fut.message.channel)
         record = fut.message
         sent = await self.app.producer.send(
@@ -483,7 +499,8 @@ class Topic(SubscribedTopic[K, V]):
         """Create the topic if it does not exist. This is the same as `declare`.
 
         Internal:
-            Faust shares one call among all callers, so that cancelling one would fail the others.
+            Faust's version lets all callers wait on one shared call. If one caller were cancelled,
+            the other callers would fail too.
         """
         await self.declare()
 
@@ -532,7 +549,10 @@ def _needs_encoding(value: Any) -> bool:
 
 
 def _is_already_encoded(column: list[Any], encode: Callable[[Any], bytes | None]) -> bool:
-    """Return whether a column has only bytes or None, and its encoder leaves these unchanged."""
+    """Return whether the keys or values in ``column`` can be sent without calling ``encode``.
+
+    That is the case if every item is bytes or None, and ``encode`` leaves bytes unchanged.
+    """
     kinds = {*map(type, column)}
     return kinds <= {NoneType} or (
         kinds <= {bytes, NoneType} and encode(_PROBE_BYTES) is _PROBE_BYTES
@@ -540,4 +560,4 @@ def _is_already_encoded(column: list[Any], encode: Callable[[Any], bytes | None]
 
 
 _PROBE_BYTES = b"bytes"
-"""A probe value for testing whether an encoder passes bytes through unchanged."""
+"""Sample bytes that are passed to an encoder, to test whether it returns bytes unchanged."""

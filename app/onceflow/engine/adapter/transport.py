@@ -1,4 +1,4 @@
-"""The transport behind ``onceflow://``, and its producer."""
+"""Defines the Faust transport for ``onceflow://`` broker URLs, and the app's producer."""
 
 from __future__ import annotations
 
@@ -39,9 +39,10 @@ from onceflow.settings import (
 
 
 class Producer(FaustProducer):
-    """The producer and transaction manager of the app.
+    """The app's Faust producer, which also serves as Faust's transaction manager.
 
-    Faust has a transaction per partition; here there is one per worker and epoch.
+    Faust uses a separate transaction for each partition. In onceflow, one transaction covers all
+    partitions of a worker.
     """
 
     def __init__(self, transport: Any, *args: Any, **options: Any) -> None:
@@ -49,9 +50,10 @@ class Producer(FaustProducer):
         super().__init__(transport, *args, **options)
 
     async def on_start(self) -> None:
-        """Connect the signal ``on_produce_message`` if it has receivers.
+        """Start tracing, and enable Faust's ``on_produce_message`` signal if it has receivers.
 
-        This is the first service that starts, so a worker's log lines name the app from here on.
+        The producer is the first service that starts. So this method also adds the app's name to
+        all later log lines of the worker.
         """
         if not (self.app.client_only or self.app.producer_only):
             self.runtime.bind_log_context()
@@ -72,7 +74,7 @@ class Producer(FaustProducer):
         *,
         transactional_id: str | None = None,
     ) -> Awaitable[RecordMetadata]:
-        """Send an encoded record in the open epoch, or with the next commit."""
+        """Send an already encoded record in the open transaction, or with the next commit."""
         del transactional_id
         loop = self.runtime.gate.loop
         if loop.is_other_thread:
@@ -91,21 +93,24 @@ class Producer(FaustProducer):
         *,
         transactional_id: str | None = None,
     ) -> RecordMetadata:
-        """Send a record and wait for its metadata.
+        """Send a record, and return its metadata.
 
-        While an input record is being processed, this returns immediately. Otherwise it returns
-        after the commit.
+        If an agent sends while it processes a record, the call returns immediately. Otherwise the
+        call returns after the next commit.
         """
         del transactional_id
         return await (await self.send(topic, key, value, partition, timestamp, headers))
 
     def send_soon(self, fut: FutureMessage) -> None:
-        """Send from code that cannot await."""
+        """Send a message without waiting. This method is for code that cannot await."""
         name = fut.message.channel.get_topic_name()
         self.runtime.sender.send_message(name, fut)
 
     async def flush(self) -> None:
-        """Flush the non-transactional producers. Transactional sends are flushed by commits."""
+        """Flush the non-transactional producers, unless the app is running as a worker.
+
+        A worker's transactional sends are flushed by each commit.
+        """
         if not self.runtime.inbox.is_running:
             for producer in self.runtime.clients.plain_producers:
                 await producer.flush(PRODUCER_STOP_S)
@@ -134,7 +139,7 @@ class Producer(FaustProducer):
         self.runtime.topic_creator.mark_topic_existing(topic, description)
 
     def key_partition(self, topic: str, key: bytes | None) -> TP:
-        """Return the partition of a key: murmur2, as in Java's producer."""
+        """Return the partition that a key hashes to. The hash is murmur2, as in Java's producer."""
         count = self.runtime.topic_creator.partition_counts.get(topic)
         if count is None:
             raise TopologyError(
@@ -159,7 +164,10 @@ class Producer(FaustProducer):
 
 
 class Transport(FaustTransport):
-    """Creates the `EngineRuntime` of an app and the services that share it."""
+    """The Faust transport for ``onceflow://`` URLs, which creates an app's `EngineRuntime`.
+
+    The transport also creates the app's consumer and producer, which share that runtime.
+    """
 
     Consumer = Consumer
     Producer = Producer
@@ -181,7 +189,7 @@ class Transport(FaustTransport):
         cast("Any", app)._reply_consumer = ReplyConsumer(app, beacon=app.beacon)  # noqa: SLF001 - Faust names no class
 
     def create_consumer(self, callback: Any, **options: Any) -> Any:
-        """Create the app's consumer, and give the engine its callbacks."""
+        """Create the app's Faust consumer, and register its rebalance callbacks with the engine."""
         consumer = cast("Consumer", super().create_consumer(callback, **options))
         self.runtime.membership.hooks = FaustRebalanceCallbacks(
             assigned=consumer.on_group_assigned,
@@ -193,7 +201,7 @@ class Transport(FaustTransport):
         return consumer
 
     def create_transaction_manager(self, consumer: Any, producer: Any, **options: Any) -> Any:
-        """Return the producer, which is the transaction manager as well."""
+        """Return ``producer``, because onceflow's producer is also the transaction manager."""
         del consumer, options
         return producer
 

@@ -1,9 +1,11 @@
 """Routes web requests to the worker that owns the partition of a key.
 
-Faust shares the workers' URLs through its own group protocol. Here the URLs are stored in Kafka,
-which also knows each partition's owner. That lookup is asynchronous, so only `Router.route_req` and
-`Router.route_topic_req`, which ``@app.table_route`` and ``@app.topic_route`` call, know other
-workers. The remaining methods know only the local worker.
+Faust shares the workers' URLs through its own group protocol. In onceflow, the URLs and each
+partition's owner are looked up in Kafka, and that lookup is asynchronous.
+
+So only the router's two async methods can find other workers. They are `Router.route_req` (for
+``@app.table_route``) and `Router.route_topic_req` (for ``@app.topic_route``). All other methods
+know only the local worker.
 """
 
 from __future__ import annotations
@@ -31,13 +33,13 @@ from onceflow.state.key_encoding import to_record_key
 from onceflow.state.restore import StoreKeyLayout
 
 _ROUTED_HEADER = "Onceflow-Routed"
-"""The header that marks a request as forwarded, so that it is not routed again."""
+"""The HTTP header that marks a request as forwarded, so that it is not forwarded again."""
 
 _KEYS_COMPARED = 16
-"""The number of keys sampled per partition to detect how a table is partitioned.
+"""How many keys per partition the router samples to check how a table is partitioned.
 
-The router hashes the JSON encoding of each sampled key. It routes requests by that hash only if the
-hash matches the partition of every sampled key.
+The router can find a key's partition by hashing the key's JSON encoding. It does so only if that
+gives the right partition for every sampled key.
 """
 
 
@@ -53,13 +55,18 @@ class KeyOwnerUnknown(ConfigError, WebError):  # noqa: N818 - named like the oth
 
 
 class Router(FaustRouter):
-    """Routes web requests to the owner of a partition, which it looks up in Kafka."""
+    """Routes a web request to the worker that owns the partition of a key.
+
+    The owner is looked up in Kafka.
+    """
 
     def key_store(self, table_name: str, key: Any) -> URL:
-        """Return this worker's URL if it has the key, or all keys of the table.
+        """Return this worker's URL if this worker is responsible for a key of a table.
+
+        That is the case if the worker has an entry for the key, or holds the whole table.
 
         Raises:
-            NotRouted: another worker may have the key.
+            KeyOwnerUnknown: Another worker may have the key.
         """
         table: Any = self._get_table(table_name)
         is_whole = table.is_global or len(table.parts) == table.partition_count
@@ -68,10 +75,10 @@ class Router(FaustRouter):
         raise _key_owner_unknown_error(f"the worker that owns a key of table {table_name}")
 
     def external_topic_key_store(self, topic: Any, key: Any) -> URL:
-        """Return this worker's URL if it reads the partition of a key.
+        """Return this worker's URL if this worker consumes the partition that ``key`` hashes to.
 
         Raises:
-            NotRouted: another worker reads it.
+            KeyOwnerUnknown: Another worker consumes that partition of ``topic``.
         """
         name, consumer = topic.get_topic_name(), self.app.consumer
         count = consumer.topic_partitions(name)
@@ -81,11 +88,11 @@ class Router(FaustRouter):
         raise _key_owner_unknown_error(f"the worker that consumes a key of topic {name}")
 
     async def route_req(self, table_name: str, key: Any, web: Web, request: Request) -> Response:
-        """Forward a request to the worker that owns a key of the table.
+        """Forward a web request to the worker that owns a key of a table.
 
         Raises:
-            NotRouted: the table's entries are not partitioned by their keys.
-            ServiceUnavailable: the partition is being reassigned.
+            KeyOwnerUnknown: The table's entries are not partitioned by their keys.
+            ServiceUnavailable: The key's partition is being reassigned.
         """
         table: Any = self._get_table(table_name)
         try:
@@ -123,7 +130,10 @@ class Router(FaustRouter):
         return None if len(found) > 1 else next(iter(found), chosen)
 
     def _has_json_keyed_inputs(self, table: Any, key: Any, text: bytes) -> bool:
-        """Return whether all topics feeding a table encode this string key as JSON, with quotes."""
+        """Return whether all input topics of a table encode ``key`` as a quoted JSON string.
+
+        ``text`` is the key's JSON encoding, as the table stores it.
+        """
         runtime = get_runtime(self.app)
         described = cast("Mapping[str, Topic]", runtime.context.described)
         topics = [described.get(name) for name in runtime.graph.get_topics_that_update_table(table)]
@@ -139,11 +149,11 @@ class Router(FaustRouter):
         )
 
     async def route_topic_req(self, topic: Any, key: Any, web: Web, request: Request) -> Response:
-        """Forward a request to the worker that reads the key's partition of the topic.
+        """Forward a web request to the worker that consumes a key's partition of a topic.
 
         Raises:
-            NotRouted: the application does not read the topic.
-            ServiceUnavailable: the partition is being reassigned.
+            KeyOwnerUnknown: The application does not read the topic.
+            ServiceUnavailable: The partition is being reassigned.
         """
         count = get_runtime(self.app).context.partition_counts.get(topic.get_topic_name())
         await topic.resolve_key_quoting()
@@ -178,15 +188,15 @@ class Router(FaustRouter):
             )
 
     def table_metadata(self, table_name: str) -> Any:
-        """Raise `KeyOwnerUnknown`: the workers of a table are not known."""
+        """Always raise `KeyOwnerUnknown`, because the router cannot list a table's workers."""
         raise _key_owner_unknown_error(f"the workers of table {table_name}")
 
     def tables_metadata(self) -> Any:
-        """Raise `KeyOwnerUnknown`: the workers of the tables are not known."""
+        """Always raise `KeyOwnerUnknown`, because the router cannot list the tables' workers."""
         raise _key_owner_unknown_error("the workers of all tables")
 
     def external_topics_metadata(self) -> Any:
-        """Raise `KeyOwnerUnknown`: the workers of the topics are not known."""
+        """Always raise `KeyOwnerUnknown`, because the router cannot list the topics' workers."""
         raise _key_owner_unknown_error("the workers of all topics")
 
 

@@ -1,7 +1,8 @@
 """Adapts Faust's web server so that several workers can run on one host.
 
-A port that the user sets must be free. If the default port is taken and the app has its own views,
-the worker uses the next free port and logs it. The status page does the same.
+If the default port is taken, the worker uses the next free port, as the status page does. The
+worker logs the new port if the app has its own views. If the user has set a port, that port must be
+free.
 """
 
 from __future__ import annotations
@@ -22,10 +23,16 @@ log = EventLogger(__name__)
 
 
 class Web(aiohttp.Web):
-    """Faust's web server. ``conf.web_port`` and ``conf.canonical_url`` hold its address."""
+    """Faust's web server, changed to use the next free port if the default port is taken.
+
+    ``conf.web_port`` and ``conf.canonical_url`` hold the address that is actually used.
+    """
 
     async def start_server(self) -> None:
-        """Start to listen; end the worker with exit code 2 if that fails."""
+        """Start listening, trying the following ports if the default port is taken.
+
+        If the server cannot listen, stop the worker with exit code 2.
+        """
         conf = self.app.conf
         wanted = conf.web_port
         is_fixed = is_setting_explicit(self.app, "web_port") or conf.web_transport.scheme != "tcp"

@@ -49,19 +49,26 @@ _PERMANENT_ERRORS = (
     NameError,
     TypeError,
 )
-"""The import-time errors that recur at every start until the user's module is fixed."""
+"""The exception types that indicate a bug if importing the user's module raises them.
+
+Such an error recurs at every start until the module is fixed.
+"""
 
 PRINTED_MAX = 10_000
-"""The maximum number of printed characters that are buffered while no newline arrives.
+"""The most characters of `print` output that are buffered while waiting for a newline.
 
-A progress bar, for example, may never print a newline.
+Beyond this limit, the text is logged anyway. A progress bar, for example, may never print a
+newline.
 """
 
 _NOT_UTF8_MESSAGE = "the source file is not encoded as UTF-8"
 
 
 COORDINATOR_DIRECTORY = "coordinator"
-"""Directory of a hosted coordinator, in the application's data directory."""
+"""The name of the directory in which a locally hosted coordinator stores its data.
+
+The directory is inside the application's data directory.
+"""
 
 
 class PrintLogger(FileLogProxy):
@@ -81,7 +88,7 @@ class PrintLogger(FileLogProxy):
         return len(s)
 
     def flush(self) -> None:
-        """Log text that was written without a line end."""
+        """Log any buffered text, even though no newline has ended it."""
         super().write(self._buffer.__dict__.pop("text", ""))
 
     def close(self) -> None:
@@ -91,7 +98,10 @@ class PrintLogger(FileLogProxy):
 
 
 class Worker(faust.Worker):
-    """Faust's worker with onceflow's log format, unless the app configures logging itself."""
+    """Faust's worker, changed to use onceflow's log format and exit codes.
+
+    If the app configures logging itself, that configuration is kept.
+    """
 
     def __init__(
         self,
@@ -127,14 +137,17 @@ class Worker(faust.Worker):
             self.add_context(closing(printed))
 
     def execute_from_commandline(self) -> NoReturn:
-        """Run until the worker stops; the process ends with its exit code."""
+        """Run the worker until it stops, and then exit the process with the worker's exit code."""
         require_writable_directory(
             get_runtime(self.app).stores.directory, "APP_DATADIR or --datadir"
         )
         super().execute_from_commandline()
 
     async def start(self) -> None:
-        """Start the app and its services. On an `OnceflowError`, exit with its exit code."""
+        """Start the app and its services.
+
+        If that raises an `OnceflowError`, the worker exits with the error's exit code.
+        """
         try:
             await super().start()
         except OnceflowError as error:
@@ -161,7 +174,7 @@ class Worker(faust.Worker):
 
 
 async def wait_for_other_tasks() -> None:
-    """Wait until all other tasks of the loop have ended, but at most `LEFT_TASKS_S`."""
+    """Wait until all other asyncio tasks have ended, for at most `LEFT_TASKS_S` seconds."""
     with suppress(TimeoutError):
         async with asyncio.timeout(LEFT_TASKS_S):
             while others := asyncio.all_tasks() - {asyncio.current_task()}:
@@ -169,10 +182,13 @@ async def wait_for_other_tasks() -> None:
 
 
 def import_app(path: str) -> Any:
-    """Import ``module:app`` from the working directory; the name defaults to ``app``.
+    """Import and return the app that ``path`` names as ``module:attribute``.
+
+    The module is searched in the working directory. The attribute defaults to ``app``.
 
     Raises:
-        OnceflowError: the module raised an error that may not recur.
+        ConfigError: The path is wrong, or the module has a bug.
+        OnceflowError: The module raised an error that may not recur at the next start.
     """
     if has_name_suffix() and INPUT_TOPICS_VARIABLE not in os.environ:
         os.environ[INPUT_TOPICS_VARIABLE] = _inspect_input_topics(path)
@@ -218,7 +234,7 @@ def import_app(path: str) -> Any:
 def print_inputs(path: str) -> None:
     """Print the app's input topics: the topics that it reads but never writes.
 
-    The output has the format of `INPUT_TOPICS_VARIABLE`.
+    The names are separated by commas, as the environment variable `INPUT_TOPICS_VARIABLE` expects.
     """
     app = import_app(path)
     if app.conf.autodiscover:
@@ -233,7 +249,8 @@ def print_inputs(path: str) -> None:
 def _inspect_input_topics(path: str) -> str:
     """Find the app's input topics by importing the app in a subprocess.
 
-    This process needs the list before its own import, to decide which topic names get a suffix.
+    With ``--into``, every topic name except those of input topics gets a suffix. So this process
+    must know the input topics before it imports the app itself.
     """
     code = f"from {__name__} import print_inputs; print_inputs({path!r})"
     environ = {name: value for name, value in os.environ.items() if name != SUFFIX_VARIABLE}
@@ -249,7 +266,10 @@ def _inspect_input_topics(path: str) -> str:
 
 
 def _format_user_frames(error: Exception) -> str:
-    """Format the traceback frames of the user's code, or return "" if there are none."""
+    """Format the part of an import error's traceback that lies in the user's code.
+
+    Return "" if the traceback does not include the user's code.
+    """
     frames = traceback.extract_tb(error.__traceback__)
     importing = dropwhile(lambda frame: not frame.filename.startswith("<frozen"), frames)
     first = [*dropwhile(lambda frame: frame.filename.startswith("<frozen"), importing)]
@@ -266,7 +286,7 @@ def _import_error(path: str, why: str) -> ConfigError:
 
 
 def reinitialize_after_fork(app: AppT) -> None:
-    """Give a forked worker its own incarnation, settings and reply topic."""
+    """Give a forked worker process a new instance id and reply topic, and reload its settings."""
     conf = app.conf
     if conf.broker[0].scheme == SCHEME:
         runtime = get_runtime(app)
@@ -285,15 +305,17 @@ def run(
     broker: str | None = None,
     until: WorkerExitCondition = WorkerExitCondition.STOPPED,
 ) -> int:
-    """Run a worker until it stops; return its exit code.
+    """Import an app, run one worker until it stops, and return the exit code.
 
     Args:
-        app_path: ``module:app``.
-        datadir: directory of this worker's state; None uses the app's setting.
-        loglevel: the log level of Faust and onceflow.
-        coordinator: address of a hosted coordinator, used if the app needs one and sets none.
-        broker: ``host:port`` of the Kafka to use; None uses the app's broker.
-        until: when the worker ends by itself; the exit code is 1 if it is stopped before.
+        app_path: The app, as ``module:app``.
+        datadir: The directory for this worker's state. None uses the app's setting.
+        loglevel: The log level of Faust and onceflow.
+        coordinator: The address of a locally hosted coordinator. It is used only if the app needs a
+            coordinator and does not configure one.
+        broker: The Kafka broker as ``host:port``. None uses the app's broker.
+        until: The condition under which the worker exits by itself, such as the end of the input.
+            If the worker is stopped earlier, the exit code is 1.
     """
     app = import_app(app_path)
     scheme = app.conf.broker[0].scheme
@@ -344,10 +366,10 @@ def _warn_engine_not_enabled(app_id: str, scheme: str, until: WorkerExitConditio
 def resolve_repartition_topic_names(
     app: Any, broker: str | None = None, command: Sequence[str] = ()
 ) -> None:
-    """Make the app use the names of the repartition topics that already exist in Kafka.
+    """Make the app use the names under which its repartition topics already exist in Kafka.
 
-    These names depend on the blue/green upgrade setting ``after=``. The lookup is needed because
-    the worker may have been started without that setting.
+    The names depend on whether the application was first started with ``after=``, for a blue/green
+    upgrade. This worker may have been started without that setting, so the names are looked up.
     """
     if app.conf.broker[0].scheme != SCHEME:
         return
@@ -359,14 +381,14 @@ def resolve_repartition_topic_names(
 
 
 def needs_coordinator(app: AppT) -> bool:
-    """Return whether an app has two-phase sinks, but no coordinator."""
+    """Return whether an app has two-phase commit sinks, but no coordinator is configured."""
     agents = app.agents.values()
     has_sinks = any(isinstance(agent, Agent) and agent.participants for agent in agents)
     return has_sinks and get_runtime(app).context.settings.coordinator is None
 
 
 def use_hosted_coordinator(app: AppT, address: str) -> None:
-    """Use the coordinator hosted at ``address`` on this machine, without TLS and token."""
+    """Configure the app to use the local coordinator at ``address``, without TLS or a token."""
     runtime = get_runtime(app)
     runtime.context.settings = runtime.context.settings.model_copy(
         update={
@@ -379,12 +401,13 @@ def use_hosted_coordinator(app: AppT, address: str) -> None:
 
 
 def find_coordinator_directory(app: AppT) -> Path:
-    """Return the data directory of the coordinator that all workers of the app share.
+    """Return the data directory of the local coordinator that all workers of the app share.
 
-    Each version has its own, so that two can run side by side. Release c43723ae used the directory
-    of version 1 for all versions; a version that ran under that release keeps using that directory.
+    Each application version has its own directory, so that two versions can run side by side. There
+    is one exception. onceflow release c43723ae used the directory of version 1 for all versions. A
+    version that has run under that release keeps using that directory.
 
-    Call it before ``conf.datadir`` is changed to the directory of one worker.
+    Call this function before ``conf.datadir`` is changed to the directory of a single worker.
     """
     datadir, version = Path(app.conf.datadir), f"v{app.conf.version}"
     first, own = datadir / COORDINATOR_DIRECTORY, datadir / version / COORDINATOR_DIRECTORY

@@ -1,1 +1,4 @@
-"""Kafka clients, topic creation, the offset backup, and the context that components share."""
+"""A worker's access to Kafka: clients, topic creation and the offset backup.
+
+The package also holds `WorkerContext`, the state that all components of a worker share.
+"""

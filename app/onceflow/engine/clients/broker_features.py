@@ -1,7 +1,6 @@
-"""Lets a worker continue without the optional features that its brokers lack or deny.
+"""Lets a worker continue when its brokers do not support or allow an optional request.
 
-A worker learns that a feature is missing when it first needs the feature, so startup sends no
-probing requests.
+The worker finds out when it first sends such a request. It sends no test requests at startup.
 """
 
 from __future__ import annotations
@@ -25,7 +24,10 @@ log = EventLogger(__name__)
 T = TypeVar("T")
 
 DENIED_BACKOFF_S: Final = 600.0
-"""The delay before a denied request is retried; an operator may add the ACL meanwhile."""
+"""The seconds to wait before retrying an optional request that the brokers denied.
+
+In the meantime, an operator may have added the missing ACL.
+"""
 
 
 class OptionalBrokerFeatures:
@@ -40,7 +42,10 @@ class OptionalBrokerFeatures:
         self._reported: set[BrokerFeature] = set()
 
     async def fetch_topic_configs(self, names: Iterable[str]) -> dict[str, dict[str, str]]:
-        """Return the configs of existing topics; empty if the brokers deny the request."""
+        """Return the configs of these topics, or an empty dict if the brokers deny the request.
+
+        Topics that do not exist are left out.
+        """
         topics, admin = frozenset(names), self._clients.admin
         if not topics:
             return {}
@@ -79,7 +84,10 @@ class OptionalBrokerFeatures:
             return None
 
     def report_missing(self, feature: BrokerFeature, topics: Iterable[str], error: str) -> None:
-        """Log the consequence of a missing feature, once."""
+        """Log a warning that explains the consequence of a missing broker feature.
+
+        The warning is logged only once per feature.
+        """
         if feature in self._reported:
             return
         self._reported.add(feature)

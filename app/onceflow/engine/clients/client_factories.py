@@ -31,11 +31,12 @@ log = EventLogger(__name__)
 
 
 class ClientFactories(NamedTuple):
-    """The functions that create Kafka clients.
+    """The functions that the engine calls to create Kafka clients and to make a few requests.
 
-    In tests, the topology driver replaces them with functions that create in-memory fakes.
+    In tests, `TopologyDriver` replaces these functions with in-memory fakes.
 
-    ``next_timestamps`` creates a short-lived client; ``describe_group`` uses an existing one.
+    ``next_timestamps`` creates a short-lived client for its request. ``describe_group`` uses an
+    existing admin client.
     """
 
     admin: Callable[[ClientConfig], KafkaAdmin]
@@ -61,11 +62,12 @@ KAFKA_FACTORIES = ClientFactories(
 class AdminClientProvider:
     """Provides the Kafka admin client, and retries failed requests.
 
-    This is the base class of `KafkaClients`. The helpers of that class depend only on this base.
+    `KafkaClients` extends this class. Helper objects of `KafkaClients` use only this smaller
+    interface.
 
     Attributes:
-        config: The addresses and options of Kafka.
-        factories: The functions that create clients.
+        config: The broker addresses and client options.
+        factories: The functions that create Kafka clients.
     """
 
     def __init__(self, config: ClientConfig, transient_errors: TransientErrorTracker) -> None:

@@ -1,7 +1,8 @@
 """Lets tables, topics and codecs look up the engine components of their app.
 
-Tables, topics and codecs receive only the app, so they look up their collaborators here, by type.
-All other components receive theirs as constructor arguments in `runtime.component_wiring`.
+Tables, topics and codecs are created with only a reference to the app. So they look up each
+component that they need here, by its class. All other objects receive their components as
+constructor arguments (see `runtime.component_wiring`).
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ class ComponentRegistry(dict[type, object]):
     """A registry in which an app's engine components are looked up by class."""
 
     def register(self, *components: object) -> None:
-        """Make components available under their own classes."""
+        """Add components to the registry, using each component's class as its key."""
         self.update({type(component): component for component in components})
 
     if TYPE_CHECKING:
@@ -31,5 +32,8 @@ class _EngineTransport(Protocol):
 
 
 def get_component_registry(app: AppT) -> ComponentRegistry:
-    """Return the components of an app whose broker is ``onceflow://``."""
+    """Return the app's registry of engine components.
+
+    The app's broker URL must start with ``onceflow://``.
+    """
     return cast("_EngineTransport", app.transport).components

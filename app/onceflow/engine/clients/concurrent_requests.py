@@ -1,4 +1,4 @@
-"""Runs independent requests concurrently, so that they share their round trips."""
+"""Runs independent requests concurrently, so that their network round trips overlap."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ from collections.abc import Awaitable
 
 
 async def run_concurrently(*steps: Awaitable[object]) -> None:
-    """Run steps concurrently, but fail as if they had run in order.
+    """Run ``steps`` concurrently, but report errors as if the steps had run in order.
 
-    The error of a step is raised only after all earlier steps have succeeded, so timing does not
-    decide which error the user sees. The remaining steps are then cancelled and awaited.
+    A step's error is raised only after all earlier steps have succeeded. So timing does not decide
+    which error the user sees. Before the error is raised, the remaining steps are cancelled and
+    awaited.
     """
     tasks = [asyncio.ensure_future(step) for step in steps]
     try:

@@ -1,7 +1,9 @@
-"""Determines whether any record is left to read after a position.
+"""Determines whether a partition has any records left to read after a given position.
 
-A position never passes the control records at the end of a log, so it may be before the end even if
-nothing is left. If neither the position nor the end moves, the log itself is read once.
+Comparing the position with the end offset is not enough. A partition may end with transaction
+markers, which occupy offsets but are never delivered. The position then stays before the end offset
+although no record is left. So if neither the position nor the end offset moves, the range between
+them is read once to look for records.
 """
 
 from __future__ import annotations
@@ -28,12 +30,14 @@ class UnreadOffsetRange(NamedTuple):
 
 @dataclass(slots=True)
 class _UnreadRangeHistory:
-    """The most recent unread offset ranges that were seen in one partition.
+    """The results of recent checks for unread records in one partition.
+
+    Each field is a range from the read position to the end offset.
 
     Fields:
-        last: the latest range.
-        empty: the latest range that contained no records.
-        full: the latest range that contained records.
+        last: The range at the most recent check.
+        empty: The most recent range that was found to contain no records.
+        full: The most recent range that was found to contain records.
     """
 
     last: UnreadOffsetRange | None = None
@@ -42,7 +46,11 @@ class _UnreadRangeHistory:
 
 
 class EndOffsetTracker:
-    """Tracks the end offsets of partitions, including records of open transactions."""
+    """Fetches partitions' end offsets, and detects unread ranges that contain no records.
+
+    The end offsets include the records of open transactions. A range without records consists, for
+    example, of transaction markers.
+    """
 
     def __init__(self, clients: KafkaClients) -> None:
         self._clients = clients
@@ -86,7 +94,10 @@ class EndOffsetTracker:
                 self._logs[partition].full = tails[partition]
 
     def skip_offsets_without_records(self, partition: Partition, position: int) -> int:
-        """Return ``position``, advanced past any range known to contain no records."""
+        """Return ``position``, advanced past any offsets that are known to hold no records.
+
+        Such offsets hold, for example, only transaction markers.
+        """
         tail = self._logs[partition].empty
         if tail is None or not tail.position <= position < tail.end:
             return position

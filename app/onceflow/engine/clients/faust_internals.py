@@ -21,12 +21,18 @@ def model_fields(model: type[ModelT]) -> Mapping[str, type]:
 
 
 def app_tasks(app: AppT) -> MutableSequence[Callable[[], Awaitable[object]]]:
-    """Return the app's own list of its ``task``, ``timer`` and ``crontab`` functions."""
+    """Return the app's internal list of ``task``, ``timer`` and ``crontab`` functions.
+
+    The list is not a copy, so changes to it affect the app.
+    """
     return cast("App", app)._app_tasks
 
 
 def mark_app_crashed(app: AppT, error: BaseException) -> None:
-    """Mark the app and its services as crashed, without logging and without affecting a parent."""
+    """Mark the app and its child services as crashed.
+
+    Unlike a normal crash, this logs nothing, and does not crash the app's parent service.
+    """
     app._crash(error)
 
 

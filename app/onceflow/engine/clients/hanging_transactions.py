@@ -1,5 +1,7 @@
-"""Decides when a worker checks for hanging transactions. The repair itself is described in
-`kafka.hanging_transactions`.
+"""Decides when a worker looks for hanging transactions and repairs them.
+
+A transaction *hangs* if Kafka has committed or aborted it, but has left it open in a partition.
+`kafka.hanging_transactions` describes the repair itself.
 """
 
 from __future__ import annotations
@@ -33,9 +35,10 @@ T = TypeVar("T")
 log = EventLogger(__name__)
 
 _BUDGET: Final = HangingTxnRepairLimits(time_s=20.0, log_bytes=32 << 20)
-"""The time and bytes that a worker may spend on repairing hanging transactions. The limits are
-small because agents wait meanwhile. The outcome of a transaction is usually near the end of the
-log.
+"""The time and log bytes that a worker may spend on repairing hanging transactions.
+
+The limits are small, because the agents are paused during the repair. Small limits usually suffice,
+because a transaction's outcome is usually found near the end of the log.
 """
 
 _ATTEMPTS: Final = 5
@@ -46,10 +49,13 @@ After that many failures, the worker starts to use its new producer anyway.
 
 
 class HangingTxnRepairer:
-    """Completes an application's hanging transactions. A failed repair is never fatal.
+    """Finds an application's hanging transactions, and commits or aborts them.
+
+    A transaction *hangs* if Kafka has decided its outcome, but has left it open in a partition. A
+    failed repair never stops the worker.
 
     Attributes:
-        written_topics: Returns the topics that this worker may have written to.
+        written_topics: A function that returns the topics that this worker may have written to.
     """
 
     def __init__(
@@ -63,12 +69,16 @@ class HangingTxnRepairer:
         self._due_s: dict[Partition | frozenset[Partition], float] = {}
 
     async def repair_own_transactions(self, transactional_ids: Iterable[str]) -> None:
-        """Complete any hanging transactions of this worker's producers before they are reused.
+        """End any hanging transactions of this worker's producers before they are used again.
 
-        Otherwise a producer's next commit or abort would also apply to the hanging records. The
-        check costs one metadata request and one offset request, unless a partition leader has
-        changed since the last call. If a transaction certainly hangs and cannot be repaired here,
-        this method waits until someone else repairs it.
+        A transaction *hangs* if Kafka has left it open in a partition. Without the repair, the
+        producer's next commit or abort would also apply to the hanging records.
+
+        The check normally costs one metadata request and one offset request. It costs more if a
+        partition leader has changed since the last call.
+
+        If a transaction definitely hangs and this worker cannot repair it, the method waits until
+        it is repaired from outside.
         """
         ids = re.compile("|".join(map(re.escape, transactional_ids)))
         for attempt in count(1):
@@ -113,7 +123,10 @@ class HangingTxnRepairer:
     async def repair_all_transactions(
         self, budget: HangingTxnRepairLimits
     ) -> tuple[BlockedPartitionsReport, HangingTxnRepair]:
-        """Complete the hanging transactions of all workers, in every topic that is visible."""
+        """End the hanging transactions of all of the application's workers.
+
+        Every topic that this client is allowed to see is searched.
+        """
         topics = {each.topic for each in await self._clients.admin.list_partitions()}
         survey = await self._find_blocked_partitions({*topics, CONSUMER_OFFSETS_TOPIC}, {})
         return survey, await self._run_repair(survey, self._worker_ids, budget)
@@ -121,12 +134,14 @@ class HangingTxnRepairer:
     async def read_and_repair_if_blocked(
         self, reading: Awaitable[T], read: Partition | frozenset[Partition]
     ) -> T:
-        """Await a read of records or committed offsets, and try to unblock it if necessary.
+        """Await a read from Kafka, and repair hanging transactions if they keep blocking it.
 
-        If the read stays blocked, look for a hanging transaction, which never times out.
+        ``reading`` reads either records or committed offsets. An open transaction can block such a
+        read. If repeated reads stay blocked, the transaction may be hanging, which means that it
+        will never time out.
 
         Raises:
-            OffsetsPending: The read is blocked; the caller repeats it.
+            OffsetsPending: The read is blocked. The caller must repeat it.
         """
         try:
             found = await reading

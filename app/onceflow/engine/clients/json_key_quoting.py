@@ -1,14 +1,18 @@
 """Decides whether typed keys, such as UUIDs, are written with or without JSON quotes.
 
-A key's bytes choose its partition, so an application has to keep the form under which its state
-was routed. One release, c43723ae, wrote quotes for key types such as `UUID`; all others do not.
-The first rule that applies decides:
+onceflow release c43723ae wrote such keys with quotes. All other releases write them without quotes.
+A key's bytes determine its partition. So an application must keep the format with which its
+existing state was partitioned.
+
+The format comes from the first of these sources that is available:
 
 1. The setting ``typed_keys``.
-2. The metadata record in the offset backup topic, which workers write with their first claim.
-3. The release of the worker that last claimed partitions, which its metadata record shows.
-4. For a new version in a blue/green upgrade, the form of its predecessor.
-5. For an application without such a history, the latest records of each topic.
+2. The format that is stored in the offset backup topic. A worker stores it when it first takes
+   ownership of partitions.
+3. The release of the worker that last took ownership of partitions. That worker's metadata record
+   shows the release.
+4. In a blue/green upgrade, the format of the previous application version.
+5. For an application without any such history, the keys of the latest records in each topic.
 """
 
 from __future__ import annotations
@@ -51,11 +55,12 @@ _SETTING_ADVICE: Final = (
 
 
 class KeyQuotingResolver:
-    """Decides per topic whether this process writes typed keys with JSON quotes.
+    """Decides for each topic whether typed keys, such as UUIDs, are written with JSON quotes.
 
     Attributes:
-        app_format: the application's key format; None before the offset backup topic is read.
-        is_quoted: whether the keys have quotes, for each topic whose format is resolved.
+        app_format: The application's key format. It is None until the offset backup topic has been
+            read.
+        is_quoted: Maps each topic whose format has been determined to whether its keys have quotes.
     """
 
     def __init__(
@@ -69,15 +74,21 @@ class KeyQuotingResolver:
         self._has_metadata = False
         self._resolving: dict[tuple[str, asyncio.AbstractEventLoop], asyncio.Task[None]] = {}
         self._conflicting_worker: str | None = None
-        """A worker that wrote quoted keys although the application uses plain keys."""
+        """The name of a worker that wrote keys with JSON quotes, against the application's format.
+
+        The value is None if no such worker was found.
+        """
 
     @property
     def is_resolving_format(self) -> bool:
-        """Whether a send is waiting for its topic's key format to be resolved."""
+        """Whether a send is waiting to learn whether its topic's keys need JSON quotes."""
         return bool(self._resolving)
 
     def has_quoted_keys(self, topic: str) -> bool:
-        """Return whether a topic's keys are quoted; use the app's format if unresolved."""
+        """Return whether a topic's typed keys, such as UUIDs, are written with JSON quotes.
+
+        If this is not yet determined for the topic, return the application-wide format.
+        """
         found = self.is_quoted.get(topic)
         if found is not None:
             return found
@@ -86,10 +97,12 @@ class KeyQuotingResolver:
         return self.app_format.is_quoted
 
     def load_format_from_metadata(self, metadata: Mapping[Partition, OffsetBackupRecord]) -> None:
-        """Determine the application's key format from the contents of the offset backup topic.
+        """Determine from stored metadata whether the application writes keys with JSON quotes.
+
+        ``metadata`` holds the contents of the offset backup topic.
 
         Raises:
-            TopologyError: workers have written both forms.
+            TopologyError: Workers have written keys both with and without quotes.
         """
         setting, recorded, worker = (
             self._context.settings.typed_keys,
@@ -108,8 +121,10 @@ class KeyQuotingResolver:
         self._check_format_conflict(self.is_quoted)
 
     def inherit_format(self, other_metadata: Mapping[Partition, OffsetBackupRecord]) -> None:
-        """Adopt the key format of the previous application version, on the first start. The
-        existing state is partitioned by that format.
+        """Adopt the previous application version's choice of quoted or unquoted keys.
+
+        Call this method at the first start of a new version in a blue/green upgrade. The new
+        version must use the same key format, because the existing state is partitioned by it.
         """
         worker = find_last_partition_owner(other_metadata)
         was_quoting = worker is not None and worker.writes_quotes
@@ -143,22 +158,21 @@ class KeyQuotingResolver:
             self._fail_worker_and_raise(error)
 
     def _fail_worker_and_raise(self, error: TopologyError) -> None:
-        """Raise an error, and stop the worker if one is running.
+        """Raise ``error``, and also stop the worker if this process runs a worker.
 
-        Stopping the worker prevents the error from being treated as a failure of the current
-        record.
+        If the worker kept running, it would treat the error as a failure of the current record.
         """
         if self._offset_backup.topics:
             self._context.fail(error)
         raise error
 
     async def resolve_format(self, topic: str) -> None:
-        """Determine a topic's key format before the first key is written.
+        """Determine whether a topic's keys get JSON quotes. Call this before the first send.
 
-        Concurrent callers share one lookup, and resume in the order of their calls.
+        Concurrent callers share one lookup, and resume in the order in which they called.
 
         Raises:
-            TopologyError: the format cannot be determined.
+            TopologyError: The format cannot be determined.
         """
         if topic in self.is_quoted:
             return
@@ -191,7 +205,7 @@ class KeyQuotingResolver:
             return False  # This process lacks the ACL to read it.
 
     async def _has_quoted_samples(self, topic: str) -> bool:
-        """Return whether the latest keys of a topic all have quotes."""
+        """Read a topic's latest records, and return whether all of their keys have JSON quotes."""
         admin = self._clients.admin
         try:
             found = (await admin.describe_topics([topic])).get(topic)

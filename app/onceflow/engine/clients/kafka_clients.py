@@ -1,9 +1,11 @@
-"""The Kafka clients of one process (admin, producers, offset reader) and their threads.
+"""Manages a process's Kafka clients (admin, producers, offset reader) and their threads.
 
-Epochs alternate between two producers, one transaction at a time. With a single producer, the first
-send of a transaction waits 20 ms or more until Kafka has written the previous transaction's control
-records. With two, those are written during the other producer's epoch, which allows epochs of 20
-ms.
+A worker has two transactional producers, and switches between them after each transaction. Only one
+transaction is open at a time.
+
+The reason is latency. After a commit, a producer cannot send again until Kafka has written the
+transaction markers, which takes 20 ms or more. With two producers, Kafka writes one producer's
+markers while the other producer is in use. This allows transactions as short as 20 ms.
 """
 
 from __future__ import annotations
@@ -60,27 +62,41 @@ T = TypeVar("T")
 log = EventLogger(__name__)
 
 _STATISTICS_MS = 5000
-"""How often a transactional producer reports statistics: about ten kilobytes each time."""
+"""The interval at which a transactional producer reports librdkafka statistics.
+
+Each report is about ten kilobytes.
+"""
 
 STARTUP_WARNING_S = 2.0
 """How long Kafka may be unreachable at startup before a warning is logged."""
 
 _STUCK_THREADS_MAX = 16
-"""The maximum number of abandoned threads that are blocked in a producer call. An outage leaves at
-most one such thread. The thread exits when a connection of its producer changes state.
+"""The most threads that may be stuck in a producer call before the worker fails.
+
+The worker abandons a stuck thread, and continues with a new thread. One Kafka outage leaves at most
+one stuck thread. That thread exits when one of its producer's connections changes state.
 """
 
 _OVERHEAD_BYTES = 200
-"""The bytes that a producer batch adds to its records if they cannot be compressed."""
+"""The bytes by which a producer batch may exceed the size of its records.
+
+This overhead matters if compression does not make the records smaller.
+"""
 
 
 def transactional_id(app_id: str, writer: str) -> str:
-    """Return the transactional id of a writer. All ids of an application share a prefix."""
+    """Return the Kafka transactional id for the producer named ``writer``.
+
+    All transactional ids of an application start with the application id.
+    """
     return f"{app_id}.{writer}"
 
 
 def transactional_ids(app_id: str, incarnation: str) -> tuple[str, ...]:
-    """Return the two transactional ids of a worker; a takeover fences both."""
+    """Return the transactional ids of the two producers of one worker instance.
+
+    A worker that takes over the instance's partitions fences both ids.
+    """
     return tuple(transactional_id(app_id, f"{incarnation}.{number}") for number in (0, 1))
 
 
@@ -98,13 +114,17 @@ class KafkaClients(AdminClientProvider):
     """The worker's Kafka clients, created at startup or on first use.
 
     Fields:
-        transaction: the transactional producer of the current epoch; see `alternate_producer`.
-        transaction_thread: runs blocking transaction calls; it is replaced if it gets stuck.
-        recover_offsets: finds committed offsets that Kafka has deleted; set before any is read.
-        choose_witness: returns the witness for proven reads (`kafka.offsets`); set before the first
-            such read.
-        retry_until_s: the retry deadline of requests that may fail only during startup.
-        batch_bytes: the largest batch that all output topics accept.
+        transaction: The producer of the current transaction. See `alternate_producer`.
+        transaction_thread: The thread that runs the producer's blocking transaction calls. It is
+            replaced if it gets stuck.
+        recover_offsets: A function that restores committed offsets that Kafka has deleted. It must
+            be set before any offset is read.
+        choose_witness: A function that returns the partition for a test commit. An offset read with
+            consistency ``PROVEN`` uses the test commit to prove that its result is current (see
+            `kafka.offsets`). The function must be set before the first such read.
+        retry_until_s: The monotonic time until which startup requests are retried. Once the worker
+            has started, the value is infinite.
+        batch_bytes: The largest producer batch size that all output topics accept.
     """
 
     def __init__(self, context: WorkerContext, bootstrap_servers: str) -> None:
@@ -163,10 +183,10 @@ class KafkaClients(AdminClientProvider):
         return replace(self.config, options=options)
 
     def get_plain_producer(self, topic: str) -> NonTransactionalProducer:
-        """Return the non-transactional producer for a topic.
+        """Return the non-transactional producer to use for a topic.
 
-        A topic always uses the same producer: a second one could overtake records that the first
-        has queued.
+        A topic always gets the same producer. Otherwise a second producer could overtake records
+        that the first producer has queued.
         """
         if self._context.upgrade.is_shadow and topic not in self._context.own_topics:
             return cast("NonTransactionalProducer", ShadowPlainProducer())
@@ -183,17 +203,19 @@ class KafkaClients(AdminClientProvider):
         positions: Mapping[Partition, int],
         watermarks: Mapping[Partition, LogStartAndEndOffsets] | None = None,
     ) -> ChangelogReader:
-        """Open a single-threaded reader of whole partitions.
+        """Open a reader for the given partitions, starting at the offsets in ``positions``.
 
-        The call blocks, and raises any error of the reader.
+        Use the reader from only one thread. This call blocks, and passes on any error from opening
+        the reader.
         """
         readers = self._readers or self.factories.readers(self.config, self.admin.client)
         return readers.open(positions, watermarks)
 
     async def start(self, topics: Iterable[str]) -> None:
-        """Connect all clients concurrently; return when Kafka has described these topics.
+        """Connect all clients concurrently, and wait for the metadata of ``topics``.
 
-        The transactional producers take longer: see `wait_for_producers`.
+        The transactional producers continue to initialize in the background. Use
+        `wait_for_producers` to wait for them.
         """
         self.admin.timeout_s = START_S_MAX
         self._readers = self.factories.readers(self.config, self.admin.client)
@@ -277,7 +299,10 @@ class KafkaClients(AdminClientProvider):
         self._replace_stuck_thread()
 
     def _replace_stuck_thread(self) -> None:
-        """Abandon a stuck transaction thread; its call only affects a fenced producer."""
+        """Replace the thread for blocking transaction calls if it is stuck in a call.
+
+        Abandoning the old thread is safe, because its call can affect only a fenced producer.
+        """
         if not self.transaction_thread.is_stuck:
             return
         log.warning(
@@ -294,18 +319,22 @@ class KafkaClients(AdminClientProvider):
         self.transaction_thread = BlockingCallThread()
 
     def alternate_producer(self) -> None:
-        """Switch to the other of the two transactional producers for the next epoch.
+        """Switch to the other of the two transactional producers for the next transaction.
 
         A producer cannot send in a new transaction until the broker has written the markers of its
         previous transaction. That takes 20 ms or more. With two producers, the markers are written
-        while the other producer is in use. Only one transaction is open at a time, because an epoch
-        begins only when the outcome of the previous epoch is known.
+        while the other producer is in use. Only one transaction is open at a time, because the next
+        transaction begins only when the previous outcome is known.
         """
         self._producer_index = (self._producer_index + 1) % len(self._txn_producers)
         self.select_producer_for_role()
 
     def select_producer_for_role(self) -> None:
-        """Select the current producer, and suppress its external output in shadow mode."""
+        """Set ``self.transaction`` to the current producer, wrapped if in shadow mode.
+
+        The standby version of a blue/green upgrade runs in shadow mode. The wrapper then drops the
+        version's external output.
+        """
         if not self._txn_producers:
             return  # It is applied when the producers are ready.
         self.transaction = self._txn_producers[self._producer_index]
@@ -316,7 +345,11 @@ class KafkaClients(AdminClientProvider):
             )
 
     async def begin_transaction(self) -> None:
-        """Begin a transaction, first replacing the producer if its batch size is now too large."""
+        """Begin a Kafka transaction.
+
+        If the producer's batch size exceeds the limit of an output topic, the producer is replaced
+        first.
+        """
         await self.wait_for_producers()
         if self._has_oversized_batches(unwrap_producer(self.transaction)):
             await self.replace_producer()
@@ -348,13 +381,15 @@ class KafkaClients(AdminClientProvider):
     async def read_offsets(
         self, partitions: Iterable[Partition], stability: OffsetReadConsistency
     ) -> dict[Partition, CommittedOffset]:
-        """Read the committed offsets of the app's group, with their metadata (commit markers).
+        """Read the committed offsets of the app's consumer group, with their metadata.
 
-        A stable read also returns offsets that Kafka has deleted, if `OffsetBackup.recover_offsets`
-        finds them in the backup. Only a member of the group can use `OffsetReadConsistency.PROVEN`.
+        A stable read is any read with a consistency other than ``LATEST``. It also returns offsets
+        that Kafka has deleted, if `OffsetBackup.recover_offsets` finds them in the backup. Only a
+        member of the consumer group can use `OffsetReadConsistency.PROVEN`.
 
         Raises:
-            OffsetsPending: an open transaction may change the offsets (stable reads only).
+            OffsetsPending: An open transaction may still change the offsets. Only stable reads
+                raise this error.
         """
         if stability is OffsetReadConsistency.PROVEN:
             self.offsets.witness = await self.choose_witness()
@@ -375,7 +410,7 @@ class KafkaClients(AdminClientProvider):
         return committed
 
     async def replace_unusable_producer(self) -> None:
-        """Replace the producer, and complete the transactions that Kafka has left hanging."""
+        """Replace the transactional producer, and end this worker's hanging transactions."""
         await self.replace_producer()
         await self.hanging_txns.repair_own_transactions(
             transactional_ids(self.config.group, self._context.incarnation)
@@ -384,12 +419,13 @@ class KafkaClients(AdminClientProvider):
     async def read_stable_offsets(
         self, partitions: Iterable[Partition], until_s: float = math.inf
     ) -> dict[Partition, CommittedOffset]:
-        """Read offsets and commit markers as soon as no open transaction can change them.
+        """Read committed offsets and their metadata, waiting until no transaction is open on them.
 
-        All partitions are read at once, so that a committed transaction is seen as a whole.
+        All partitions are read in one request, so the result never shows only part of a
+        transaction.
 
         Raises:
-            OffsetsPending, Unreachable: no read succeeded before the monotonic time ``until_s``.
+            OffsetsPending, Unreachable: No read succeeded before the monotonic time ``until_s``.
         """
         requested = frozenset(partitions)
         while True:
@@ -432,10 +468,10 @@ class KafkaClients(AdminClientProvider):
 async def read_offsets_by_owner(
     clients: KafkaClients, partitions: Iterable[Partition], until_s: float = math.inf
 ) -> dict[Partition, CommittedOffset]:
-    """Read stable offsets with a separate request for each owner's partitions.
+    """Read committed offsets, with a separate request for each worker's partitions.
 
-    A stable read needs an instant at which none of its partitions has an open transaction. With
-    tens of workers, there is no such instant for all partitions together.
+    Each read is stable: it succeeds only at a moment when none of its partitions has an open
+    transaction. With dozens of workers, there is no such moment for all partitions together.
     """
     requested = frozenset(partitions)
     latest = await clients.retry_transient_errors(

@@ -1,19 +1,28 @@
-"""Backs up an application's offsets in a topic, in case Kafka deletes the committed ones.
+"""Backs up an application's committed offsets in a topic, in case Kafka deletes them.
 
-`decisions.commit.commit_marker` says when a position is written and what it proves. Positions are
-written in the transaction that commits the offsets, so both always agree. Positions are read only
-where a committed offset is missing (at an application's first start, for a new partition, and after
-Kafka deleted offsets) and where tables are materialized from a topic. If the topic cannot be
-created or written, a warning is logged and the application works without it.
+The backup of one partition's offset is called a *position*. A position is written in the same
+transaction that commits the offset, so the two always agree. `decisions.commit.commit_marker` says
+when a position is written and what it proves. If the topic cannot be created or written, the worker
+logs a warning and runs without the backup.
 
-A position also stores how far its partition's event time lags, which does not fit in a commit
-marker. Without it, a worker started after an hour would mistake a live topic for historical data.
+Positions are read in two cases. First, a committed offset is missing: at the application's first
+start, for a new partition, or after Kafka deleted offsets. Second, a table is materialized from a
+topic.
 
-The topic also holds metadata records. Some help to route queries: each worker's addresses, written
-with each of its claims, and the names of tables whose entries are not partitioned by their keys.
-Others list the topics that the application has used (see `decisions.recreated_topic_detection`),
-the paused agents, or the format of typed keys. A metadata record is encoded as a position in a
-topic that cannot exist, so that earlier versions ignore it.
+A position also stores how far the partition's event time lags behind the wall clock. That value
+does not fit in the committed offset's metadata. Without it, a worker that starts an hour later
+would mistake a live topic for historical data.
+
+The topic also holds *metadata records*, which store:
+
+- Each worker's addresses, for routing queries. A worker writes them whenever it takes ownership of
+  partitions.
+- The names of the tables that are not partitioned by their keys, also for routing queries.
+- The topics that the application has used (see `decisions.recreated_topic_detection`).
+- The paused agents, and the format of typed keys.
+
+A metadata record is encoded as a position in a topic that cannot exist, so that earlier onceflow
+releases ignore it.
 """
 
 from __future__ import annotations
@@ -56,17 +65,17 @@ if TYPE_CHECKING:
 log = EventLogger(__name__)
 
 IDLE_CHECK_S = 30.0
-"""The interval between checks for idle partitions.
+"""The seconds between checks for idle partitions, whose offsets are then backed up.
 
-Each check also backs up the offsets of the partitions that are not idle, with one record per
-partition. After two intervals without input, all of a worker's offsets are backed up.
+Each check also writes one backup record for each partition that is not idle. After two intervals
+without input, all of a worker's offsets are backed up.
 """
 
 OFFSETS_RENEWED_S = 3_600.0
-"""The time without a commit after which a worker commits all its offsets again.
+"""A worker commits all its offsets again if it has not committed for this many seconds.
 
-This keeps the offsets from expiring. Under Kafka's consumer group protocol, an offset's age counts
-from its last commit. Old offsets are deleted when their worker leaves the group.
+This keeps the offsets from expiring. Under Kafka's ``consumer`` group protocol, an offset's age
+counts from its last commit. Kafka deletes old offsets when their worker leaves the group.
 """
 
 _OPEN_TXN_WAIT_S = 1.0
@@ -76,7 +85,10 @@ A transaction that stays open for longer usually belongs to a dead worker.
 """
 
 _LOOKUP_ATTEMPTS = 50
-"""How often to look up a topic that the brokers do not know; this takes a few seconds."""
+"""How many times a topic's id is requested while the brokers do not know the topic.
+
+All attempts together take a few seconds.
+"""
 
 OFFSET_BACKUP_PLAN = TopicCreationPlan(
     1,
@@ -88,8 +100,10 @@ OFFSET_BACKUP_PLAN = TopicCreationPlan(
     },
     is_internal=True,
 )
-"""The settings of the offset backup topic. It has one partition, so that all readers see the same
-order, and four-hour segments, so that compaction keeps it quick to read.
+"""The settings with which the offset backup topic is created.
+
+The topic has one partition, so that all readers see the records in the same order. Its segments
+span four hours, so that compaction keeps the topic quick to read.
 """
 
 
@@ -101,7 +115,7 @@ class BackupRecord(NamedTuple):
 
 
 def encode_backup_record(partition: Partition, position: OffsetBackupRecord) -> BackupRecord:
-    """Serialize a position or metadata record for the offset backup topic."""
+    """Serialize a backed-up offset or a metadata record for the offset backup topic."""
     value: dict[str, Any] = {
         "topic_id": position.topic_id,
         "offset": position.offset,
@@ -144,16 +158,18 @@ _TABLE = "table "
 _TOPIC = "topic "
 _KEYS = "typed keys"
 _PAUSED = "paused "
-"""The prefixes that identify the kinds of metadata record.
+"""The key prefix of the metadata records that mark agents as paused.
 
-Each prefix contains a space, so it cannot be confused with a topic name.
+Each kind of metadata record in the offset backup topic has its own prefix. Every prefix contains a
+space, so it cannot be confused with a topic name.
 """
 
 _REVISION = 1
-"""The format revision of a worker's metadata record, stored in its offset field.
+"""The format version of a worker's metadata record, stored in the record's offset field.
 
-Revision 1 means that the worker honors the stored key format. Older releases write 0. Among them,
-only c43723ae lists the worker's tables.
+Version 1 means that the worker follows the application's stored choice of quoted or unquoted keys.
+Older onceflow releases write 0. Release c43723ae is the only older release whose record lists the
+worker's tables, and is recognized by that.
 """
 
 
@@ -161,11 +177,13 @@ class WorkerEndpoint(NamedTuple):
     """The addresses at which a worker can be reached.
 
     Attributes:
-        name: the name stored in its data directory.
-        incarnation: the incarnation in its commit markers.
-        url: the URL of its HTTP server; "" if it has none.
-        web_url: the URL of the web server that serves the app's views.
-        tables: the changelogs that it writes to; None for a worker of an earlier version.
+        name: The worker's name, as stored in its data directory.
+        incarnation: The id of this start of the worker. The same id appears in the metadata of the
+            offsets that it commits.
+        url: The URL of the worker's HTTP server, or "" if it has no such server.
+        web_url: The URL of the web server that serves the app's views.
+        tables: The changelog topics that the worker writes to. None if the worker runs an earlier
+            onceflow release.
     """
 
     name: str
@@ -210,11 +228,14 @@ def find_last_partition_owner(
 
 
 class KeyFormatRecord(NamedTuple):
-    """How an application writes and reads typed keys; see `key_quoting`.
+    """Whether an application writes typed keys, such as UUIDs, with JSON quotes.
+
+    See `json_key_quoting`.
 
     Attributes:
-        is_quoted: whether their text has JSON's quotes.
-        is_inherited: whether the application has run on a release that wrote no such record.
+        is_quoted: Whether the keys are written with quotes.
+        is_inherited: Whether the application has previously run on an onceflow release that did not
+            store the key format.
     """
 
     is_quoted: bool
@@ -222,20 +243,27 @@ class KeyFormatRecord(NamedTuple):
 
 
 def encode_key_format(key_format: KeyFormatRecord) -> BackupRecord:
-    """Return the record that stores the format of an application's typed keys."""
+    """Return the metadata record that says whether typed keys are written with JSON quotes."""
     form = "quoted" if key_format.is_quoted else "plain"
     at = OffsetBackupRecord(form, int(key_format.is_inherited), "", is_last=False)
     return encode_backup_record(Partition(_KEYS, 0), at)
 
 
 def find_key_format(metadata: Mapping[Partition, OffsetBackupRecord]) -> KeyFormatRecord | None:
-    """Return the stored format of typed keys, if any."""
+    """Look up whether the application writes typed keys with JSON quotes.
+
+    ``metadata`` holds the contents of the offset backup topic. Return None if no format is stored
+    there.
+    """
     at = metadata.get(Partition(_KEYS, 0))
     return None if at is None else KeyFormatRecord(at.topic_id == "quoted", bool(at.offset))
 
 
 def encode_not_key_partitioned_record(name: str) -> BackupRecord:
-    """Return the record that marks a table's entries as not partitioned by their keys."""
+    """Return the metadata record that says that a table is not partitioned by its keys.
+
+    A query for a key of such a table has to search all partitions.
+    """
     return encode_backup_record(
         Partition(_TABLE + name, 0), OffsetBackupRecord("", 0, "", is_last=False)
     )
@@ -271,8 +299,9 @@ def find_known_topics(
 
 
 def encode_topic_tombstone(name: str) -> tuple[bytes, None]:
-    """Return the tombstone that deletes a topic's metadata record. A worker writes the record again
-    when it next claims partitions.
+    """Return the tombstone that deletes the stored id and partition count of a topic.
+
+    A worker stores the values again the next time that it takes ownership of partitions.
     """
     return encode_topic_record(name, RecordedTopicIdentity("", 0)).key, None
 
@@ -308,9 +337,10 @@ class QueryRoutingDirectory(NamedTuple):
 
 
 class OffsetBackup:
-    """Writes and reads one application's offset backup topic.
+    """Writes and reads the topic in which an application backs up its committed offsets.
 
-    Nothing is written unless ``is_enabled`` is true.
+    The topic also holds metadata, such as the workers' addresses. Nothing is written unless
+    ``is_enabled`` is true.
     """
 
     def __init__(self, app_id: str, clients: KafkaClients, topic_creator: TopicCreator) -> None:
@@ -325,16 +355,26 @@ class OffsetBackup:
         self.topics: Mapping[str, RecordedTopicIdentity] = {}
         """The current ids and partition counts of the topics that the application uses."""
         self.key_format: KeyFormatRecord | None = None
-        """The format of typed keys. It is stored when the worker claims partitions."""
-        self.first_offsets: dict[Partition, int | None] = {}
-        """The offset at which the application starts to read each new partition.
+        """Whether the application writes typed keys, such as UUIDs, with JSON quotes.
 
-        The value is None for a partition that a worker has owned before.
+        The value is saved to the backup topic when the worker takes ownership of partitions.
+        """
+        self.first_offsets: dict[Partition, int | None] = {}
+        """Maps each partition that the application has never read to its starting offset.
+
+        A partition that any worker has owned before maps to None.
         """
         self.report: BackupRecord | None = None
-        """This worker's upgrade progress, to be recorded in the current transaction."""
+        """The record that reports this worker's progress in a blue/green upgrade, or None.
+
+        The record is written to the backup topic in the current transaction.
+        """
         self._committed_records = self._pending_records = frozenset[BackupRecord]()
-        """Metadata records that are already committed, and those of the current transaction."""
+        """The metadata records that the current transaction writes to the backup topic.
+
+        After the commit, they are added to ``_committed_records``, so that they are not written
+        again.
+        """
         self._idle_checked_s = self._renewed_s = env.monotonic()
 
     @property
@@ -343,26 +383,32 @@ class OffsetBackup:
 
     @property
     def cached_records(self) -> Mapping[Partition, OffsetBackupRecord]:
-        """The topic's contents as of the last read."""
+        """The contents of the offset backup topic when this worker last read it."""
         return self._last_read[1]
 
     @property
     def known_topics(self) -> dict[str, RecordedTopicIdentity]:
-        """The topics that the application used, as of the last read."""
+        """Maps each topic that the application has used to its recorded id and partition count.
+
+        The data comes from the last read of the offset backup topic.
+        """
         return find_known_topics(self._last_read[1])
 
     @property
     def paused_agents(self) -> frozenset[str]:
-        """The paused agents, as of the last read."""
+        """The names of the paused agents, according to the last read of the backup topic."""
         return find_paused_agents(self._last_read[1])
 
     @property
     def end_offset(self) -> int:
-        """The topic's end offset as of the last read."""
+        """The end offset of the offset backup topic when this worker last read it."""
         return max(0, self._last_read[0])
 
     async def declare_topic(self) -> None:
-        """Create the topic, or log why the offset backup is disabled."""
+        """Create the offset backup topic if it is missing, and enable the backup.
+
+        If the topic is unusable, disable the backup and log the reason.
+        """
         problem = await self._find_topic_problem()
         was_denied = self._is_denied
         self.is_enabled, self._is_denied = problem is None, problem is not None
@@ -378,7 +424,10 @@ class OffsetBackup:
             )
 
     async def _find_topic_problem(self) -> str | None:
-        """Create the topic if necessary; return why it is unusable, or None."""
+        """Create the backup topic if it is missing, and check that it is usable.
+
+        Return a description of the problem, or None if the topic is usable.
+        """
         topic_creator, admin = self._topic_creator, self._clients.admin
         topic_creator.plans[self.topic] = OFFSET_BACKUP_PLAN
         try:
@@ -416,14 +465,17 @@ class OffsetBackup:
         )
 
     def is_idle_check_due(self) -> bool:
-        """Return whether to check for idle partitions now; true once per interval."""
+        """Return whether it is time to back up the offsets of idle partitions.
+
+        A True result restarts the interval, so the method returns True once per `IDLE_CHECK_S`.
+        """
         is_due = self.is_enabled and env.monotonic() - self._idle_checked_s > IDLE_CHECK_S
         if is_due:
             self._idle_checked_s = env.monotonic()
         return is_due
 
     def is_offset_recommit_due(self) -> bool:
-        """Return whether offsets must be committed again, before Kafka deletes them."""
+        """Return whether to commit unchanged offsets again, so that Kafka does not expire them."""
         return env.monotonic() - self._renewed_s > OFFSETS_RENEWED_S
 
     def build_position_records(
@@ -453,7 +505,12 @@ class OffsetBackup:
     def build_metadata_records(
         self, scattered: Iterable[str], endpoint: WorkerEndpoint | None
     ) -> Iterator[BackupRecord]:
-        """Yield the metadata records that the current transaction must write."""
+        """Yield the metadata records that the current transaction writes to the backup topic.
+
+        ``scattered`` names the tables that are not partitioned by their keys. If ``endpoint`` is
+        given, the worker's addresses are written, and any changes to the key format and the topic
+        ids.
+        """
         if not self.is_enabled:
             return
         due = {*map(encode_not_key_partitioned_record, scattered)}
@@ -469,7 +526,7 @@ class OffsetBackup:
         yield from sorted(self._pending_records)
 
     def mark_metadata_committed(self) -> None:
-        """Remember that the last transaction's metadata records are committed."""
+        """Note that the last transaction committed, so that its metadata is not written again."""
         self._committed_records |= self._pending_records
 
     async def recover_offsets(
@@ -511,7 +568,10 @@ class OffsetBackup:
     async def read_last_positions(
         self, partitions: frozenset[Partition]
     ) -> dict[Partition, OffsetBackupRecord]:
-        """Return the last backed-up position of each of these partitions that has one."""
+        """Return the latest offset backup record of each partition in ``partitions``.
+
+        Partitions without a backup are left out. So are backups from before a topic was recreated.
+        """
         if not self.is_enabled:
             return {}
         return {
@@ -521,7 +581,10 @@ class OffsetBackup:
         }
 
     async def read_metadata(self) -> Mapping[Partition, OffsetBackupRecord]:
-        """Read the topic to its end and return its contents. The topic must exist."""
+        """Read the offset backup topic to its end, and return its contents.
+
+        The topic must exist.
+        """
         await self._read_positions(frozenset())
         return self._last_read[1]
 
@@ -545,7 +608,10 @@ class OffsetBackup:
                 return contents
 
     async def read_worker_directory(self) -> QueryRoutingDirectory:
-        """Return the worker directory; raises `OffsetsPending` if the read is blocked."""
+        """Read the information for routing queries, such as the workers' addresses.
+
+        Raise `OffsetsPending` if an open transaction blocks the read of the backup topic.
+        """
         return QueryRoutingDirectory.from_metadata(
             await self.read_metadata() if self.is_enabled else self._last_read[1]
         )
@@ -553,7 +619,7 @@ class OffsetBackup:
     async def _read_positions(
         self, partitions: frozenset[Partition]
     ) -> dict[Partition, OffsetBackupRecord]:
-        """Read the topic to its end, and return the positions of these partitions."""
+        """Read the backup topic to its end, and return the backed-up offsets of ``partitions``."""
         reading = asyncio.to_thread(self._read_to_end, partitions, *self._last_read)
         if self._app_id == self._clients.config.group:
             reading = self._clients.hanging_txns.read_and_repair_if_blocked(
@@ -569,10 +635,10 @@ class OffsetBackup:
         position: int,
         known: dict[Partition, OffsetBackupRecord],
     ) -> tuple[int, dict[Partition, OffsetBackupRecord], bool]:
-        """Read the backup topic from ``position`` to its current end.
+        """Read the backup topic from ``position`` to its current end. Run this in a thread.
 
-        The call blocks, so run it in a thread. If ``missing`` is None, the read stops early when no
-        more records arrive.
+        An open transaction can block the read. If ``missing`` is None, the read then stops early.
+        Otherwise it raises `OffsetsPending` for the partitions in ``missing`` after a timeout.
 
         Returns:
             The new position, the topic's contents, and whether the end was reached.

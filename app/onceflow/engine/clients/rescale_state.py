@@ -1,7 +1,8 @@
 """Stores the state of an application's last rescale in the offset backup topic.
 
-That topic gets a second partition at the first rescale. So workers see at no cost when there is
-nothing to read, and earlier versions do not read the record.
+The state is kept in the topic's second partition, which is added at the first rescale. So a worker
+can tell from the partition count alone that there has been no rescale. Earlier onceflow releases
+read only the first partition, and never see the state.
 """
 
 from __future__ import annotations
@@ -24,15 +25,16 @@ from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader, poll_until_end
 
 RESCALE_PARTITION: Final = 1
-"""The partition of the offset backup topic that holds the rescale record."""
+"""The partition of the offset backup topic that holds the state of the last rescale."""
 
 RESCALE_KEY: Final = b'"growth"'
 
 _FORMAT: Final = 1
 
 _FORMAT_RETURNING: Final = 2
-"""The record format while a rescale moves table entries back. Earlier releases reject this format
-and do not start.
+"""The format number of the stored rescale state while a rescale is being undone.
+
+Earlier onceflow releases do not know this format, so their workers fail to start.
 """
 
 
@@ -76,7 +78,10 @@ def decode_rescale_state(value: bytes) -> RescaleState:
 def read_rescale_record(
     open_reader: Callable[[Mapping[Partition, int]], ChangelogReader], topic: str
 ) -> RescaleState | None:
-    """Return the last rescale state in the offset backup topic, or None. Blocks."""
+    """Read the state of the last rescale from the offset backup topic. This call blocks.
+
+    Return None if no state is stored.
+    """
     known: RescaleState | None = None
     with closing(open_reader({Partition(topic, RESCALE_PARTITION): LOG_START})) as reader:
         for run in chain.from_iterable(poll_until_end(reader)):

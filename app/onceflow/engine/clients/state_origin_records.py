@@ -1,12 +1,14 @@
-"""Records the origins of an application's state: start offsets and manual edits.
+"""Records where an application began to read its input, and any manual edits of its state.
 
-An upgrade that rebuilds a table needs this metadata to determine whether the input can reproduce
-that table:
+A blue/green upgrade may rebuild a table from the input. It uses two kinds of metadata to check
+whether the input can reproduce the table:
 
-- The *first offset* of a partition is where the application began to read it. The first claim of
-  the partition records it. It is unknown if that claim was made by an earlier release.
-- A *correction* is an entry that an operator set or deleted. The transaction that changes the entry
-  records it, and a cutover passes it on to the version that carries the table.
+- The *first offset* of a partition is where the application began to read it. The first worker that
+  owns the partition records this offset. The offset is unknown if that worker ran an earlier
+  onceflow release.
+- A *correction* is a table entry that an operator set or deleted. It is recorded in the transaction
+  that changes the entry. If a new version copies the table, the version inherits the corrections at
+  the cutover.
 """
 
 from __future__ import annotations
@@ -33,9 +35,10 @@ class StateCorrection(msgspec.Struct, frozen=True):
     """Describes the last time that an operator manually changed a table entry.
 
     Attributes:
-        key: the store key of the entry.
-        at_ms: the Unix time of the change.
-        role_number: the `UpgradeRole.number` that the application had then.
+        key: The entry's key in the state store.
+        at_ms: The Unix time of the change.
+        role_number: The application's count of blue/green role changes (`UpgradeRole.number`) at
+            the time of the change.
     """
 
     key: bytes
@@ -55,7 +58,10 @@ def find_first_offset(metadata: MetadataRecords, partition: Partition) -> int | 
 
 
 def iter_first_offset_keys(metadata: MetadataRecords) -> Iterator[Partition]:
-    """Yield the keys of the first-offset records; every reset must delete them."""
+    """Yield the keys of the records that say where the application began to read its input.
+
+    Every reset of the application must delete these records.
+    """
     return (key for key in metadata if key.topic.startswith(_FIRST_OFFSET))
 
 
@@ -66,12 +72,18 @@ def build_correction_record(table: str, correction: StateCorrection) -> Metadata
 
 
 def iter_correction_keys(metadata: MetadataRecords) -> Iterator[Partition]:
-    """Yield the keys of the correction records; a reset that empties tables deletes them."""
+    """Yield the keys of the metadata records that describe manual edits of table entries.
+
+    A reset that empties the tables must delete these records.
+    """
     return (key for key in metadata if key.topic.startswith(_CORRECTION))
 
 
 def find_corrections(metadata: MetadataRecords, table: str) -> list[StateCorrection]:
-    """Return the corrections applied to a table, including those of earlier versions."""
+    """Return the manual edits that operators have made to the entries of a table.
+
+    Edits that were inherited from earlier application versions are included.
+    """
     return [
         msgspec.json.decode(metadata[key].metadata, type=StateCorrection)
         for key in iter_correction_keys(metadata)

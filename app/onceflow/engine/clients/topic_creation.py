@@ -44,7 +44,10 @@ DEDUPLICATED_SUFFIX = f"-deduplicate-out{REPARTITION_SUFFIX}"
 PAIRS_SUFFIX = "-pairs"
 ROWS_SUFFIX = "-rows"
 _RETAIN_FOREVER = {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
-"""Unlimited retention, set explicitly because broker defaults may delete needed records."""
+"""The topic config for unlimited retention.
+
+It is set explicitly, because the broker's defaults may delete records that are still needed.
+"""
 
 _ANY_MS = str(2**63 - 1)
 REPARTITION_CONFIG = {
@@ -60,31 +63,37 @@ offset after processing them.
 """
 
 OUTBOX_CONFIG = _RETAIN_FOREVER
-"""The config of outbox topics. Only the applier deletes records, once it has applied them."""
+"""The config of outbox topics, which has unlimited retention.
+
+A record is deleted explicitly, and only after it has been written to the sink's database.
+"""
 
 _AFTER_MAX = "message.timestamp.after.max.ms"
 _BEFORE_MAX = "message.timestamp.before.max.ms"
 _NO_LIMIT = 2**63 - 1
 _OPTIONAL_CONFIGS = frozenset({"message.timestamp.type", _BEFORE_MAX, _AFTER_MAX, "segment.ms"})
-"""Configs of internal topics that some managed services reject. Without them, changelogs carry the
-workers' timestamps, repartition topics reject timestamps far from the wall clock, and the offset
-backup is compacted late.
+"""The configs of internal topics that are dropped if a managed Kafka service rejects them.
+
+Dropping them has three effects. Changelog records keep the timestamps that the workers set.
+Repartition topics reject timestamps that are far from the wall clock. The offset backup topic is
+compacted late.
 """
 
 _CLOCK_SKEW_MS = 60_000
 
 _TIME_TO_READ_MS = 3_600_000
-"""The time that consumers are assumed to need to read a record.
+"""The time that consumers are assumed to need to read a record after it was sent.
 
-A record that would expire sooner counts as lost. At most a tenth of the topic's retention is
-assumed.
+A record counts as lost if the topic's retention would delete it sooner. If a tenth of the retention
+is shorter than this time, that tenth is used instead.
 """
 
 
 class TopicCreationPlan(NamedTuple):
-    """The settings with which a missing topic is created; None selects the app's default.
+    """The settings with which a topic is created if it is missing.
 
-    ``like`` names another topic whose partition count this one must match.
+    A field that is None uses the app's default. If ``like`` names another topic, this topic must
+    have the same partition count as that topic.
     """
 
     partitions: int | None
@@ -98,15 +107,18 @@ _plans: WeakKeyDictionary[Any, dict[str, TopicCreationPlan]] = WeakKeyDictionary
 
 
 def get_topic_plans(app: AppT) -> dict[str, TopicCreationPlan]:
-    """Return the topics that an app declares, by name. Topics are declared at import time, before
-    the app has a runtime.
+    """Return a dict that maps each topic that the app declares to its creation settings.
+
+    The dict is kept outside the app's runtime, because topics are declared at import time, before
+    the runtime exists.
     """
     return _plans.setdefault(app, {})
 
 
 def clear_declared_partition_counts(app: AppT, names: Iterable[Any], like: str = "") -> None:
-    """Remove the declared partition counts of these topics. If ``like`` names a topic, they get
-    that topic's count instead.
+    """Forget the partition counts with which the topics ``names`` were declared.
+
+    If ``like`` names a topic, these topics get that topic's partition count instead.
     """
     plans = get_topic_plans(app)
     for name in map(str, names):
@@ -117,7 +129,7 @@ DEAD_LETTER_PLAN = TopicCreationPlan(1, None, _RETAIN_FOREVER)
 
 
 def outbox_topic_name(app_id: str, sink: str) -> str:
-    """Return the name of the topic through which an outbox sink gets its rows."""
+    """Return the name of the outbox topic, which holds rows on their way to an outbox sink."""
     return f"{app_id}-{sink}-outbox"
 
 
@@ -130,13 +142,18 @@ def can_retention_delete_live_keys(config: Mapping[str, str]) -> bool:
 
 
 def has_finite_retention(config: Mapping[str, str]) -> bool:
-    """Return whether a topic with the policy "delete" loses records by age or size."""
+    """Return whether a topic config limits retention by age or by size.
+
+    The limit takes effect only if the topic's cleanup policy includes "delete".
+    """
     return any(config.get(name, "-1") != "-1" for name in ("retention.ms", "retention.bytes"))
 
 
 def get_retention_ms(config: Mapping[str, str]) -> int:
-    """Return the age at which a topic deletes a record, by the producer's timestamp. The result is
-    the largest int64 if no such limit applies.
+    """Return the age at which a topic deletes a record, measured from the record's timestamp.
+
+    Return the largest int64 if the topic does not delete by age, or if the broker overwrites the
+    producer's timestamps.
     """
     if config.get("message.timestamp.type") == "LogAppendTime":
         return _NO_LIMIT
@@ -164,21 +181,29 @@ def max_safe_record_age_ms(config: Mapping[str, str]) -> int | None:
 class TopicCreator:
     """Creates missing topics, and caches which topics exist and which records they accept.
 
-    Methods that call Kafka raise Unreachable if it does not respond, except `refresh_topic_limits`.
+    Methods that call Kafka raise `Unreachable` if Kafka does not respond. The exception is
+    `refresh_topic_limits`.
 
     Fields:
-        replication_factor: maps a declared replication factor to that of a new topic.
-        existing: topics known to exist; checked by every send.
-        creation_errors: why missing topics could not be created. The next send raises the error,
-            once: the first send may have gone into a transaction that can never commit.
-        invalid_names: the declared topics whose names Kafka rejects, with the errors.
-        compacted: topics that reject records without a key.
-        ahead_max_ms: how far ahead of the wall clock a topic's timestamps may be.
-        behind_max_ms: how far behind the wall clock they may be, for topics with such a limit.
-        retention_ms: the retention of each topic that deletes by the records' own timestamps.
-        oldest_ms: the `max_safe_record_age_ms` of the topics that have one.
-        safe_age_ms: half of the age at which a topic deletes or rejects records; younger ones are
-            certainly read in time. It is 0 where the broker sets the timestamps.
+        replication_factor: A function that turns a declared replication factor into the factor for
+            creating the topic.
+        existing: The topics that are known to exist. Every send checks this set.
+        creation_errors: Maps each topic that could not be created to the error. The next send to
+            the topic raises the error, once. It must be raised, because the first send may have
+            gone into a transaction that can never commit.
+        invalid_names: Maps each declared topic whose name Kafka rejects to the error.
+        compacted: The compacted topics, which reject records without a key.
+        ahead_max_ms: Maps each topic to how far a record's timestamp may be ahead of the wall
+            clock.
+        behind_max_ms: Maps each topic to how far a record's timestamp may be behind the wall clock.
+            Topics without such a limit are omitted.
+        retention_ms: Maps each topic to its retention time. Only topics that delete records by the
+            producer's timestamp are listed.
+        oldest_ms: Maps each topic to its `max_safe_record_age_ms`. Topics without such a limit are
+            omitted.
+        safe_age_ms: Maps each topic to half of the age at which it deletes or rejects records. A
+            younger record is certain to be read in time. The value is 0 if the broker sets the
+            timestamps.
     """
 
     def __init__(
@@ -200,25 +225,28 @@ class TopicCreator:
         self._pending: dict[tuple[str, asyncio.AbstractEventLoop], asyncio.Task[None]] = {}
         self._declared: set[str] = set()
         self.inherited_counts: Mapping[str, int] = {}
-        """The partition counts of the previous version's internal topics.
+        """The partition counts of the previous application version's internal topics.
 
-        The keys are the names that these topics have in this version.
+        The dict is filled in a blue/green upgrade. Its keys are the names that the topics have in
+        the new version.
         """
         self._needed: dict[str, int] = {}
-        """The partition count that a topic needs in order to match the tables that it feeds.
+        """Maps topics to the partition counts that they need to match the tables that they feed.
 
-        Only topics that declare no partition count are listed.
+        A count is used only if the topic does not declare its own.
         """
 
     @property
     def plans(self) -> dict[str, TopicCreationPlan]:
-        """The app's declared topics, by name."""
+        """Maps each topic that the app declares to the settings with which it is created."""
         return get_topic_plans(self._app)
 
     async def create_declared_topics(self) -> None:
-        """Create the app's missing declared topics before records flow; see `invalid_names`.
+        """Create the topics that the app declares, if they are missing, before processing starts.
 
-        Internal topics (changelogs, repartition topics) are left out: their owners create them.
+        If Kafka rejects a topic's name, the error is stored in `invalid_names` instead of being
+        raised. Internal topics, such as changelogs, are skipped, because the tables and agents that
+        use them create them.
         """
         plans = self.plans
         await self._describe_or_create(
@@ -232,7 +260,10 @@ class TopicCreator:
         await asyncio.shield(self.ensure_in_background(name))
 
     def ensure_in_background(self, name: str) -> asyncio.Task[None]:
-        """Start to create ``name`` if it is missing, for callers that cannot await."""
+        """Start a task that creates the topic ``name`` if it is missing, and return the task.
+
+        This method is for callers that cannot await.
+        """
         # Without a worker, each thread may send on a loop of its own.
         key = name, asyncio.get_running_loop()
         task = self._pending.get(key)
@@ -249,7 +280,10 @@ class TopicCreator:
         return bool(self._pending)
 
     async def _retry_transient(self, request: Callable[[], Awaitable[T]]) -> T:
-        """Retry a request made for user code, so that an outage does not fail a record."""
+        """Run a Kafka request on behalf of user code, and retry it after transient errors.
+
+        Without the retries, a Kafka outage would count as a failure of the record being processed.
+        """
         return await self._clients.retry_transient_errors(request, self._clients.retry_until_s)
 
     def _on_ensure_done(self, name: str, task: asyncio.Task[None]) -> None:
@@ -261,7 +295,7 @@ class TopicCreator:
             self.creation_errors[name] = error
 
     async def require_topics(self, names: Iterable[str]) -> None:
-        """Create any missing topics, and raise if one still does not exist."""
+        """Create any missing topics, and raise an error if a topic still does not exist."""
         await self._describe_or_create(names)
         missing = [name for name in names if name not in self.existing]
         for name in missing:
@@ -275,10 +309,13 @@ class TopicCreator:
             )
 
     async def require_partition(self, name: str, number: int) -> None:
-        """Check that a topic has a partition; -1 means any partition, as in Kafka's clients.
+        """Check that the topic ``name`` has the partition ``number``.
+
+        As in Kafka's clients, -1 stands for any partition.
 
         Raises:
-            SerializationError: the partition does not exist; the error is attributed to the sender.
+            SerializationError: The partition does not exist. This counts as a failure of the code
+                that sends the record.
         """
         if -1 <= number < self.partition_counts.get(name, 0):
             return
@@ -313,7 +350,7 @@ class TopicCreator:
             )
 
     async def _describe_or_create(self, names: Iterable[str]) -> None:
-        """Describe topics, create missing ones if that is allowed, and read their limits."""
+        """Look up topics, create the missing topics if allowed, and cache their config limits."""
         wanted = [name for name in names if name not in self.existing]
         if not wanted:
             return
@@ -337,7 +374,11 @@ class TopicCreator:
         global_tables: Collection[str] = (),
         joins: Collection[str] = (),
     ) -> None:
-        """Check partition counts against the source topics before creating changelogs."""
+        """Check that each table has the same partition count as its input topics.
+
+        Call this method before the changelog topics are created. ``sources`` maps each table's name
+        to its input topics.
+        """
         changelogs: dict[str, Any] = {}
         for each in tables:
             if changelogs.setdefault(str(each.changelog_topic_name), each) is not each:
@@ -379,11 +420,11 @@ class TopicCreator:
     def infer_partition_counts(
         self, tables: Iterable[Any], sources: Mapping[str, Collection[str]]
     ) -> None:
-        """Choose a partition count for each table and topic that declares none.
+        """Choose a partition count for each table and topic that does not declare a count.
 
-        A new table gets the count of its topics, and a missing topic that of its tables.
-
-        The arguments are those of `check_table_topics`.
+        A new table gets the count of its input topics. A missing topic gets the count of the tables
+        that it feeds. ``sources`` maps each table's name to its input topics, as in
+        `check_table_topics`.
         """
         plans, known = self.plans, self.partition_counts
         default = self._app.conf.topic_partitions
@@ -404,7 +445,11 @@ class TopicCreator:
         self._needed |= {name: each.partition_count for each in listed for name in each.alike}
 
     def _has_inferred_partition_count(self, name: str) -> bool:
-        """Return whether a topic's partition count comes from neither the app nor its settings."""
+        """Return whether a topic's partition count was inferred rather than configured.
+
+        A count is configured if the topic declares it, or if it equals the ``topic_partitions``
+        setting.
+        """
         plan = self.plans[name]
         return (
             plan.partitions is None
@@ -413,10 +458,11 @@ class TopicCreator:
         )
 
     async def declare_internal_topic(self, name: str) -> None:
-        """Create an internal topic, such as a changelog, or check its partition count.
+        """Create an internal topic, such as a changelog. If it exists, check its partition count.
 
-        Only the first call sends requests. An agent with `group_by` declares its topic whenever it
-        restarts after an abort, which is often while Kafka is unavailable.
+        Only the first call for a topic sends requests to Kafka. This matters because an agent with
+        `group_by` calls this method again after every transaction abort. Kafka is often unavailable
+        at that moment.
         """
         if name not in self.existing:
             found = await self._clients.admin.describe_topics([name])
@@ -441,9 +487,9 @@ class TopicCreator:
         self._declared.add(name)
 
     def planned_partition_count(self, name: str) -> int:
-        """Return the partition count that a topic must have or will be created with.
+        """Return the partition count that a topic must have, or will be created with.
 
-        If the app declares no count, an existing topic keeps its own.
+        If the app declares no count for an existing topic, return the topic's current count.
         """
         plan = self.plans.get(name)
         if plan and plan.like:
@@ -503,14 +549,18 @@ class TopicCreator:
             self.cache_topic_limits(await self._clients.features.fetch_topic_configs(names))
 
     async def refresh_topic_limits(self, names: Iterable[str]) -> None:
-        """Fetch the limits of topics again, after a broker has rejected a record."""
+        """Fetch the topics' size and timestamp limits again, after a broker rejected a record."""
         try:
             await self._fetch_topic_limits([name for name in names if name in self.existing])
         except Unreachable as error:
             log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
 
     def cache_topic_limits(self, configs: Mapping[str, Mapping[str, str]]) -> None:
-        """Cache which records topics accept. Brokers of other vendors omit some configs."""
+        """Extract and cache the limits that topic configs place on records.
+
+        The limits concern a record's size, its timestamp, and whether it needs a key. Brokers other
+        than Apache Kafka may omit these configs.
+        """
         for name, config in configs.items():
             self.compacted.discard(name)
             for bounds in (self.ahead_max_ms, self.behind_max_ms, self.safe_age_ms):
@@ -543,7 +593,7 @@ class TopicCreator:
             )
 
     def timestamp_ahead_ms(self, name: str) -> int:
-        """Return how far ahead of the clock a record's timestamp may be, in milliseconds."""
+        """Return how many milliseconds in the future a timestamp may be for the topic ``name``."""
         limit_ms = self.ahead_max_ms.get(name)
         if limit_ms is None:
             return TIMESTAMP_AHEAD_MAX_MS
@@ -552,7 +602,11 @@ class TopicCreator:
 
 
 def _raise_creation_errors(results: Mapping[str, BaseException | None]) -> None:
-    """Raise any topic creation error; several ConfigErrors are combined into one."""
+    """Raise an error if any topic could not be created.
+
+    ``results`` maps each topic to its error or None. Several `ConfigError` instances are combined
+    into one error.
+    """
     failed = {name: error for name, error in results.items() if error is not None}
     for error in failed.values():
         if not isinstance(error, ConfigError):

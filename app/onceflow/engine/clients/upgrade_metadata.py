@@ -1,10 +1,10 @@
-"""Builds and reads the metadata records of a blue/green upgrade that copies state.
+"""Builds and reads the metadata records that describe tables in a blue/green upgrade.
 
-Each version stores these records in its offset backup topic.
+Each application version stores these records as JSON in its offset backup topic.
+`decisions.upgrade.table_manifest` defines their contents.
 
-`decisions.upgrade.table_manifest` defines their contents, which are stored as JSON. Like all
-metadata records, they have the form of a position in a topic that cannot exist, so earlier releases
-ignore them.
+Each record is encoded like the offset backup of a topic that cannot exist. Earlier onceflow
+releases therefore ignore it.
 """
 
 from __future__ import annotations
@@ -35,13 +35,19 @@ _COPY: Final = "copy "
 
 
 def build_json_record(key: Partition, content: object) -> MetadataRecord:
-    """Return a JSON metadata record; the topic name of ``key`` must contain a space."""
+    """Return a record for the offset backup topic that stores ``content`` as JSON.
+
+    The topic name in ``key`` must contain a space, so that it cannot be the name of a real topic.
+    """
     text = msgspec.json.encode(content, order="deterministic").decode()
     return key, OffsetBackupRecord("", 0, text, is_last=False)
 
 
 def read_json_record(metadata: MetadataRecords, key: Partition, kind: type[T]) -> T | None:
-    """Return the content of a `build_json_record` record, or None if it does not exist."""
+    """Decode the JSON metadata record under ``key`` as the type ``kind``.
+
+    Return None if there is no such record. This function is the inverse of `build_json_record`.
+    """
     record = metadata.get(key)
     return None if record is None else msgspec.json.decode(record.metadata, type=kind)
 
@@ -63,7 +69,7 @@ def build_deactivation_record(deactivation: Deactivation) -> MetadataRecord:
 
 
 def find_deactivation(metadata: MetadataRecords) -> Deactivation:
-    """Return the record of the last time that a version became inactive.
+    """Look up the blue/green cutover at which an application version last became inactive.
 
     If the version has never become inactive, the result's ``period`` is 0.
     """
@@ -75,7 +81,10 @@ def build_standby_plan_record(plan: StandbyPlan) -> MetadataRecord:
 
 
 def find_standby_plan(metadata: MetadataRecords) -> StandbyPlan | None:
-    """Return the plan that a version has published since it was last deactivated, if any."""
+    """Return the plan by which a standby version builds its state, or None.
+
+    A plan is ignored if it was published before the version last became inactive.
+    """
     plan = read_json_record(metadata, _PLAN, StandbyPlan)
     return plan if plan is not None and plan.period == find_deactivation(metadata).period else None
 
@@ -83,8 +92,10 @@ def find_standby_plan(metadata: MetadataRecords) -> StandbyPlan | None:
 def build_copy_position_record(
     source: Partition, position: ChangelogCopyPosition
 ) -> MetadataRecord:
-    """Return the metadata record that stores how far ``source`` has been copied. ``source`` is a
-    changelog partition of the other version.
+    """Return the metadata record that stores how far a changelog partition has been copied.
+
+    In a blue/green upgrade, the standby version copies the active version's changelogs. ``source``
+    is the active version's partition.
     """
     return build_json_record(Partition(_COPY + source.topic, source.number), position)
 
@@ -92,8 +103,10 @@ def build_copy_position_record(
 def find_copy_position(
     metadata: MetadataRecords, source: Partition, period: int
 ) -> ChangelogCopyPosition | None:
-    """Return how far the changelog partition ``source`` has been copied. Return None if copying has
-    not begun in this standby period.
+    """Return how far a standby version has copied the changelog partition ``source``.
+
+    ``period`` identifies the cutover at which the version last became inactive. Return None if
+    copying has not begun since that cutover.
     """
     key = Partition(_COPY + source.topic, source.number)
     position = read_json_record(metadata, key, ChangelogCopyPosition)
@@ -101,7 +114,10 @@ def find_copy_position(
 
 
 def iter_standby_metadata_keys(metadata: MetadataRecords) -> Iterator[Partition]:
-    """Yield the keys of the records that describe a standby's tables; a reset must delete them."""
+    """Yield the keys of the metadata records about a standby version's plan and progress.
+
+    A reset of the application must delete these records.
+    """
     for key in metadata:
         if key in {_PLAN, _DEACTIVATION} or key.topic.startswith(_COPY):
             yield key

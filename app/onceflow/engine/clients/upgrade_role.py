@@ -1,7 +1,10 @@
 """Decides what this worker may read and send during a blue/green upgrade.
 
-`decisions.upgrade.cutover` has the rules. Each version records its role, and the progress of its
-workers, in its offset backup topic. `runtime.upgrade_role_watcher` reads these records.
+The decision depends on the *role* of the worker's application version, such as active or shadow.
+`decisions.upgrade.cutover` defines the roles.
+
+Each version stores its role and its workers' progress in its offset backup topic.
+`runtime.upgrade_role_watcher` reads these records.
 """
 
 from __future__ import annotations
@@ -35,18 +38,21 @@ if TYPE_CHECKING:
 _ROLE = Partition("role ", 0)
 _VERSION_INFO = Partition("after ", 0)
 _REPORT = "report "
-"""Names of metadata records in the offset backup topic; see `offset_backup`."""
+"""The key prefix of the records in which workers report their upgrade progress.
+
+The records are stored in the offset backup topic. See `offset_backup`.
+"""
 
 
 class WorkerUpgradeReport(NamedTuple):
-    """A worker's progress in an upgrade.
+    """One worker's report of its progress in a blue/green upgrade.
 
     Fields:
-        incarnation: the worker's incarnation.
-        number: the number of the role that the worker has adopted.
-        is_done: whether the worker has completed the work that this role requires.
-        between: the topics through which the application sends records only to itself.
-        closed: how far windows are closed, by table.
+        incarnation: The id of the worker instance.
+        number: The sequence number of the role that the worker has adopted (`UpgradeRole.number`).
+        is_done: Whether the worker has completed the work that this role requires.
+        between: The topics through which the application sends records only to itself.
+        closed: Maps each table to how far its windows are closed.
     """
 
     incarnation: str
@@ -57,12 +63,15 @@ class WorkerUpgradeReport(NamedTuple):
 
 
 class AppVersionInfo(NamedTuple):
-    """Describes an application version. Workers publish it whenever they claim partitions.
+    """Describes an application version for the other version in a blue/green upgrade.
+
+    A worker publishes the description whenever it takes ownership of partitions.
 
     Fields:
-        after: the id of the predecessor that it started after; "" if there is none.
-        sends: the topics to which its code sends.
-        renamed: maps its renamed tables and agents to their names in the predecessor.
+        after: The application id of the version that this version replaces, or "" if there is no
+            predecessor.
+        sends: The topics to which this version's code sends.
+        renamed: Maps this version's renamed tables and agents to their names in the predecessor.
     """
 
     after: str = ""
@@ -71,7 +80,7 @@ class AppVersionInfo(NamedTuple):
 
 
 def build_role_record(role: UpgradeRole) -> tuple[Partition, OffsetBackupRecord]:
-    """Return the metadata record that assigns a role to a version."""
+    """Return the metadata record that stores a version's role in a blue/green upgrade."""
     return _ROLE, OffsetBackupRecord(role.other, role.number, role.stage, is_last=False)
 
 
@@ -86,7 +95,7 @@ def build_version_info_record(info: AppVersionInfo) -> tuple[Partition, OffsetBa
 
 
 def find_version_info(metadata: Mapping[Partition, OffsetBackupRecord]) -> AppVersionInfo:
-    """Return the description that a version has published."""
+    """Return the `AppVersionInfo` stored in a version's metadata, or an empty description."""
     if _VERSION_INFO not in metadata:
         return AppVersionInfo()
     sends, renamed = orjson.loads(metadata[_VERSION_INFO].metadata or "[[],{}]")
@@ -111,7 +120,7 @@ def map_renamed_tables_and_agents(
 
 
 def find_role(metadata: Mapping[Partition, OffsetBackupRecord]) -> UpgradeRole:
-    """Return a version's role according to its metadata records."""
+    """Return a version's role in a blue/green upgrade, according to its metadata records."""
     at, after = metadata.get(_ROLE), find_version_info(metadata).after
     if at is not None:
         return UpgradeRole(UpgradeStage(at.metadata), at.topic_id, at.offset)
@@ -121,7 +130,10 @@ def find_role(metadata: Mapping[Partition, OffsetBackupRecord]) -> UpgradeRole:
 def build_report_record(
     name: str, report: WorkerUpgradeReport
 ) -> tuple[Partition, OffsetBackupRecord]:
-    """Return the metadata record with a worker's report, which replaces its earlier ones."""
+    """Return the metadata record that stores the upgrade progress of the worker ``name``.
+
+    The record replaces that worker's earlier reports.
+    """
     closed = {
         table: [[*each.windows], each.partitions, [*each.clocks_ms.items()]]
         for table, each in report.closed.items()
@@ -165,45 +177,58 @@ def merge_closed_windows(
 
 
 class UpgradeState:
-    """This version's role in a blue/green upgrade, as this worker knows it.
+    """This worker's view of its application version's role in a blue/green upgrade.
+
+    A version that is not active is the *standby*. It runs in shadow mode, in which its external
+    output is dropped.
 
     Fields:
-        latest_role: the most recently read role.
-        role: the role that applies to the open epoch.
-        is_role_verified: whether the role was read since this worker claimed its partitions. A
-            command may have changed it just before, and relies on that change.
-        is_delivered: whether sinks have all rows of committed epochs; known only while draining.
-        version_info: this version's description. If it started after a predecessor, the names of
-            its internal topics contain its id.
-        must_return_input: whether agents must hand back their queued input, because the other
-            version takes over. The queue may be long, and no version is active until it is
-            processed.
-        reported: the role number and ``is_done`` of this worker's last report.
-        ready_limits: the end offsets of its internal topics before the role was last seen to be
-            READY. Later records may come from a worker that is already active, and need output.
-        limits: per partition, the offset up to which agents may read in shadow mode. Partitions
-            that the other version does not read have none.
-        closed: how far the other version has closed windows, by table; None until it reports that.
-        names: maps the other version's names of renamed tables and agents to this version's.
-        intermediate_topics: the topics that this version both reads and writes, and the other
-            version does not read. They must be read to the end before this version becomes
+        latest_role: The role that was most recently read from Kafka.
+        role: The role that applies to the current transaction.
+        is_role_verified: Whether the role was read again after this worker took over its
+            partitions. A command may have changed the role just before the takeover, and relies on
+            workers following the change.
+        is_delivered: Whether the sinks have received all rows of committed transactions. The value
+            is known only while the version is draining.
+        version_info: This version's description. If the version has a predecessor, the names of its
+            internal topics contain its application id.
+        must_return_input: Whether the agents must drop their queued input, so that the other
+            version processes it. The queue may be long, and no version would be active while the
+            agents worked through it.
+        reported: The role number and the ``is_done`` flag of this worker's last progress report.
+        ready_limits: The offsets up to which internal topics are read in the role READY. They are
+            the end offsets from just before the role was last seen to be READY. Later records may
+            come from a worker that is already active, so their output must not be dropped.
+        limits: Maps each partition to the offset up to which agents may read in shadow mode.
+            Partitions that the other version does not read have no limit.
+        closed: Maps each table to how far the other version has closed its windows. None until the
+            other version reports this.
+        names: Maps the other version's names of renamed tables and agents to their names in this
+            version.
+        intermediate_topics: The topics that this version both writes and reads, and that the other
+            version does not read. This version must read them to the end before it becomes
             inactive.
-        private_topics: the intermediate topics that the other version does not write either. So
-            this version must produce their records even in shadow mode.
-        ancestors: as in the `Manifest`.
-        allows_calls: whether the upgrade permits external calls in shadow mode although this
-            version's own setting does not: the new version permits them, or the rollback does.
-        manifest: published with the next claim.
-        plan: what this version does while it is not active.
-        frozen: the tables that the open epoch must not change, except by copying.
-        active_positions: the active version's positions in the partitions that both read, and the
-            log start of the other partitions that the plan skips.
-        outputs_while_draining: counts the commits that make a check of ``is_delivered`` obsolete.
-        waiting_for: the reasons why this worker's last report was not done.
-        on_adopted: callbacks for changes of ``role``.
-        lineage: the formerly active versions, whose dead letters concern this one.
-        left_out: the records that agents of the other version dead-lettered, with these agents.
-            They are skipped here too, until they are replayed from the dead-letter queue.
+        private_topics: The intermediate topics that the other version does not write to. This
+            version must write to them even in shadow mode.
+        ancestors: The application ids of this version's predecessors, as in the `Manifest`.
+        allows_calls: Whether external calls are permitted in shadow mode despite this version's own
+            setting. The new version or the rollback command can give this permission.
+        manifest: The description of this version's tables and topics. It is published when the
+            worker next takes ownership of partitions.
+        plan: The plan by which this version builds its state while it is the standby.
+        frozen: The tables that agents must not change in the current transaction. Only copying from
+            the active version may change them.
+        active_positions: The active version's position in each partition that both versions read.
+            For any other partition that ``plan`` skips, the position is the log start offset.
+        outputs_while_draining: A count of the commits that produced output during draining. Each
+            such commit makes an earlier check of ``is_delivered`` obsolete.
+        waiting_for: The reasons why this worker's last progress report said that it was not done.
+        on_adopted: The callbacks to run when ``role`` changes.
+        lineage: The versions that were active earlier. This version processes their replayed
+            dead-letter records.
+        left_out: The input records that the other version dead-lettered, as ``{partition: {offset:
+            agents}}``. The same agents of this version skip these records until they are replayed
+            from the dead-letter queue.
     """
 
     def __init__(self, repartition_topics: Collection[str]) -> None:
@@ -245,31 +270,38 @@ class UpgradeState:
 
     @property
     def is_shadow(self) -> bool:
-        """Whether this version's external output is suppressed."""
+        """Whether this version is the standby of a blue/green upgrade, so its output is dropped."""
         return self.role.stage in SHADOW_STAGES
 
     @property
     def predecessor_app_ids(self) -> tuple[str, ...]:
-        """The ids of other versions whose replayed dead letters this version processes."""
+        """The ids of other versions whose dead-letter records this version accepts on replay."""
         # Release c43723ae records no lineage, only the version that it began after.
         former = *self.lineage.former, self.version_info.after
         return (*former, self.role.other, self.lineage.repair_id) if self.is_shadow else former
 
     @property
     def is_event_time_frozen(self) -> bool:
-        """Whether the current role prevents watermarks from advancing."""
+        """Whether this version's role in a blue/green upgrade keeps watermarks from advancing."""
         return self.role.stage in FROZEN_TIME_STAGES
 
     @property
     def is_changing(self) -> bool:
-        """Whether a role change is in progress, so the other version is waiting."""
+        """Whether this version is in the middle of a role change in a blue/green upgrade.
+
+        The other version is waiting for the change to finish.
+        """
         return (
             self.role.stage in {UpgradeStage.DRAINING, UpgradeStage.READY}
             or self.latest_role is not self.role
         )
 
     def adopt_latest_role(self) -> None:
-        """Switch to the most recently read role; call it only between epochs."""
+        """Switch this worker to the upgrade role that was most recently read from Kafka.
+
+        If the role changes, run the ``on_adopted`` callbacks. Call this method only between
+        transactions.
+        """
         is_draining = self.latest_role.stage is UpgradeStage.DRAINING
         self.must_return_input = is_draining and (
             self.must_return_input or self.role.stage is not UpgradeStage.DRAINING
@@ -282,7 +314,11 @@ class UpgradeState:
                 notify()
 
     def is_report_due(self, *, is_done: bool) -> bool:
-        """Return whether a commit is needed to adopt a new role or report progress."""
+        """Return whether a blue/green upgrade needs this worker to commit.
+
+        A commit is needed to adopt a new role, or to publish a progress report that differs from
+        the last report.
+        """
         return self.latest_role is not self.role or (
             bool(self.role.other) and self.reported != (self.role.number, is_done)
         )
@@ -305,7 +341,11 @@ class UpgradeState:
         return stage is not UpgradeStage.INACTIVE and self._is_intermediate_topic(topic)
 
     def count_processable_records(self, run: RecordRun) -> int:
-        """Return how many of these polled records the upgrade role allows to be processed now."""
+        """Return how many leading records of a polled batch may be processed now.
+
+        In a blue/green upgrade, the version's role may forbid reading a topic, or reading beyond an
+        offset.
+        """
         if (
             self.latest_role is not self.role
             or not self.is_role_verified
@@ -316,7 +356,7 @@ class UpgradeState:
         return len(run) if limit is None else bisect_left(run.offsets, limit)
 
     def can_process(self, partition: Partition, position: int) -> bool:
-        """Return whether a record at this position may be processed now."""
+        """Return whether the version's upgrade role allows reading a partition at ``position``."""
         limit = self._get_offset_limit(partition)
         return self.should_consume_topic(partition.topic) and (limit is None or position < limit)
 
@@ -335,13 +375,16 @@ class UpgradeState:
     def cap_watermark_ms(
         self, table: str, place: tuple[int, int], windows: Windows, watermark_ms: int | None
     ) -> int | None:
-        """Limit a table partition's watermark so that a standby does not pass the active version.
+        """Limit a watermark, so that a standby closes no windows ahead of the active version.
+
+        In a blue/green upgrade, the active version's watermark is returned unchanged. A result of
+        None means that no window may close.
 
         Args:
-            table: the table's name.
-            place: the partition number and the table's partition count.
-            windows: the table's window definition.
-            watermark_ms: the watermark of its input; None if unknown.
+            table: The table's name.
+            place: The partition number and the table's partition count.
+            windows: The table's window settings.
+            watermark_ms: The watermark of the table's input, or None if it is unknown.
         """
         stage = self.role.stage
         if stage not in SHADOW_STAGES:
@@ -357,9 +400,10 @@ class UpgradeState:
 
 
 class ShadowProducer:
-    """Wraps a transactional producer and drops all records except those to internal topics.
+    """Wraps a transactional producer, and drops all records except those to internal topics.
 
-    The set of internal topics may still grow after the transaction has begun.
+    The standby version of a blue/green upgrade uses this wrapper. The set of internal topics may
+    still grow after the transaction has begun.
     """
 
     def __init__(
@@ -380,26 +424,35 @@ class ShadowProducer:
     def produce_many(
         self, topic: str, partition: int | None, keys: Any, values: Any, *rest: Any
     ) -> int:
-        """Produce records if their topic is internal; return how many were accepted."""
+        """Produce records if ``topic`` is internal, and drop them otherwise.
+
+        Return the number of records that were accepted. Dropped records count as accepted.
+        """
         if topic in self._own or self._upgrade.is_private_topic(topic):
             return self.wrapped.produce_many(topic, partition, keys, values, *rest)
         return len(values)
 
 
 class ShadowPlainProducer:
-    """A non-transactional producer that drops every record, for shadow mode."""
+    """A stand-in for the non-transactional producer that drops every record.
+
+    It is used in shadow mode, that is, by the standby version of a blue/green upgrade.
+    """
 
     queued = 0
 
     async def send(self, topic: str, *_: Any) -> DeliveryReport:
-        """Drop a record."""
+        """Drop the record instead of sending it, and return a dummy delivery report."""
         return DeliveryReport(topic, -1, -1, 0)
 
 
 def wrap_for_shadow_mode(
     producer: TransactionalProducer, own: Collection[str], upgrade: UpgradeState
 ) -> TransactionalProducer:
-    """Wrap a producer for an epoch in shadow mode."""
+    """Wrap a producer so that it drops all records except those to internal topics.
+
+    The standby version of a blue/green upgrade uses the wrapper. ``own`` lists the internal topics.
+    """
     return cast("TransactionalProducer", ShadowProducer(producer, own, upgrade))
 
 

@@ -1,7 +1,8 @@
-"""Changes the roles of the two versions of an upgrade, in one transaction.
+"""Changes the roles of both versions of a blue/green upgrade in one Kafka transaction.
 
-The writer holds the transactional id of the active version, which fences every earlier writer. In a
-chain of versions, all pairs that could change roles include the active one, so they share that id.
+The writer's transactional id is derived from the active version's id. So a new writer fences every
+earlier writer. This also holds if there are more than two versions, because every role change
+involves the active version.
 """
 
 from __future__ import annotations
@@ -20,16 +21,16 @@ from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, Outgoing
 from onceflow.kafka.configuration import ClientConfig
 
 _TIMEOUT_MS: Final = 10_000
-"""The timeout of the transaction that changes the roles.
+"""The timeout of the Kafka transaction that changes the roles in a blue/green upgrade.
 
-If the command is killed, its open transaction blocks readers for this long.
+If the upgrade command is killed, its open transaction blocks readers for this long.
 """
 
 
 def role_writer_txn_id(version: str) -> str:
-    """Return the transactional id for changing the upgrade roles.
+    """Return the transactional id with which the roles in a blue/green upgrade are changed.
 
-    The id is derived from the application id of the active version.
+    ``version`` is the application id of the active version.
     """
     return f"{version}.succession"
 
@@ -37,13 +38,14 @@ def role_writer_txn_id(version: str) -> str:
 def acquire_role_writer(
     config: ClientConfig, active: str, standby: str, manifest: Manifest | None
 ) -> CliTransactionWriter:
-    """Return a transactional writer for the upgrade roles, fencing all earlier writers.
+    """Return a transactional writer for changing upgrade roles, and fence all earlier writers.
 
-    The call blocks. Read the current roles only after it has returned.
+    This call blocks. Read the current roles only after it has returned.
 
-    Release c43723ae derives the transactional id from the version whose name sorts first. That id
-    is always fenced too. If the active version has no ``manifest``, as on that release, the new
-    writer uses that id.
+    The transactional id is normally derived from the ``active`` version. onceflow release c43723ae
+    derives it from the version whose name sorts first, so that older id is always fenced too. If
+    ``manifest`` is None, the active version may still run that release, and the new writer uses the
+    older id.
     """
     former = min(active, standby)
     holder = former if manifest is None else active
@@ -65,16 +67,16 @@ def write_roles(
     stages: Mapping[str, UpgradeStage],
     metadata: Mapping[str, Iterable[MetadataRecord]] | None = None,
 ) -> None:
-    """Change the upgrade stages of both versions in one transaction.
+    """Change the stages of both versions of a blue/green upgrade in one transaction.
 
-    The call blocks, and raises the same errors as `CliTransactionWriter.write`.
+    This call blocks, and raises the same errors as `CliTransactionWriter.write`.
 
     Args:
-        writer: the writer from `acquire_role_writer`.
-        roles: the current roles, by application id. The new ones get a higher number.
-        stages: the new stages.
-        metadata: further metadata records for each version. They precede its role, so that a reader
-            that sees the role also sees them.
+        writer: The writer from `acquire_role_writer`.
+        roles: The current roles, by application id. The new roles get a higher sequence number.
+        stages: The new stages, by application id.
+        metadata: Additional metadata records for each version. They are written before the
+            version's role, so a reader that sees the role also sees these records.
     """
     number = max(role.number for role in roles.values()) + 1
     names = sorted(stages)

@@ -1,16 +1,18 @@
-"""Tracks the versions of an application that were active before this one.
+"""Tracks an application's earlier versions, and the records that they dead-lettered.
 
-Dead letters outlive a cutover. These rules make each record count once in any chain of versions:
+A dead-letter record can be replayed after a blue/green upgrade has replaced the version that failed
+on it. Three rules ensure that each input record counts exactly once across all versions:
 
-- A record that a version dead-lettered while it was *active* had no effect. A standby leaves the
-  original out. The replayed copy is ordinary input for every version of the lineage.
-- A record that a standby dead-lettered in *shadow mode* has had its output from the active version.
-  Its replayed copy is a *repair*: only that standby processes it, and only in shadow mode.
-- A dead letter is *obsolete* once a reset has made the application read the original again.
+- If the *active* version dead-lettered a record, the record had no effect. The standby version
+  skips the original too. The replayed copy is ordinary input for every version.
+- If only a standby in *shadow mode* dead-lettered a record, the active version has already emitted
+  its output. The replayed copy is then a *repair*: only that standby processes it, and only in
+  shadow mode.
+- If a reset has made the application read the original again, the dead-letter record is *obsolete*.
 
-These facts are metadata records in the offset backup topic. A standby records the former versions
-before it becomes active, so an active worker needs no other topic than its own. `upgrade finish`
-moves the records of the version that it deletes to the active one.
+These facts are stored as metadata records in the offset backup topic. A standby records the earlier
+versions before it becomes active, so an active worker reads only its own backup topic. When
+`upgrade finish` deletes a version, it moves that version's metadata records to the active version.
 """
 
 from __future__ import annotations
@@ -41,20 +43,24 @@ _OBSOLETE: Final = "obsolete "
 _RESETS: Final = Partition("standby resets ", 0)
 
 _FAILURES_PER_RECORD: Final = 1_000
-"""The number of dead letters per metadata record; far below Kafka's 1 MB size limit."""
+"""The most references to dead-letter records that are stored in one metadata record.
+
+This keeps the metadata record far below Kafka's size limit of 1 MB.
+"""
 
 
 class DeadLetterLocation(Struct, frozen=True, array_like=True):
-    """A reference to a dead letter, without the content of its record.
+    """A reference to a dead-letter record and its original, without the record's content.
 
     Attributes:
-        version: the id of the application whose dead-letter queue holds it.
-        queue_id: the topic id of that queue.
-        place: its partition number and offset in that queue.
-        source, offset: the partition and offset of the original record.
-        agents: the agents that failed, by their names in ``version``.
-        is_shadow: whether the agents failed in shadow mode.
-        was_replayed: whether a replayed copy exists; only commands determine this.
+        version: The id of the application version whose dead-letter queue holds the record.
+        queue_id: The topic id of that queue.
+        place: The record's partition number and offset in that queue.
+        source, offset: The partition and offset of the original input record.
+        agents: The agents that failed on the record, by their names in ``version``.
+        is_shadow: Whether the agents failed while the version was in shadow mode.
+        was_replayed: Whether the record has been replayed from the queue. Only CLI commands set
+            this field.
     """
 
     version: str
@@ -68,11 +74,13 @@ class DeadLetterLocation(Struct, frozen=True, array_like=True):
 
 
 class VersionLineage:
-    """The other versions of this application that are or were active in an upgrade.
+    """Tracks the other versions of this application that are active or have been active.
 
     Attributes:
-        former: the other versions that are active or have been.
-        repair_id: the id under which this version receives replayed dead letters in shadow mode.
+        former: Maps the application id of each such version to a dict of agent names. The dict maps
+            that version's agent names to the names in this version.
+        repair_id: The id to which dead-letter records are addressed when they are replayed for this
+            version in shadow mode.
     """
 
     def __init__(self) -> None:
@@ -82,25 +90,34 @@ class VersionLineage:
         self._agents = frozenset[str]()
 
     def set_identity(self, app_id: str, agents: Iterable[str], metadata: MetadataRecords) -> None:
-        """Set the id and the agents of this version, given its own metadata records."""
+        """Store this version's application id and agent names, and compute its ``repair_id``.
+
+        ``metadata`` holds the contents of this version's offset backup topic.
+        """
         self._app_id, self._agents = app_id, frozenset(agents)
         self.repair_id = get_shadow_replay_id(app_id, metadata)
 
     def add_former_versions(self, versions: Mapping[str, AgentNames]) -> None:
-        """Add other versions that are or were active."""
+        """Add application versions that are or were active, ignoring this version itself.
+
+        ``versions`` maps each application id to the translation of its agent names into this
+        version's names.
+        """
         self.former |= {name: each for name, each in versions.items() if name != self._app_id}
 
     def build_records(self) -> Iterator[MetadataRecord]:
-        """Yield the metadata records that list the former versions."""
+        """Yield one metadata record for each other application version that is or was active."""
         return (build_former_version_record(*each) for each in self.former.items())
 
     def find_successor_agents(self, version: str | None, agents: Collection[str]) -> frozenset[str]:
         """Return this version's agents that correspond to ``agents`` of an earlier version.
 
-        ``version`` is the id of the earlier version, or None if it is unknown. If one of ``agents``
-        no longer exists, it may have been renamed without ``renamed=``. All agents that are new
-        since that version then take its place. The remaining agents have already processed its
-        records.
+        ``version`` is the application id of the earlier version, or None if it is unknown.
+
+        An agent in ``agents`` may have no counterpart, for example if it was renamed without
+        ``renamed=``. The result then also includes every agent that is new since the earlier
+        version. Agents that existed in both versions are not added, because they have already
+        processed the same records.
         """
         if version is None:
             names = {old: new for each in self.former.values() for old, new in each.items()}
@@ -117,7 +134,11 @@ def build_former_version_record(version: str, agents: AgentNames) -> MetadataRec
 
 
 def find_former_versions(metadata: MetadataRecords) -> dict[str, AgentNames]:
-    """Return the former versions that a version has recorded; release c43723ae records none."""
+    """Return the earlier application versions that are recorded in a version's metadata.
+
+    The result maps each application id to the translation of its agent names. onceflow release
+    c43723ae records no earlier versions.
+    """
     return {
         key.topic.removeprefix(_FORMER): read_json_record(metadata, key, dict[str, str]) or {}
         for key in metadata
@@ -126,17 +147,18 @@ def find_former_versions(metadata: MetadataRecords) -> dict[str, AgentNames]:
 
 
 def get_shadow_replay_id(app_id: str, metadata: MetadataRecords) -> str:
-    """Return the id under which a version in shadow mode gets replayed dead letters.
+    """Return the id to which dead-letter replays for a standby version are addressed.
 
-    A reset of the application changes the id, so dead letters that were replayed earlier are
-    ignored.
+    The id applies while the version is in shadow mode. It changes when the application is reset, so
+    that records from earlier replays are ignored.
     """
     return f"{app_id} in shadow mode {_get_reset_count(metadata)}"
 
 
 def build_standby_reset_record(metadata: MetadataRecords) -> MetadataRecord:
-    """Return the metadata record that counts one more reset of a standby. The new count changes the
-    result of `get_shadow_replay_id`.
+    """Return the metadata record that increments a standby version's count of resets.
+
+    The new count changes the result of `get_shadow_replay_id`.
     """
     return build_json_record(_RESETS, _get_reset_count(metadata) + 1)
 
@@ -154,7 +176,7 @@ def build_retired_version_record(version: str, active: str) -> MetadataRecord:
 
 
 def find_retired_versions(metadata: MetadataRecords) -> dict[str, str]:
-    """Map each retired version to the version that was active when it was retired."""
+    """Map each version that `upgrade finish` deleted to the version that was active then."""
     return {
         key.topic.removeprefix(_RETIRED): read_json_record(metadata, key, str) or ""
         for key in metadata
@@ -165,14 +187,18 @@ def find_retired_versions(metadata: MetadataRecords) -> dict[str, str]:
 def build_dead_letter_records(
     version: str, failures: Sequence[DeadLetterLocation]
 ) -> Iterator[MetadataRecord]:
-    """Yield the metadata records that replace the dead-letter queue of a retired version."""
+    """Yield metadata records that list which input records a deleted version dead-lettered.
+
+    `upgrade finish` deletes the old version's dead-letter queue. These records preserve the
+    references in ``failures``.
+    """
     for number, first in enumerate(range(0, len(failures), _FAILURES_PER_RECORD)):
         part = failures[first : first + _FAILURES_PER_RECORD]
         yield build_json_record(Partition(_FAILURES + version, number), part)
 
 
 def iter_retired_dead_letters(metadata: MetadataRecords) -> Iterator[DeadLetterLocation]:
-    """Yield the dead letters of retired versions."""
+    """Yield references to the dead-letter records of versions that `upgrade finish` deleted."""
     for key in metadata:
         if key.topic.startswith(_FAILURES):
             yield from read_json_record(metadata, key, list[DeadLetterLocation]) or ()
@@ -181,7 +207,10 @@ def iter_retired_dead_letters(metadata: MetadataRecords) -> Iterator[DeadLetterL
 def select_records_kept_after_retirement(
     metadata: MetadataRecords,
 ) -> dict[Partition, OffsetBackupRecord]:
-    """Return the metadata records that remain valid after their version is retired."""
+    """Return the metadata records that must be kept when `upgrade finish` deletes a version.
+
+    These records describe previously deleted versions and dead-letter records.
+    """
     prefixes = _RETIRED, _FAILURES, _OBSOLETE
     return {key: record for key, record in metadata.items() if key.topic.startswith(prefixes)}
 
@@ -189,7 +218,12 @@ def select_records_kept_after_retirement(
 def build_obsolete_dead_letter_records(
     failures: Iterable[DeadLetterLocation], obsolete: Collection[DeadLetterLocation]
 ) -> Iterator[MetadataRecord]:
-    """Yield a record for each range of obsolete dead letters; ``failures`` are in queue order."""
+    """Yield metadata records that mark the dead-letter records in ``obsolete`` as obsolete.
+
+    A dead-letter record is obsolete once a reset makes the application read the original again. One
+    metadata record covers a range of consecutive dead-letter records. ``failures`` must list all
+    dead-letter records in queue order.
+    """
     ranges = groupby(failures, lambda f: (f.version, f.queue_id, f.place[0], f in obsolete))
     for (version, queue_id, number, is_obsolete), members in ranges:
         if is_obsolete:
@@ -199,7 +233,7 @@ def build_obsolete_dead_letter_records(
 
 
 class ObsoleteDeadLetters:
-    """The dead letters whose original records were processed again after a reset."""
+    """The set of dead-letter records whose originals were processed again after a reset."""
 
     def __init__(self, metadata: MetadataRecords) -> None:
         self._ranges: dict[tuple[str, str, int], list[tuple[int, int]]] = {}
@@ -212,7 +246,10 @@ class ObsoleteDeadLetters:
             ranges.sort()
 
     def is_obsolete(self, version: str, queue_id: str, position: tuple[int, int]) -> bool:
-        """Return whether the dead letter at this position of a queue is obsolete."""
+        """Return whether a dead-letter record's original was processed again after a reset.
+
+        ``position`` is the record's (partition number, offset) in the dead-letter queue.
+        """
         number, offset = position
         ranges = self._ranges.get((version, queue_id, number), [])
         # The ranges do not overlap: a reset leaves out the dead letters that are already obsolete.

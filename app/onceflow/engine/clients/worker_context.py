@@ -46,9 +46,9 @@ if TYPE_CHECKING:
 log = EventLogger(__name__)
 
 RECENT_ERROR_S = 60.0
-"""How long the last Kafka error continues to be reported as the cause of a stall.
+"""For how many seconds the last Kafka error is reported as the likely cause of a stall.
 
-A persistent error recurs within this time, because no call has a timeout above 30 s.
+A persistent error recurs within this time, because no Kafka call has a timeout above 30 s.
 """
 
 DENIAL_S_MAX = 30.0
@@ -79,10 +79,11 @@ def replay_checkpoint_topic(app_id: str) -> str:
 
 
 class TransientErrorTracker:
-    """Decides which Kafka errors are retried, and remembers the most recent one.
+    """Decides which Kafka errors are retried, and remembers the most recent error.
 
     Attributes:
-        has_committed: whether the worker has committed, which shows that its configuration works.
+        has_committed: Whether the worker has committed at least once. A commit shows that the
+            worker's configuration works.
     """
 
     def __init__(self) -> None:
@@ -112,7 +113,7 @@ class TransientErrorTracker:
         self.record(error)
 
     def record(self, error: BaseException) -> None:
-        """Remember an error. Thread-safe."""
+        """Remember ``error`` as the most recent Kafka error. This method is thread-safe."""
         self._last = error, env.monotonic()
 
     def get_recent_error(self) -> BaseException | None:
@@ -128,11 +129,11 @@ class DeclaredJoin:
     """Describes a join that the application declares, for display.
 
     Attributes:
-        name: the name of the join.
-        left, right: the joined topics or tables, as ``topic:name`` or ``table:name``.
-        how: the join type, which decides whether unmatched rows are emitted: ``inner`` and so on.
-        by: the condition of the join, in words.
-        parts: its agents, tables and topics, with names of the same form.
+        name: The name of the join.
+        left, right: The joined topics or tables, each as ``topic:name`` or ``table:name``.
+        how: The join type, such as ``inner``. It decides whether unmatched records are emitted.
+        by: The join condition, in words.
+        parts: The internal agents, tables and topics of the join, each as ``kind:name``.
     """
 
     name: str
@@ -155,30 +156,38 @@ class WorkerContext:
     """Settings, metrics and state shared by the components of one app in this process.
 
     Fields:
-        settings: always read them here, because they may be replaced before the worker starts.
-        incarnation: random; part of the worker's transactional ids and commit markers.
-        former_incarnations: the earlier incarnations of this process.
-        partition_counts: the partition count of each topic at the time it was subscribed.
-        joins: all joins, for display.
-        repartition_topics: internal topics whose records are deleted once they are processed.
-        idle_timeouts: the idle timeout of each topic that declares one.
-        other_names: the alternative name of each `App.group_by` topic; see `repartition_names`.
-        has_predecessor: whether a command found in Kafka that this version replaces another.
-        pending_repartitions: agents that have not started and may repartition records. Which topics
-            are downstream of others is known only after they start.
-        joined_topics: topics that were subscribed when their tasks were already running.
-        placement_checked: topics whose partitioning by key has been checked.
-        described: the application's first description of each topic.
-        unpublished: per topic, the private fields that sends are known to have omitted.
-        has_event_time: whether a table has windows that close permanently.
-        upgrade: this version's role in a blue/green upgrade.
-        rescale: the application's most recent rescale; None if there was none.
-        is_bounded: whether the worker exits at the end of its input.
-        ended: the error raised by every call after the application has ended while its host process
-            continues; None before.
-        http_url: where other workers reach this worker's HTTP server; "" without one.
-        exit_with_error: exits the process with the error's exit code; when embedded in another
-            program, it ends only the application.
+        settings: The app's onceflow settings. Do not keep a copy, because the object may be
+            replaced before the worker starts.
+        incarnation: The random id of this worker instance. It is part of the worker's transactional
+            ids, and of the metadata of its committed offsets.
+        former_incarnations: The instance ids that this process used earlier.
+        partition_counts: The partition count that each topic had when the worker subscribed to it.
+        joins: Descriptions of all joins, for display.
+        repartition_topics: The internal topics whose records are deleted once they are processed.
+        idle_timeouts: The idle timeout of each topic that declares ``idle_after``.
+        other_names: Maps each `App.group_by` topic to the other name that it may have in Kafka. See
+            `repartition_topic_names`.
+        has_predecessor: Whether a CLI command has found in Kafka that this version replaces an
+            older version.
+        pending_repartitions: The agents that have not started yet and may repartition records.
+            Until they start, it is unknown which topics they feed.
+        joined_topics: The topics that the worker subscribed to after it had started to process
+            co-partitioned topics.
+        placement_checked: The topics for which the worker has checked that records are partitioned
+            by key.
+        described: Maps each topic name to the first `Topic` object that the application declared
+            for it.
+        unpublished: Maps each topic to the private fields that were omitted from values sent to it.
+        has_event_time: Whether any table has event-time windows that close permanently.
+        upgrade: This version's role in a blue/green upgrade.
+        rescale: The application's most recent rescale, or None if it was never rescaled.
+        is_bounded: Whether the worker exits at the end of its input.
+        ended: The error that every call raises once the application has stopped inside a host
+            process that keeps running. None until then.
+        http_url: The URL at which other workers reach this worker's HTTP server, or "" if it has no
+            server.
+        exit_with_error: A function that exits the process with an error's exit code. If the app is
+            embedded in another program, the function stops only the app.
     """
 
     def __init__(
@@ -191,7 +200,11 @@ class WorkerContext:
         schema_topics: Collection[str],
         exit_with_error: Callable[[BaseException, int], None],
     ) -> None:
-        """Create the context; ``schema_topics`` is a live view of the topics with schemas."""
+        """Create the context.
+
+        ``schema_topics`` names the topics that use the Schema Registry. The collection is not
+        copied, so later additions are seen.
+        """
         self.app = app
         self.settings = settings
         self.incarnation = incarnation
@@ -225,12 +238,12 @@ class WorkerContext:
         self._late = Counter[str]()
 
     def count_late_records(self, store: str, records: int) -> None:
-        """Count records that are late for a table or aggregate."""
+        """Add ``records`` to the count of late records of the table or aggregate ``store``."""
         self.metrics.update(metric_definitions.LATE_RECORDS, records, store)
         self._late[store] += records
 
     def pop_late_record_counts(self) -> Counter[str]:
-        """Return how many records were late since the last call, by table or aggregate."""
+        """Return each table's or aggregate's count of late records, and reset the counts."""
         late, self._late = self._late, Counter()
         return late
 
@@ -252,9 +265,10 @@ class WorkerContext:
 
     @property
     def has_other_version(self) -> bool:
-        """Whether another version of the application may exist in a blue/green upgrade.
+        """Whether another version of the application may exist, as in a blue/green upgrade.
 
-        Both versions have the same agent names, so internal topic names must include the app id.
+        If so, internal topic names must include the application id, because both versions have the
+        same agent names.
         """
         predecessor = self.upgrade.version_info.after or self.settings.predecessor
         return has_name_suffix() or self.has_predecessor or bool(predecessor)
@@ -294,8 +308,8 @@ class WorkerContext:
     def exclude_read_only_tables(self, sources: list[_NamedT]) -> list[_NamedT]:
         """Return only the tables, aggregates and joins that this version may update.
 
-        The inactive version in a blue/green upgrade must not update state that it does not compute
-        itself.
+        The standby version of a blue/green upgrade must not update state that it copies from the
+        active version, or that stays empty until the cutover.
         """
         frozen = self.upgrade.frozen
         return [each for each in sources if each.name not in frozen] if frozen else sources
@@ -307,9 +321,10 @@ class WorkerContext:
 
     @property
     def accepted_app_ids(self) -> tuple[str, ...]:
-        """The app ids whose internal records this version processes.
+        """The application ids to which a record may be addressed for this version to process it.
 
-        These are this version's own id and the ids of earlier versions.
+        A header addresses a record, such as a replayed dead-letter record, to one application. This
+        version accepts its own id, the ids of earlier versions, and the empty id.
         """
         return (str(self.app.conf.id), *self.upgrade.predecessor_app_ids, "")
 
@@ -332,7 +347,7 @@ class WorkerContext:
         )
 
     def report_state(self, state: WorkerState) -> None:
-        """Report the worker's state to health and metrics."""
+        """Publish the worker's lifecycle state to the health checks and the metrics."""
         if self.ended is not None:
             return
         self.health.worker(state)
@@ -340,8 +355,10 @@ class WorkerContext:
             self.metrics.update(metric_definitions.WORKER_STATE, each is state, each)
 
     def fail(self, error: BaseException | None) -> None:
-        """Stop the worker with an error. This is always safe, because a state store is never ahead
-        of its changelog.
+        """Log a fatal error, and stop the worker with the error's exit code.
+
+        Do nothing if ``error`` is None. Stopping is safe at any moment, because a state store is
+        never ahead of its changelog.
         """
         if error is None or self.ended is not None:
             return
@@ -370,10 +387,9 @@ class WorkerContext:
         self.exit_with_error(error, exit_code)
 
     def crash_if_configured(self, point: CrashPoint) -> None:
-        """Kill this process if a crash test has selected this crash point.
+        """Kill this process if the ``crash_point`` setting names ``point``. This is for tests.
 
-        The ``crash_point`` setting also specifies how often the point must be reached before the
-        kill.
+        The setting also specifies how many times the point must be reached before the kill.
         """
         env.reach(point)
         wanted = self.settings.crash_at

@@ -1,1 +1,1 @@
-"""Commit epochs, takeovers of partitions, and membership of the consumer group."""
+"""Runs a worker's Kafka transactions, partition takeovers and consumer group membership."""

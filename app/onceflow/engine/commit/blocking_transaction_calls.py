@@ -1,12 +1,15 @@
-"""The blocking calls of Kafka transactions.
+"""Makes the blocking Kafka calls that begin, commit and abort a worker's transactions.
 
-Each job runs on the transaction thread and posts its result as an event. `epoch_driver` starts at
-most one at a time. A call that times out makes its producer unusable, and is abandoned with it. So
-a call is bound to its producer, and shares no result with later transactions.
+The calls run on a dedicated transaction thread. Each result is posted as an event to the commit
+state machine. `epoch_driver` starts at most one such operation at a time.
 
-Offsets are sent concurrently with the last records. librdkafka sends a request per partition, at
-most five per round trip to each broker, and a broker handles those of a connection one at a time.
-So transactions with many partitions take longer; app/docs/speed.md has the formula.
+If a call times out, its producer is unusable, and both are abandoned. The call may still return
+later. So each call is bound to its own producer, and shares no results with later transactions.
+
+The offsets are sent while the transaction's last records are still being delivered. librdkafka
+sends one request per partition, with at most five in flight to each broker. A broker handles the
+requests of one connection one at a time. So a transaction with many partitions takes longer.
+app/docs/speed.md has the formula.
 """
 
 from __future__ import annotations
@@ -68,8 +71,8 @@ class KafkaCommitCallState:
     All steps run on the transaction thread.
 
     Fields:
-        unsent: the failure event of the offset send, or None if the send succeeded.
-        rejection: the error with which brokers rejected a part of the transaction.
+        unsent: The event that reports why the offsets could not be sent, or None if they were sent.
+        rejection: The error with which the brokers rejected a part of the transaction, or None.
     """
 
     commit_epoch: CommitEpoch
@@ -80,7 +83,7 @@ class KafkaCommitCallState:
 
 @dataclass(eq=False)
 class KafkaTransactionRunner:
-    """Begins, commits and aborts the Kafka transaction of each epoch."""
+    """Begins, commits and aborts a worker's Kafka transactions."""
 
     context: WorkerContext
     state_registry: StatefulOperatorRegistry
@@ -97,7 +100,11 @@ class KafkaTransactionRunner:
         self._is_reported = False
 
     async def begin(self, effect: fx.BeginTransaction) -> None:
-        """Switch to the other producer and begin a transaction on it."""
+        """Begin the next Kafka transaction, switching to the other of the worker's two producers.
+
+        If the application's role in a blue/green upgrade has changed, the new role takes effect
+        here.
+        """
         if self.txn_errors.is_fenced:
             self.record_abort()
         self.begun = effect.commit_epoch
@@ -109,9 +116,10 @@ class KafkaTransactionRunner:
         self.context.metrics.mark_transaction_empty()
 
     def record_epoch_end(self, outcome: TransactionOutcome) -> EpochEnded:
-        """Report the end of the epoch to the metrics and the status page.
+        """Report the outcome of the current transaction to the metrics and the status page.
 
-        Repeated calls for one epoch report nothing. Every call returns an `EpochEnded`.
+        Only the first call for a transaction reports anything. Every call returns an `EpochEnded`,
+        which holds the committed offsets.
         """
         inputs, closed_s = self.membership.intake.inputs, self.phases.pop("closed", 0.0)
         offsets, busy = self.inbox.machine.committed_offsets, [*inputs.busy]
@@ -134,9 +142,10 @@ class KafkaTransactionRunner:
         return EpochEnded(self.begun, offsets, busy)
 
     def record_abort(self) -> EpochEnded:
-        """Report to the metrics and the status page that the epoch was aborted or fenced.
+        """Report to the metrics and the status page that the transaction was aborted or fenced.
 
-        Only the first call for an epoch reports anything. Every call returns an `EpochEnded`.
+        Only the first call for a transaction reports anything. Every call returns an `EpochEnded`,
+        which holds the committed offsets.
         """
         is_fenced = self.txn_errors.is_fenced
         return self.record_epoch_end(
@@ -144,7 +153,10 @@ class KafkaTransactionRunner:
         )
 
     async def commit_transaction(self, effect: fx.CommitTransaction) -> None:
-        """Send the offsets, flush and commit; post the outcome."""
+        """Send the offsets, flush the producer, and commit the Kafka transaction.
+
+        The outcome is posted as an event to the commit state machine.
+        """
         before, after = _get_handover_crash_points(self.inbox.machine.pending_transaction)
         if before is not None:
             self.context.crash_if_configured(before)
@@ -172,7 +184,8 @@ class KafkaTransactionRunner:
     ) -> ev.EpochEvent:
         """Send the offsets, flush and commit on the transaction thread. Return the outcome.
 
-        Only a timeout of `flush_and_commit` raises `CallTimedOut`.
+        Raise `CallTimedOut` if `flush_and_commit` times out. A timeout while sending the offsets is
+        not raised directly.
         """
         thread = self.clients.transaction_thread
         # The thread gets both calls at once: on a busy machine it takes milliseconds to return to
@@ -225,7 +238,10 @@ class KafkaTransactionRunner:
     def _produce_metadata(
         self, transaction: TransactionalProducer, effect: fx.CommitTransaction
     ) -> None:
-        """Produce the commit's offset backups, metadata records and replay checkpoint, if any."""
+        """Add the commit's bookkeeping records to the transaction.
+
+        These are any offset backups, metadata records and replay checkpoint that are due.
+        """
         backup, tasks = self.offset_backup, self.membership.tasks
         due: list[tuple[str, bytes | None, bytes | None, int]] = [
             (backup.topic, record.value, record.key, 0)
@@ -272,7 +288,11 @@ class KafkaTransactionRunner:
         return WorkerEndpoint(name, context.incarnation, context.http_url, web_url, tables)
 
     def flush_and_commit(self, calls: KafkaCommitCallState) -> ev.EpochEvent:
-        """Flush and commit on the transaction thread. Return the outcome or a send failure."""
+        """Flush the producer and commit the transaction. This runs on the transaction thread.
+
+        Return an event that describes the commit's outcome, or the failure that prevented the
+        commit.
+        """
         if calls.unsent is not None:
             return calls.unsent
         transaction, crash = calls.transaction, self.context.crash_if_configured
@@ -298,7 +318,10 @@ class KafkaTransactionRunner:
     def _build_outcome_event(
         self, calls: KafkaCommitCallState, result: TxnEndResult
     ) -> ev.TransactionEnded:
-        """Return the event for a commit's result, and log a fenced or unknown outcome."""
+        """Convert a commit's result into an event for the commit state machine.
+
+        If the producer was fenced or the outcome is unknown, also log that.
+        """
         commit_epoch = calls.commit_epoch
         if result.outcome is TxnEndOutcome.FENCED:
             error = result.error or Fenced("the producer was fenced during a commit")
@@ -329,7 +352,7 @@ class KafkaTransactionRunner:
     def report_producer_lost(
         self, commit_epoch: CommitEpoch, error: OnceflowError
     ) -> ev.SendFailed:
-        """Return the event for a producer that can no longer be used; log the reason."""
+        """Log why the producer can no longer be used, and return a fatal ``SendFailed`` event."""
         if isinstance(error, Fenced):
             self.txn_errors.report_fenced(commit_epoch, error)
         log.warning(
@@ -341,7 +364,7 @@ class KafkaTransactionRunner:
         return ev.SendFailed(commit_epoch, ev.SendFailureKind.FATAL)
 
     async def abort(self, effect: fx.AbortTransaction) -> None:
-        """Abort the open transaction, then post ``AbortCompleted``."""
+        """Abort the open transaction, and post ``AbortCompleted`` to the commit state machine."""
         result = await abort_transaction(self.clients)
         if result.outcome is TxnEndOutcome.FENCED:
             error = result.error or Fenced("the producer was fenced during an abort")
@@ -351,7 +374,7 @@ class KafkaTransactionRunner:
         self.inbox.post(ev.AbortCompleted(effect.commit_epoch, is_unusable))
 
     async def replace_producer(self) -> None:
-        """Replace the unusable producer; post ``ProducerReady``."""
+        """Replace an unusable producer, and post ``ProducerReady`` to the commit state machine."""
         await self.clients.replace_unusable_producer()
         self.inbox.post(ev.ProducerReady())
 
@@ -386,9 +409,10 @@ async def abort_transaction(clients: KafkaClients) -> TxnEndResult:
 def _get_handover_crash_points(
     pending: PendingTransaction | None,
 ) -> tuple[CrashPoint | None, CrashPoint | None]:
-    """Return the crash test points for a commit that acquires or releases partitions.
+    """Return the points before and after a commit at which a test can crash the worker.
 
-    One point is before the commit, and the other is after it.
+    These points exist only for a commit that takes or releases ownership of partitions. A point
+    that does not apply is None.
     """
     if pending is None:
         return None, None

@@ -59,16 +59,19 @@ if TYPE_CHECKING:
 log = EventLogger(__name__)
 
 _IDLE_S = 1.0
-"""The length of an epoch while there is no input.
+"""How many seconds a transaction stays open while there is no input.
 
-Epochs must still end then, because the passing of time can close windows.
+The worker must still commit regularly, because windows can close just because time passes.
 """
 
 _TOWARDS_COMMIT = (ev.RecordsDrained, ev.EpochOutputsProduced, ev.SinkTxnPrepared)
-"""The events that move an epoch towards its commit."""
+"""The state machine events that bring the current transaction closer to its commit.
+
+These events are dropped once the transaction has rejected a send.
+"""
 
 _CANCEL_S = 0.5
-"""How long the cancelled callbacks of an aborted epoch may take to end."""
+"""The seconds to wait for cancelled window and timer callbacks after a transaction abort."""
 
 
 @dataclass(eq=False)
@@ -76,9 +79,11 @@ class EpochDriver:
     """Runs one worker's commit cycle. Each cycle (epoch) is one Kafka transaction.
 
     Fields:
-        paused: the partitions that are not read because a sink does not accept their rows.
-        replace_incarnation: lets the worker continue under a new instance id.
-        ready: set when record processing starts, cleared when new partitions are assigned.
+        paused: The partitions that are paused because a sink does not accept their rows.
+        replace_incarnation: A function that gives the worker a new instance id, so that it can
+            continue.
+        ready: An event that is set when record processing starts, and cleared when new partitions
+            are assigned.
     """
 
     context: WorkerContext
@@ -105,14 +110,14 @@ class EpochDriver:
         self.opened_s = self.closed_s = env.monotonic()
         self._takeover: PartitionTakeoverDriver | None = None
         self._wait_task: asyncio.Task[None] | None = None
-        """The asyncio task that the current epoch is waiting for, if any.
+        """The asyncio task that the commit cycle is currently waiting for, or None.
 
-        The task waits for one of three things: a delay before records are delivered, the records in
-        flight, or the window and timer callbacks.
+        The task waits for one of three things: the end of a delay before record delivery, the
+        records that agents are still processing, or the window and timer callbacks.
         """
         self._closed_at_s = 0.0
         self._lost_at_s = -math.inf
-        """The time of the last abort that was caused by a record with no retries left."""
+        """The time when a record that had no retries left last caused a transaction abort."""
         settings = self.context.settings
         longest_s = min(settings.commit_interval_max_ms / 1000, settings.record_bound_s)
         early_s = settings.commit_early_ms / 1000
@@ -120,12 +125,15 @@ class EpochDriver:
         self._loop_task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Start the task that handles events."""
+        """Start the asyncio task that feeds events to the commit state machine."""
         # The worker's end waits for this job, because a later event would begin a takeover.
         self._loop_task = self.inbox.spawn(self._run_event_loop())
 
     async def _run_event_loop(self) -> None:
-        """Handle events until the worker stops. An error here ends the worker."""
+        """Feed events to the commit state machine, and perform its actions, until shutdown.
+
+        An exception here stops the worker.
+        """
         inbox = self.inbox
         try:
             while not inbox.stopped.is_set():
@@ -153,7 +161,10 @@ class EpochDriver:
                 await self._perform_effect(effect)
 
     async def _perform_effect(self, effect: fx.EpochEffect) -> None:
-        """Perform an effect. Its result, if any, is posted to the state machine as an event."""
+        """Perform an action (effect) that the commit state machine requested.
+
+        If the action has a result, the result is posted back to the state machine as an event.
+        """
         if isinstance(effect, fx.CommitStep):
             await self._perform_commit_step(effect)
         elif isinstance(effect, fx.AbortStep):
@@ -162,7 +173,10 @@ class EpochDriver:
             await self._perform_handover_step(effect)
 
     async def _perform_commit_step(self, effect: fx.CommitStep) -> None:
-        """Perform one step of a commit. The cases are listed in the order in which they occur."""
+        """Perform one step of a commit, as requested by the commit state machine.
+
+        The code lists the steps in the order in which they occur.
+        """
         match effect:
             case fx.PauseAndDrainRecords():
                 # Readers finish their in-flight records and get no new ones.
@@ -191,10 +205,10 @@ class EpochDriver:
                 self._resume_delivery(effect)
 
     def _reject_sends_and_writes(self) -> None:
-        """Reject all further sends and table writes until the next epoch opens.
+        """Reject all further sends and table writes until the next transaction opens.
 
-        This also asserts two invariants: no record is in flight, and none of this epoch's sends or
-        writes was rejected.
+        This method also asserts two invariants. No agent is still processing a record. No send or
+        table write of the current transaction was rejected.
         """
         gate, pending = self.gate, self.machine.pending_transaction
         gate.is_committing = True
@@ -210,7 +224,7 @@ class EpochDriver:
             )
 
     async def _perform_abort_step(self, effect: fx.AbortStep) -> None:
-        """Perform one step of aborting a transaction, or of finding out if it committed."""
+        """Perform one step of aborting a transaction, or of resolving an unknown commit outcome."""
         match effect:
             case fx.DiscardUncommittedWork():
                 await self._drop_attempt(effect)
@@ -263,7 +277,10 @@ class EpochDriver:
         self.inbox.post(ev.IncarnationReplaced(self.context.incarnation))
 
     async def stop(self, timeout_s: float) -> None:
-        """Commit and release all partitions. Return when that is done or has timed out."""
+        """Commit the open transaction and release all partitions, for a graceful shutdown.
+
+        Return when the release is complete or has timed out.
+        """
         if self.inbox.stopped.is_set() or self._loop_task is None:
             return
         self.inbox.post(ev.StopRequested())
@@ -275,7 +292,10 @@ class EpochDriver:
             self._mark_stopped()
 
     async def commit_regularly(self) -> None:
-        """Request a commit whenever one is due; see `decisions.commit.commit_scheduling`."""
+        """Request a commit whenever the commit schedule calls for it, until the worker stops.
+
+        `decisions.commit.commit_scheduling` defines the schedule.
+        """
         inbox, interval_s = self.inbox, self.context.settings.commit_interval_ms / 1000
         while not inbox.stopped.is_set():
             now_s = env.monotonic()
@@ -304,7 +324,7 @@ class EpochDriver:
                 await self._wait_for_reader_progress(interval_s)
 
     def _is_ready_for_early_commit(self) -> bool:
-        """Return whether the open epoch has work to commit and no records left to process."""
+        """Return whether the transaction has work to commit, and no records are waiting."""
         has_work = self.intake.records or self.sender.has_effects
         return bool(has_work) and not (
             any(at.queue for at in self.intake.inputs.busy)
@@ -315,9 +335,10 @@ class EpochDriver:
         )
 
     def _has_only_windows_or_timers_due(self) -> bool:
-        """Return whether windows or timers are still due, and no records are waiting.
+        """Return whether more windows or timers are due, while no input records are waiting.
 
-        In that case the next epoch ends immediately, so that more windows can close.
+        Each transaction closes only a limited number of windows. So in this case, the worker
+        commits again immediately.
         """
         return (
             self.pacer.allows_early_commits
@@ -328,7 +349,7 @@ class EpochDriver:
         )
 
     def is_idle(self) -> bool:
-        """Return whether the next commit can wait, because nothing but the time has changed."""
+        """Return whether the worker has nothing to commit, so that the next commit can wait."""
         return not (
             self.intake.inputs.busy
             or self.intake.records
@@ -341,12 +362,12 @@ class EpochDriver:
         )
 
     def _has_record_backlog(self) -> bool:
-        """Return whether an agent has had unread records ever since the epoch opened."""
+        """Return whether any agent has had unread records ever since the transaction began."""
         cursors = self.gate.cursors
         return any((each.batch or each.batches) and not each.was_idle for each in cursors)
 
     async def _wait_for_reader_progress(self, wait_s: float) -> None:
-        """Wait until a reader has nothing left to read, at most for ``wait_s``."""
+        """Wait until any agent runs out of records to read, or until ``wait_s`` has passed."""
         progress = self.gate.progress
         progress.clear()
         timer = asyncio.get_running_loop().call_later(wait_s, progress.set)
@@ -354,7 +375,10 @@ class EpochDriver:
         timer.cancel()
 
     def on_send_rejected(self, error: BaseException) -> None:
-        """Abort or fail the current epoch, because its transaction rejected a send."""
+        """Abort the current transaction, because it rejected a send with ``error``.
+
+        Depending on the error, the producer is also reported as unusable.
+        """
         commit_epoch, txn_errors = self.machine.commit_epoch, self.txn_errors
         if isinstance(error, (ProducerFull, StaleAttempt)):
             log.warning(LogEvent.EPOCH_ABORTED, commit_epoch=commit_epoch, error=str(error))
@@ -367,7 +391,7 @@ class EpochDriver:
             self.inbox.spawn(txn_errors.diagnose_failure(commit_epoch))
 
     def back_off_partition(self, partition: Partition) -> None:
-        """Pause a partition whose records cause one abort after another."""
+        """Pause a partition for a while if its records cause transaction aborts too often."""
         before_s, self._lost_at_s = self._lost_at_s, env.monotonic()
         for_s = BACKOFF_FACTOR * (self._lost_at_s - self.opened_s) - (self.opened_s - before_s)
         if for_s > 0:
@@ -425,9 +449,10 @@ class EpochDriver:
         self.inbox.post(ev.RecordsDrained(number, offsets, has_effects, is_backup_due))
 
     async def _start_producing_epoch_output(self, effect: fx.ProduceEpochOutputs) -> None:
-        """Start producing the epoch's changelog records and per-commit outputs.
+        """Start to produce the transaction's changelog records and other output due at commit.
 
-        If user callbacks may run, the work runs in a task so that a revocation can cancel it.
+        If window or timer callbacks may run, the work runs in a separate asyncio task. A partition
+        revocation can then cancel the callbacks.
         """
         if self.work.may_run_user_callbacks():
             self._wait_task = self.inbox.spawn(self._produce_epoch_output(effect))
@@ -523,9 +548,10 @@ class EpochDriver:
         self.inbox.settled.set()
 
     async def _cancel_wait_task(self) -> None:
-        """Cancel the asyncio task that the current epoch is waiting for.
+        """Cancel the asyncio task that the commit cycle is currently waiting for.
 
-        If a user callback ignores the cancellation, its sends and writes have no effect.
+        The task may be running a user callback that ignores the cancellation. That is harmless,
+        because the callback's sends and table writes have no effect.
         """
         waiting, self._wait_task = self._wait_task, None
         if waiting is not None and not waiting.done():
@@ -543,10 +569,10 @@ class EpochDriver:
         )
 
     def refetch_unread_records(self, partitions: Iterable[Partition]) -> None:
-        """Refetch the records that arrived while these partitions had no reader.
+        """Fetch records again that arrived while no agent was subscribed to these partitions.
 
-        Partitions that are not being fetched are skipped: the consumer seeks before it starts
-        fetching them.
+        Partitions that are not being fetched are skipped, because the consumer seeks anyway before
+        it starts to fetch them.
         """
         committed, left = self.machine.committed_offsets, self.gate.closed_cursor_offsets
         mine = frozenset(partitions) & committed.keys() & self.intake.progress.fetched_partitions

@@ -1,4 +1,4 @@
-"""Membership of the consumer group: assignments and revocations."""
+"""Manages a worker's membership in the consumer group, and handles rebalances."""
 
 from __future__ import annotations
 
@@ -45,17 +45,19 @@ log = EventLogger(__name__)
 
 _STATISTICS_MS = 1000
 _STATISTICS_OFTEN_MS = 100
-"""The librdkafka statistics interval if agents wait for tables (``after=``).
+"""The interval of librdkafka's statistics if an agent waits for tables with ``after=``.
 
-The statistics show how far those tables have read, so they are needed often.
+The interval is short, because the statistics show whether those tables have caught up with their
+topics.
 """
 
 _PARTITIONS_MANY = 500
 _STATISTICS_SELDOM_MS = 2000
-"""The librdkafka statistics interval if there are many partitions.
+"""The interval of librdkafka's statistics if the worker has many partitions.
 
-A report on 1,000 partitions takes about 10 ms. The interval must stay below `RESPONSE_AGE_S_MAX`,
-or partitions would not count as fully read between two reports.
+The interval is long, because a report on 1,000 partitions takes about 10 ms. However, it must stay
+below `RESPONSE_AGE_S_MAX`. Otherwise a report would expire before the next report arrives, and
+partitions would stop counting as fully read.
 """
 
 _OUTAGE_S = 15.0
@@ -65,9 +67,10 @@ By default, Kafka replaces a failed broker within 9 s.
 """
 
 _RELEASE_SHARE = 0.5
-"""The extra time to release partitions, as a fraction of the revocation timeout.
+"""The extra time for releasing revoked partitions, as a fraction of the revocation timeout.
 
-The poll thread waits for twice the revocation timeout.
+The extra time starts when the revocation timeout has expired. It must end before the poll thread
+stops waiting, at twice the revocation timeout.
 """
 
 
@@ -86,15 +89,22 @@ class FaustRebalanceCallbacks(NamedTuple):
 
 @dataclass(eq=False)
 class GroupMembership:
-    """Handles the rebalance callbacks of the poll thread, on the event loop.
+    """Manages the worker's consumer group membership, and reacts to rebalances.
+
+    The consumer runs on a poll thread, but the rebalance callbacks of this class run on the event
+    loop. A *task* is one partition number across all co-partitioned topics.
 
     Fields:
-        hooks: calls into Faust; set when the app creates its consumer.
-        assigned: partitions of the current assignment, claimed or not.
-        incomplete: assigned partitions whose task still lacks partitions. With KIP-848 an
-            assignment arrives in pieces, and a task is claimed as a whole.
-        is_member: whether the group has assigned anything since it last revoked everything.
-        group_metadata: the consumer's group metadata by assignment number.
+        hooks: The callbacks that notify Faust. They are set when the app creates its consumer.
+        assigned: The partitions that the group has assigned to this worker, even if their takeover
+            is not complete.
+        incomplete: The assigned partitions that wait for the other partitions of their task. With
+            the KIP-848 protocol, an assignment arrives in several parts, but a task is taken over
+            only as a whole.
+        is_member: Whether the worker has received an assignment since the group last revoked all of
+            its partitions.
+        group_metadata: Maps the sequence number of each assignment to the consumer's group
+            metadata.
     """
 
     context: WorkerContext
@@ -114,11 +124,14 @@ class GroupMembership:
         """The poll thread that `connect` started in advance for the first subscription."""
         self.group_metadata: dict[int, object] = {}
         self._assigned_s = 0.0
-        """The time at which the current assignment arrived, or 0 once processing has resumed."""
+        """The time at which the latest assignment arrived, or 0 once processing has resumed."""
         self._revokes: list[tuple[ev.RevokeRequested, asyncio.Event]] = []
 
     def connect(self) -> None:
-        """Create the Kafka consumer early, so that `subscribe` need not find the coordinator."""
+        """Create the Kafka consumer ahead of time, so that a later `subscribe` is faster.
+
+        The consumer can then find the group coordinator while the worker is still starting.
+        """
         if self.intake.poll is None:
             self._connected = self._start_polling(_STATISTICS_MS)
 
@@ -194,10 +207,12 @@ class GroupMembership:
             self.failures.on_client_error(error)
 
     async def _handle_offset_out_of_range(self, error: OffsetOutOfRange) -> None:
-        """Fail the worker, unless another worker has already processed the deleted records.
+        """Stop the worker if records were deleted before any worker had processed them.
 
-        A worker that was suspended fetches at its old position before it learns that it has lost
-        the partition. By then the new owner may have deleted those records from an internal topic.
+        An out-of-range fetch can also be harmless. Suppose that this worker was suspended, and
+        another worker took over the partition. The new owner processed the records, and deleted
+        them from an internal topic. This worker then resumed and fetched at its old position,
+        before it learned that it had lost the partition.
         """
         clients, partition = self.clients, error.partition
         found = await clients.retry_transient_errors(
@@ -214,12 +229,12 @@ class GroupMembership:
 
     @property
     def _static_member_id(self) -> str | None:
-        """The ``group.instance.id`` for static membership, or None.
+        """The ``group.instance.id`` for Kafka's static membership, or None.
 
-        With the KIP-848 group protocol, only an explicitly set ``worker_id`` is used. An id that is
-        stored in the data directory is ignored, because static membership is costly there. The
-        group rejects the id of a killed worker until its session expires. It also reserves the
-        partitions of a stopped worker for the same time.
+        With the KIP-848 group protocol, the id is used only if the user set ``worker_id``. An id
+        from the data directory is ignored, because static membership has two drawbacks with that
+        protocol. The group rejects a killed worker's id until its session expires. The group also
+        reserves a stopped worker's partitions until then.
         """
         settings = self.context.settings
         is_classic = settings.group_protocol is GroupProtocol.CLASSIC
@@ -258,17 +273,20 @@ class GroupMembership:
     def _omit_pending_rescale_partitions(
         self, partitions: frozenset[Partition]
     ) -> frozenset[Partition]:
-        """Omit the partitions that a rescale adds, until their state has been moved."""
+        """Return ``partitions`` without the partitions that an unfinished rescale has added.
+
+        The new partitions must not be read until the state has been moved to them.
+        """
         if not self.context.is_rescale_moving_state:
             return partitions
         counts = self.context.partition_counts
         return frozenset(each for each in partitions if each.number < counts[each.topic])
 
     def on_assigned(self, assignment: PartitionAssignment) -> None:
-        """Check that the assigned topics are co-partitioned, then take over the partitions.
+        """Handle a new assignment: check co-partitioning, and start to take over the partitions.
 
-        A group of co-partitioned partitions (a task) is taken over only once all of them are
-        assigned.
+        Partitions with the same number in co-partitioned topics are taken over together. So the
+        takeover waits until all of these partitions are assigned.
         """
         if self.context.is_rescale_moving_state:
             assignment = assignment._replace(
@@ -309,10 +327,11 @@ class GroupMembership:
         inbox.post(ev.PartitionsAssigned(added - self.incomplete, assignment.number))
 
     def _check_copartitioning(self, assigned: frozenset[Partition]) -> None:
-        """Raise if the assignment splits co-partitioned topics that all workers subscribe to.
+        """Raise an error if the assignment splits co-partitioned topics between workers.
 
-        Topics of ``group_by()``, ``through()`` and tasks are subscribed when the code reaches them,
-        which may be later in another worker. Until then the partitions of incomplete tasks wait.
+        Only topics that every worker subscribes to at startup are checked. A worker subscribes to
+        the topics of ``group_by()``, ``through()`` and ``@app.task`` only when its code reaches
+        them. Until all workers have done so, a split is expected, and the affected partitions wait.
         """
         common = self._get_common_topic_counts()
         read = _filter_by_topics(assigned, common)
@@ -332,13 +351,13 @@ class GroupMembership:
         return {topic: count for topic, count in counts.items() if topic in named}
 
     def on_gate_opened(self) -> None:
-        """Record the time from the assignment to the start of processing."""
+        """When record processing resumes, report how long it took since the last assignment."""
         if self._assigned_s:
             took_s, self._assigned_s = env.monotonic() - self._assigned_s, 0.0
             self.context.metrics.record_rebalance(RebalanceKind.ASSIGNED, took_s)
 
     async def on_revoked(self, partitions: frozenset[Partition]) -> None:
-        """Commit and release the partitions, then inform Faust."""
+        """Handle a revocation: commit, release the partitions, and then notify Faust."""
         partitions = self._omit_pending_rescale_partitions(partitions)
         left = self._remove_from_assignment(partitions)
         log.info(
@@ -351,10 +370,11 @@ class GroupMembership:
         self.context.metrics.record_rebalance(RebalanceKind.REVOKED, env.monotonic() - started_s)
 
     async def revoke(self, partitions: frozenset[Partition], timeout_s: float) -> None:
-        """Commit, or abort on timeout, then release the partitions for reassignment.
+        """Commit the open transaction, and release ``partitions`` for reassignment.
 
-        Several calls may wait concurrently, because the poll thread abandons a call after its own
-        timeout.
+        If the commit takes longer than ``timeout_s``, the transaction is aborted instead. Several
+        calls may be waiting at the same time, because the poll thread stops waiting for a call
+        after its own timeout.
         """
         inbox = self.inbox
         if inbox.stopped.is_set():
@@ -366,9 +386,10 @@ class GroupMembership:
             await revoked.wait()
 
     def unblock_handled_revocations(self, unhandled: Collection[object]) -> None:
-        """Let the waiting `revoke` calls return if their revocation has been handled.
+        """Wake the waiting `revoke` calls whose revocation the commit protocol has handled.
 
-        A call keeps waiting if its event is still in ``unhandled``.
+        ``unhandled`` holds the events that are still queued. A call keeps waiting if its event is
+        among them.
         """
         waiting = {id(event) for event in unhandled}
         for requested, revoked in self._revokes:
@@ -377,7 +398,7 @@ class GroupMembership:
         self._revokes = [each for each in self._revokes if not each[1].is_set()]
 
     async def on_lost(self, partitions: frozenset[Partition]) -> None:
-        """Drop partitions that may already belong to another member."""
+        """Drop lost partitions without committing, because another worker may already own them."""
         partitions = self._omit_pending_rescale_partitions(partitions)
         left = self._remove_from_assignment(partitions)
         log.warning(
@@ -403,11 +424,11 @@ class GroupMembership:
     def _remove_from_assignment(self, partitions: frozenset[Partition]) -> frozenset[Partition]:
         """Remove partitions from `assigned`, and return the partitions to stop reading.
 
-        The result has the removed partitions and all partitions that are co-partitioned with them.
-        With KIP-848, a task may lose a single partition. The task's other partitions are not read
-        until the task is complete again.
+        The result holds the removed partitions, and all partitions that are co-partitioned with
+        them. With the KIP-848 protocol, a worker may lose just one of several co-partitioned
+        partitions. The remaining partitions are not read until the set is complete again.
 
-        Only rebalance callbacks change `assigned`. The commit protocol must not, because it may
+        Only rebalance callbacks may change `assigned`. The commit protocol must not, because it may
         finish dropping a partition after the group has assigned that partition again.
         """
         self.assigned -= partitions
@@ -430,10 +451,10 @@ def _filter_by_topics(
 
 @contextmanager
 def enforce_revocation_timeouts(inbox: CommitEventInbox, timeout_s: float) -> Generator[None]:
-    """Enforce the timeouts of a revocation or a shutdown within a ``with`` block.
+    """Enforce two timeouts on the revocation or shutdown that a ``with`` block waits for.
 
-    After the first timeout, the open transaction is aborted. After the second timeout, the worker
-    drops its partitions without recording in Kafka that it released them.
+    After ``timeout_s``, the open transaction is aborted. If the block is still running a little
+    later, the worker drops its partitions without recording their release in Kafka.
     """
     loop = asyncio.get_running_loop()
     release_s = min(timeout_s * _RELEASE_SHARE, RELEASE_S_MAX)

@@ -1,4 +1,4 @@
-"""Commits or discards the table writes, sends and sink rows of an epoch as one unit."""
+"""Commits or discards the table writes, sends and sink rows of one transaction together."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ if TYPE_CHECKING:
 class OpenEpoch:
     """Manages the table writes, sends and sink rows of a worker's current transaction.
 
-    Before the commit, it produces the changelog records. After the commit, it writes the changes to
-    the state stores. After an abort, it discards the changes.
+    Before the commit, this class produces the changelog records. After the commit, it writes the
+    changes to the state stores. After an abort, it discards the changes.
 
     Fields:
-        listeners: the components to notify when the epoch ends, in this order.
-        sealed: the table changes that were sent to the changelogs, until they are applied or
-            discarded.
+        listeners: The components to notify when the transaction ends, in this order.
+        sealed: The table changes that have been sent to the changelogs, but not yet written to the
+            state stores. None at other times.
     """
 
     context: WorkerContext
@@ -74,7 +74,10 @@ class OpenEpoch:
         self.intake.on_epoch_opened()
 
     def has_effects(self) -> bool:
-        """Return whether the epoch changed state, sent anything or has rows for sinks."""
+        """Return whether the transaction has anything to commit besides input offsets.
+
+        That includes table writes, sends, sink rows, and windows or timers that are due.
+        """
         return (
             self.sender.has_effects
             or self.participants.rows.has_rows()
@@ -88,14 +91,19 @@ class OpenEpoch:
         )
 
     def _get_writable_tables_and_aggregates(self) -> list[StoredTable | WindowedAggregate]:
-        """Return the tables and aggregates whose changes are committed.
+        """Return the tables and aggregates that this application version may update.
 
-        See `WorkerContext.exclude_read_only_tables` for those that are left out.
+        The standby version of a blue/green upgrade has read-only tables, which are left out. See
+        `WorkerContext.exclude_read_only_tables`.
         """
         return self.context.exclude_read_only_tables(self.state_registry.list_state_sources())
 
     def has_due_work(self) -> bool:
-        """Return whether the last epoch left due windows, timers or join work unfinished."""
+        """Return whether background work is left over from the last transaction.
+
+        Such work consists of due windows and timers, pending join updates, or changelog records
+        that a standby version has yet to copy.
+        """
         context = self.context
         if self.standby.has_uncopied_changelog_records():
             return True
@@ -105,7 +113,11 @@ class OpenEpoch:
         )
 
     def estimate_memory_bytes(self) -> int:
-        """Estimate the memory of the epoch's records, sends, writes and async call results."""
+        """Estimate how much memory the current transaction uses.
+
+        The estimate covers input records, sends, table writes, sink rows, and results of async I/O
+        calls.
+        """
         changed_bytes = sum(
             part.changed_bytes
             for table in self.state_registry.list_tables()
@@ -117,16 +129,16 @@ class OpenEpoch:
         return self.sender.sent_bytes + rows_bytes + changed_bytes + given_bytes + read_bytes
 
     def may_run_user_callbacks(self) -> bool:
-        """Return whether ending the epoch may run the app's window or timer callbacks."""
+        """Return whether the app's window or timer callbacks may run before the next commit."""
         return any(
             table.kind.time_source is not None and table.closes_windows()
             for table in self.state_registry.list_tables()
         )
 
     async def close_due_windows_and_timers(self) -> bool:
-        """Close due windows and fire due timers. Return whether the epoch can be committed.
+        """Close due windows and fire due timers. Return False if any of their callbacks failed.
 
-        If a callback failed, the epoch has to be repeated without that callback.
+        After a failure, the transaction must be aborted, and repeated without the failed callback.
         """
         callbacks = WindowAndTimerCallbackRunner(
             self.context,
@@ -139,9 +151,9 @@ class OpenEpoch:
         return not callbacks.has_failed()
 
     async def seal(self) -> Collection[str]:
-        """Produce the changelog records, and the results of table joins and aggregates.
+        """Produce the transaction's changelog records, and the results of joins and aggregates.
 
-        Return the changelog topics that were written.
+        This is the last output before the commit. Return the changelog topics that were written to.
         """
         update, unfrozen = self.context.metrics.update, self.context.exclude_read_only_tables
         for source in unfrozen([*self.state_registry.table_joins, *self.state_registry.aggregates]):
@@ -161,7 +173,10 @@ class OpenEpoch:
         return self.sealed.records
 
     def apply(self, held: frozenset[Partition]) -> int:
-        """Write the committed changes to the stores; return how many rows agents have changed."""
+        """Write the committed table changes to the state stores.
+
+        Return the number of table entries that agents changed in the transaction.
+        """
         sealed, self.sealed = self.sealed, None
         if sealed is not None:
             sealed.attach_changelog_offsets()
@@ -182,7 +197,7 @@ class OpenEpoch:
         return rows
 
     def notify_committed(self, ended: EpochEnded) -> None:
-        """Notify all listeners that the epoch is committed and applied."""
+        """Notify all listeners that the transaction is committed and written to the stores."""
         for listener in self.listeners:
             listener.on_commit(ended)
 
@@ -219,7 +234,7 @@ class OpenEpoch:
         return {partition: offset for partition, offset in offsets.items() if partition not in held}
 
     async def drop_partitions(self, partitions: frozenset[Partition]) -> None:
-        """Close the tasks of revoked partitions and drop their buffered records."""
+        """Close the state stores of revoked partitions, and drop their buffered records."""
         self.intake.drop_partitions(partitions)
         self.intake.isolation.policy.forget_partitions(partitions)
         for cursor in self.gate.cursors:

@@ -49,9 +49,9 @@ log = EventLogger(__name__)
 
 @dataclass(eq=False)
 class PartitionTakeoverDriver:
-    """Prepares newly assigned partitions for processing.
+    """Takes over newly assigned partitions: fences their old owners and restores state.
 
-    A rebalance may cancel this takeover at any point.
+    A rebalance may cancel the takeover at any point.
     """
 
     context: WorkerContext
@@ -87,10 +87,10 @@ class PartitionTakeoverDriver:
         )
 
     async def run(self) -> None:
-        """Take the partitions over, then post ``TakeoverCompleted``.
+        """Take over the partitions, and post ``TakeoverCompleted`` to the commit state machine.
 
-        A takeover can be interrupted at any step, so it starts over whenever Kafka does not answer.
-        Other errors end the worker.
+        If Kafka does not respond, the takeover starts again from the beginning. This is safe at any
+        step. Other errors stop the worker.
         """
         try:
             while True:
@@ -205,9 +205,10 @@ class PartitionTakeoverDriver:
     def _detect_topic_changes(
         self, starts: Mapping[Partition, ev.PartitionStartPosition]
     ) -> DataAtRisk | None:
-        """Return an error if topics were recreated or repartitioned since the application last ran.
+        """Return an error if a topic was recreated or gained partitions since the app last ran.
 
-        A topic is ignored if the app has no state and no commit marker for it.
+        Return None otherwise. A stateless app is checked only for topics in which it has committed
+        offsets before.
         """
         context, backup, rescale = self.context, self.offset_backup, self.context.rescale
         begun = {partition.topic for partition, start in starts.items() if not start.is_new}
@@ -258,9 +259,10 @@ class PartitionTakeoverDriver:
         starts: Mapping[Partition, ev.PartitionStartPosition],
         backups: Mapping[Partition, OffsetBackupRecord],
     ) -> None:
-        """Fill newly declared tables with records that the app has already consumed.
+        """Fill newly declared tables with topic records that the app consumed before they existed.
 
-        If that is not possible, log a warning.
+        This applies to tables that are materialized from a topic. If a table cannot be filled, for
+        example because it missed too many records, log a warning.
         """
         materialized = sorted(
             [each for each in starts if each.topic in self.state_registry.materialized_topics]
@@ -298,12 +300,16 @@ class PartitionTakeoverDriver:
     async def _read_offset_backups(
         self, starts: Mapping[Partition, ev.PartitionStartPosition]
     ) -> dict[Partition, OffsetBackupRecord]:
-        """Read the backed-up offsets of the partitions that need them.
+        """Read the offset backup records that are needed to take over these partitions.
 
-        A partition needs its backup if a table is materialized from it, or if it has a watermark. A
-        partition without a commit marker needs it too, because another program may have committed
-        its offset. The first takeover always reads the backup topic, which also holds the metadata
-        records about topics.
+        A partition's backup is needed in three cases:
+
+        - A table is materialized from the partition.
+        - The partition has a watermark.
+        - Its committed offset lacks onceflow's metadata, so another program may have committed it.
+
+        The worker's first takeover always reads the backup topic, because that topic also holds the
+        recorded topic ids and partition counts.
         """
         partitions = frozenset(
             partition
@@ -348,11 +354,13 @@ class PartitionTakeoverDriver:
         return td.StableCommitMarkersRead(markers)
 
     async def _check_offsets_not_expired(self) -> None:
-        """Raise if the app has run before, but Kafka has expired its committed offsets.
+        """Raise an error if the app has run before, but Kafka has expired its committed offsets.
 
-        Non-empty changelogs show that the app has run, even if it has no offset backup. The
-        changelogs are checked before the offsets. A worker commits an offset before it writes to a
-        changelog, so this order cannot mistake a starting worker for expired offsets.
+        A non-empty changelog shows that the app has run, even if it has no offset backup.
+
+        The changelogs must be checked before the offsets. Another worker may be starting right now,
+        and it commits an offset before it writes to a changelog. So if its changelog records are
+        visible, its offset is visible too.
         """
         context, clients = self.context, self.clients
         topics = {

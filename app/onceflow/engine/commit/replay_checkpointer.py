@@ -1,11 +1,13 @@
-"""Writes the replay checkpoints for point-in-time replay, if ``keep_past`` is set.
+"""Writes the checkpoints for point-in-time replay, if ``keep_past`` is set.
 
-`decisions.replay_checkpoints` defines a checkpoint's content. The checkpoint of an epoch is written
-by the next transaction, because only then are the changelog end offsets known. A worker writes one
-immediately when its partitions change, so that a rebalance leaves only a small gap.
+`decisions.replay_checkpoints` defines what a checkpoint contains. A checkpoint describes the state
+after one transaction, but is written in the next transaction. Only then are the changelogs' end
+offsets known. A worker also writes a checkpoint as soon as its partitions change, so that a
+rebalance leaves only a small gap.
 
-Kafka retains the data that a replay needs: changelogs are not compacted for ``keep_past``, and
-repartition topics are truncated only up to the oldest checkpoint.
+This module also makes Kafka retain the data that a replay needs. Changelog records are not
+compacted until they are older than ``keep_past``. Records of repartition topics are deleted only up
+to the oldest checkpoint.
 """
 
 from __future__ import annotations
@@ -49,19 +51,23 @@ if TYPE_CHECKING:
 log = EventLogger(__name__)
 
 CHECKPOINT_INTERVAL_MS: Final = 30_000
-"""The interval between replay checkpoints.
+"""The interval between the checkpoints for point-in-time replay.
 
-A replay can only start at a checkpoint. If a worker is killed, the epochs after its last checkpoint
-may be missing from a replay.
+A replay can start only at a checkpoint. If a worker is killed, the transactions after its last
+checkpoint may be missing from a replay.
 """
 
 _MOVES_MAX: Final = 20_000
-"""The number of offset changes (about 100 kB) after which a checkpoint is written early."""
+"""A replay checkpoint is written early once this many offset changes have accumulated.
+
+This many changes take about 100 kB.
+"""
 
 _OLDEST_LOOKUP_S: Final = 600.0
-"""The interval between lookups of the oldest replay checkpoint.
+"""The seconds between two lookups of the oldest replay checkpoint.
 
-Repartition records are deleted only up to that checkpoint.
+The worker needs that checkpoint because it deletes records of repartition topics only up to the
+checkpoint's offsets.
 """
 
 COMPACTION_LAG_CONFIG: Final = "min.compaction.lag.ms"
@@ -82,7 +88,10 @@ def plan_checkpoint_topic(keep_past_ms: int) -> TopicCreationPlan:
 
 
 def get_compaction_lags_ms(configs: Mapping[str, Mapping[str, str]]) -> dict[str, int]:
-    """Return how long each of the compacted topics keeps a record that has been overwritten."""
+    """Map each compacted topic in ``configs`` to its ``min.compaction.lag.ms``.
+
+    The lag is how long the topic keeps a record even if a newer record has the same key.
+    """
     return {
         name: int(config.get(COMPACTION_LAG_CONFIG, "0"))
         for name, config in sorted(configs.items())
@@ -91,7 +100,11 @@ def get_compaction_lags_ms(configs: Mapping[str, Mapping[str, str]]) -> dict[str
 
 
 def describe_compaction_lag_problem(configs: Mapping[str, Mapping[str, str]], keep_ms: int) -> str:
-    """Describe the changelogs that may be compacted too early, or return "" if none may."""
+    """Return a message that names the changelogs whose compaction lag is below ``keep_ms``.
+
+    Kafka may compact these changelogs while a point-in-time replay still needs their records.
+    Return "" if every lag is long enough.
+    """
     short = [
         f"{ms} on {name}" for name, ms in get_compaction_lags_ms(configs).items() if ms < keep_ms
     ]
@@ -105,9 +118,9 @@ def describe_compaction_lag_problem(configs: Mapping[str, Mapping[str, str]], ke
 def hash_app_source(app: Any) -> str:
     """Return a hash of the application's source files.
 
-    It covers the packages of the agents and the modules next to these packages. Other installed
-    packages belong to the environment and are excluded, as is onceflow, which loads some of its
-    modules late.
+    The hash covers the packages that define agents, and all loaded modules in the same directory as
+    these packages. Other installed packages are excluded, because they belong to the environment.
+    onceflow itself is excluded too, because the set of its loaded modules changes over time.
     """
     agents = {agent.fun.__module__ for agent in app.agents.values()}
     packages = {name.partition(".")[0] for name in agents} - {"onceflow"}
@@ -134,7 +147,7 @@ def _get_import_root(file: Path) -> Path:
 
 
 class ReplayCheckpointer(EpochListener):
-    """Records the committed epochs of one worker and encodes them as replay checkpoints."""
+    """Tracks a worker's commits, and encodes them as checkpoints for point-in-time replay."""
 
     def __init__(
         self,
@@ -158,18 +171,22 @@ class ReplayCheckpointer(EpochListener):
         self._steps: list[ReplayStep] = []
         self._moves = 0
         self._last_commit: tuple[int, Mapping[Partition, int]] = (0, {})
-        """The time and offsets of the last committed epoch."""
+        """The wall-clock time and the input offsets of the last committed transaction."""
         self._last_checkpoint: tuple[int, Mapping[Partition, int]] = (0, {})
         """The time and offsets of the last checkpoint."""
         self._taken: int | None = None
-        """The number of replay steps in the checkpoint that is being written.
+        """How many of the recorded commits (steps) are in the checkpoint that is being written.
 
         The value is None if the open transaction writes no checkpoint.
         """
         self._oldest: tuple[float, Mapping[Partition, int]] = (float("-inf"), {})
 
     async def enable_history(self) -> None:
-        """Configure topic retention for the state history, before any partition is claimed."""
+        """If ``keep_past`` is set, configure the topics' retention and enable checkpoints.
+
+        Call this method before the worker takes ownership of any partition. If the topics cannot be
+        configured, a warning is logged and no checkpoints are written.
+        """
         keep_ms = self._context.settings.keep_past_ms
         if self._has_begun or not keep_ms:
             return
@@ -211,10 +228,10 @@ class ReplayCheckpointer(EpochListener):
             await set_topic_configs(admin, wanted)
 
     def check_compaction_lags(self, configs: Mapping[str, Mapping[str, str]]) -> None:
-        """Warn if a changelog's compaction lag has become too short for the state history.
+        """Warn if a changelog's ``min.compaction.lag.ms`` was lowered below ``keep_past``.
 
-        The worker does not increase the lag again. A tool that manages the topics would only revert
-        the change.
+        The worker does not raise the value again. A tool that manages the topics would only lower
+        it once more.
         """
         if not self._is_enabled or env.monotonic() < self._raised_s + TOPICS_CHECK_INTERVAL_S:
             return  # The settings may be those from before this worker raised them.
@@ -231,7 +248,7 @@ class ReplayCheckpointer(EpochListener):
             )
 
     def take_checkpoint_if_due(self, *, is_last: bool) -> bytes | None:
-        """Return the encoded checkpoint of the last committed epoch, or None if none is due.
+        """Return an encoded replay checkpoint for the last commit, or None if none is due.
 
         This method runs outside the event loop. ``is_last`` is true if the current transaction
         hands partitions over to another worker. A checkpoint is then always due.
@@ -251,7 +268,7 @@ class ReplayCheckpointer(EpochListener):
         return self._encode_checkpoint(at_ms, offsets)
 
     def on_commit(self, ended: EpochEnded) -> None:
-        """Record the committed epoch for the next checkpoint."""
+        """Remember the committed offsets and watermarks for the next replay checkpoint."""
         if not self._is_enabled:
             return
         if self._context.upgrade.frozen:  # Replaying the input would not explain copied entries.
@@ -265,12 +282,19 @@ class ReplayCheckpointer(EpochListener):
         self._add_epoch_steps(self._last_commit[0], ended)
 
     def on_abort(self, ended: EpochEnded) -> None:
-        """Keep the steps of the aborted checkpoint, so that they are written again."""
+        """Note that any checkpoint in the aborted transaction was not written.
+
+        The checkpoint's data is kept, so that the next checkpoint includes it.
+        """
         del ended
         self._taken = None
 
     def _add_epoch_steps(self, at_ms: int, ended: EpochEnded) -> None:
-        """Append the epoch's offsets to the replay steps, with the watermarks before and after."""
+        """Append a committed transaction's offsets and watermarks to the replay steps.
+
+        Watermarks may also have advanced before this transaction, without a commit. That advance
+        becomes a separate, earlier step.
+        """
         before: dict[TaskId, Mapping[frozenset[str], int]] = {}
         after: dict[TaskId, Mapping[frozenset[str], int]] = {}
         for task in self._tasks.open.values():
@@ -288,7 +312,11 @@ class ReplayCheckpointer(EpochListener):
         self._moves += len(offsets) + len(before) + len(after)
 
     def _encode_checkpoint(self, at_ms: int, committed: Mapping[Partition, int]) -> bytes:
-        """Encode a checkpoint of the tasks whose partitions all have committed offsets."""
+        """Encode a replay checkpoint of this worker's offsets and watermarks.
+
+        A set of co-partitioned partitions (a task) is included only if ``committed`` has an offset
+        for each of its partitions.
+        """
         open_tasks = [*self._tasks.open.values()]  # the event loop may open others meanwhile
         tasks = [each for each in open_tasks if each.partitions <= committed.keys()]
         tables = {
@@ -313,7 +341,10 @@ class ReplayCheckpointer(EpochListener):
         )
 
     async def delete_processed_records(self, read: Mapping[Partition, int]) -> None:
-        """Delete the processed records of repartition topics that no checkpoint needs."""
+        """Delete the records of repartition topics below the offsets in ``read``.
+
+        Records that a replay from the oldest checkpoint would need are kept.
+        """
         if self._is_enabled:
             now_s = env.monotonic()
             if now_s - self._oldest[0] > _OLDEST_LOOKUP_S:

@@ -1,7 +1,8 @@
-"""Commits the sends of timers, tasks and web views while no partition is assigned.
+"""Commits records that are sent outside agents while the worker has no partitions.
 
-These transactions have no offsets and are not part of the commit protocol. `epoch_driver` runs them
-between two events, so that no epoch can begin meanwhile.
+Timers, tasks and web views can send such records. Their transactions contain no offsets, and bypass
+the commit state machine. `epoch_driver` runs them between two events of the state machine, so that
+no regular transaction can begin meanwhile.
 """
 
 from __future__ import annotations
@@ -48,11 +49,11 @@ class UnassignedSendCommitter:
 
     @property
     def is_due(self) -> bool:
-        """Whether sends are waiting and the back-off, if any, has elapsed."""
+        """Whether sends are waiting to be committed, and no retry delay is still running."""
         return bool(self.sender.waiting) and env.monotonic() >= self._not_before_s
 
     async def commit_waiting_sends(self) -> None:
-        """Commit the waiting sends in one transaction; a failure starts a back-off."""
+        """Commit all waiting sends in one transaction. After a failure, delay the next attempt."""
         clients, sender = self.clients, self.sender
         await clients.begin_transaction()
         transaction = clients.transaction

@@ -1,7 +1,8 @@
-"""Adapts the epochs of a worker to its version's role in a blue/green upgrade.
+"""Adapts a worker's transactions to its version's role in a blue/green upgrade.
 
-`decisions.upgrade.table_manifest` explains what a standby does. A role changes only between two
-epochs, so an epoch either belongs to the active version or to the standby.
+A version is either active or the standby. `decisions.upgrade.table_manifest` explains what a
+standby does. The role changes only between two transactions, so each transaction runs under a
+single role.
 """
 
 from __future__ import annotations
@@ -38,11 +39,12 @@ if TYPE_CHECKING:
 class StandbyEpochListener(EpochListener):
     """Adds the work of a blue/green upgrade to a worker's transactions.
 
-    The work consists of table entries copied from the active version, the offsets of input that the
-    standby version skips, and the worker's progress report.
+    A standby version commits the table entries that it copies from the active version, and the
+    offsets of the input that it skips. The workers of both versions also commit progress reports.
 
     Attributes:
-        requires_commit: whether the current epoch must be committed to publish a progress report.
+        requires_commit: Whether the current transaction must be committed, even if it is otherwise
+            empty, to publish a progress report.
     """
 
     context: WorkerContext
@@ -68,13 +70,16 @@ class StandbyEpochListener(EpochListener):
 
     @property
     def frozen(self) -> frozenset[str]:
-        """The tables, aggregates and joins that this version must not update in the open epoch."""
+        """The names of the tables, aggregates and joins that are read-only for this version.
+
+        Only the standby version of a blue/green upgrade has such state.
+        """
         return self._upgrade.frozen
 
     async def begin_epoch(self) -> None:
-        """Apply a changed upgrade role to the tables.
+        """At the start of a transaction, adapt the tables to a changed blue/green upgrade role.
 
-        The role determines whether a table is copied from the other version or written by this
+        The role determines whether a table is copied from the other version, or written by this
         version's agents.
         """
         before, self._frozen = self._frozen, self._upgrade.frozen
@@ -86,10 +91,10 @@ class StandbyEpochListener(EpochListener):
                     await table.call_recover_callbacks()
 
     def take_rewind_request(self) -> bool:
-        """Return whether a cutover needs the buffered input dropped, and clear that flag.
+        """Return whether a cutover needs the queued input to be dropped, and clear the request.
 
-        If so, the new epoch must be aborted. The cutover then need not wait until that input is
-        processed.
+        If the result is True, the caller must abort the new transaction, which drops the input. The
+        cutover then need not wait until that input is processed.
         """
         is_requested, self._upgrade.must_return_input = self._upgrade.must_return_input, False
         return is_requested
@@ -97,9 +102,10 @@ class StandbyEpochListener(EpochListener):
     def adapt_fetching_to_role(
         self, committed: Mapping[Partition, Offset]
     ) -> dict[Partition, Offset]:
-        """Stop fetching the topics that the current upgrade role does not read.
+        """Stop fetching the topics that this version's blue/green upgrade role does not read.
 
-        Return the partitions whose fetching must resume, with their offsets.
+        Return the partitions that the role reads again, with the offsets from which the caller must
+        resume fetching.
         """
         upgrade, suspended = self._upgrade, self.intake.suspended
         if upgrade.role.stage is UpgradeStage.ACTIVE and not suspended:
@@ -125,9 +131,11 @@ class StandbyEpochListener(EpochListener):
         }
 
     def on_drained(self, offsets: MutableMapping[Partition, Offset]) -> None:
-        """Compute the epoch's final offsets and watermarks.
+        """Finalize the offsets and watermarks to commit, once agents have finished their records.
 
-        Input that a standby version skips is advanced to the offsets of the active version.
+        ``offsets`` is updated in place. If a standby version skips an input partition, the
+        partition gets the active version's offset. This method also decides whether the commit
+        includes a progress report.
         """
         upgrade = self._upgrade
         offsets.update(self._get_skip_offsets(offsets))
@@ -151,7 +159,10 @@ class StandbyEpochListener(EpochListener):
         self.requires_commit = self._is_reporting = upgrade.is_report_due(is_done=is_done)
 
     def request_progress_report(self) -> None:
-        """Make the next commit include a progress report, if the app uses event time."""
+        """Make the next commit include an upgrade progress report, if the app uses event time.
+
+        The report tells the other version of a blue/green upgrade which windows have closed.
+        """
         self._is_reporting = self._is_reporting or self.context.has_event_time
 
     def list_cutover_blockers(self) -> list[str]:
@@ -182,7 +193,7 @@ class StandbyEpochListener(EpochListener):
         return not self.list_cutover_blockers()
 
     def build_progress_report(self) -> WorkerUpgradeReport:
-        """Build this worker's progress report for the other version."""
+        """Build the report that shows this worker's progress in a blue/green upgrade."""
         upgrade, closed = self._upgrade, self.tasks.watermarks.get_window_closing_progress()
         between = sorted(self.context.repartition_topics | upgrade.intermediate_topics)
         upgrade.waiting_for = self.list_cutover_blockers()
@@ -192,17 +203,24 @@ class StandbyEpochListener(EpochListener):
         )
 
     def has_uncopied_changelog_records(self) -> bool:
-        """Return whether a standby has fetched changelog records that it has not copied yet."""
+        """Return whether a standby version has fetched changelog records that it has yet to copy.
+
+        In a blue/green upgrade, the standby copies tables from the active version's changelogs.
+        """
         return self._upgrade.is_shadow and self.copier.has_backlog()
 
     def has_effects(self) -> bool:
-        """Return whether the standby version has changes to commit in the current epoch."""
+        """Return whether a blue/green standby version has anything of its own to commit.
+
+        This can be copied table entries, watermarks from the active version, or an unpublished
+        plan.
+        """
         return (
             self._has_adopted_watermarks or self._is_plan_unpublished() or self.copier.has_effects()
         )
 
     def is_idle(self, committed: Mapping[Partition, Offset]) -> bool:
-        """Return whether the upgrade needs no commit or other action from this worker."""
+        """Return whether this worker has nothing to do or commit for a blue/green upgrade."""
         if self._upgrade.is_changing:
             return False
         if not self._upgrade.is_shadow:
@@ -217,17 +235,21 @@ class StandbyEpochListener(EpochListener):
         return self._upgrade.is_shadow and self._build_plan_records() != self._published
 
     def _build_plan_records(self) -> list[MetadataRecord]:
-        """Return the metadata records of the standby plan and of this version's lineage."""
+        """Return the metadata records that a standby version publishes about itself.
+
+        They hold its plan for building its state, and the ids of earlier application versions.
+        """
         plan = self._upgrade.plan
         if self._encoded is None or self._encoded[0] is not plan:
             self._encoded = plan, build_standby_plan_record(plan)
         return [self._encoded[1], *self._upgrade.lineage.build_records()]
 
     async def seal(self, transaction: TransactionalProducer) -> list[CopiedChangelogRecords]:
-        """Produce the standby version's metadata records.
+        """Add a standby version's metadata records to the transaction, just before the commit.
 
-        Return the tables that were copied in this epoch, so that the caller can write their
-        changelogs.
+        Return the table entries that were copied from the active version. The caller must write
+        them to this version's changelogs. If this version is active, do nothing and return an empty
+        list.
         """
         self._copied, self._publishing = [], []
         if not self._upgrade.is_shadow:
@@ -252,10 +274,10 @@ class StandbyEpochListener(EpochListener):
             )
 
     def before_table_changes_cleared(self) -> None:
-        """Do the upgrade's bookkeeping after a commit, before the table changes are cleared.
+        """Update the blue/green upgrade state after a commit, before table changes are cleared.
 
-        During a cutover, count the epoch if it had output. Discard writes to tables that this
-        version must not update.
+        If this version is draining and the transaction had output, note that the output has yet to
+        be delivered. Also discard the agents' writes to tables that are read-only for this version.
         """
         upgrade = self._upgrade
         if upgrade.role.stage is UpgradeStage.DRAINING and self._has_output():
@@ -266,7 +288,11 @@ class StandbyEpochListener(EpochListener):
                 source.drop()  # what agents wrote in shadow mode
 
     def on_commit(self, ended: EpochEnded) -> None:
-        """Let running agents see the entries that the epoch has copied."""
+        """Note that the transaction's upgrade progress report and metadata are committed.
+
+        Also make the table entries that were copied from the active version visible to running
+        agents.
+        """
         if self._report is not None:
             self._upgrade.reported = self._report.number, self._report.is_done
             self._report = None
@@ -278,7 +304,7 @@ class StandbyEpochListener(EpochListener):
         self._copied, self._publishing = [], []
 
     def on_abort(self, ended: EpochEnded) -> None:
-        """Discard the aborted epoch's report, copied entries and metadata records."""
+        """Discard the upgrade progress report, copied entries and metadata after an abort."""
         self._report = None
         self.copier.on_abort(ended)
         self._copied, self._publishing = [], []

@@ -1,1 +1,1 @@
-"""Delivers each epoch's rows to two-phase-commit sinks and outbox sinks."""
+"""Writes the rows that agents yield to two-phase-commit sinks and outbox sinks."""

@@ -1,7 +1,7 @@
-"""Reports this worker's epochs to the coordinator's transaction log.
+"""Reports this worker's transactions to the coordinator's transaction log.
 
-The transaction log is for operators and tools; recovery reads Kafka and the sinks. So no epoch
-waits for the coordinator, and without one nothing is reported.
+Only operators and tools use that log. Crash recovery reads Kafka and the sinks instead. So a commit
+never waits for the coordinator. If no coordinator is configured, nothing is reported.
 """
 
 from __future__ import annotations
@@ -38,9 +38,10 @@ class CoordinatorEpochReporter(EpochListener):
     """Reports this worker's transactions to the coordinator's transaction log.
 
     Fields:
-        reporter: the transaction log client; None if the settings name no coordinator.
-        is_required: whether two-phase sinks require a coordinator.
-        scope: the namespace of the app's branches; None if the app has no two-phase sinks.
+        reporter: the client that sends the reports. It is None if no coordinator is configured.
+        is_required: whether an app with two-phase sinks must have a coordinator.
+        scope: identifies the app and its Kafka cluster in the ids of prepared transactions. It is
+            None if the app has no two-phase sinks.
         sink_names: the sorted names of the app's two-phase sinks.
     """
 
@@ -52,7 +53,7 @@ class CoordinatorEpochReporter(EpochListener):
         self._context = context
 
     async def start(self, clients: KafkaClients) -> None:
-        """Start reporting, if the settings name a coordinator."""
+        """Start sending reports to the coordinator, if a coordinator is configured."""
         context = self._context
         options = options_from_settings(context.settings, COORDINATOR_TRY_S)
         if options is None:
@@ -84,7 +85,7 @@ class CoordinatorEpochReporter(EpochListener):
             self.reporter.report_begun(branch, partitions, self.sink_names)
 
     def report_prepared(self, branch: BranchId, partitions: Iterable[Partition]) -> None:
-        """Report that every sink has prepared an epoch."""
+        """Report to the coordinator that every sink has prepared a transaction."""
         if self.reporter is None or self.scope is None:
             return
         marker = CommitMarker(*branch, branch.commit_epoch, participants=self.sink_names).encode()
@@ -94,7 +95,10 @@ class CoordinatorEpochReporter(EpochListener):
     def report_commits_and_aborts(
         self, commits: Iterable[BranchId], aborts: Iterable[BranchId]
     ) -> None:
-        """Report epochs that Kafka committed, and epochs that it will never commit."""
+        """Report to the coordinator which transactions Kafka has committed or aborted.
+
+        ``aborts`` lists transactions that Kafka will never commit.
+        """
         if self.reporter is not None:
             for branch in commits:
                 self.reporter.committed(branch)
@@ -108,21 +112,24 @@ class CoordinatorEpochReporter(EpochListener):
                 self.reporter.report_ended(branch)
 
     def report_all_worker_txns_ended(self, owners: Mapping[Incarnation, CommitEpoch]) -> None:
-        """Report that all transactions of these worker instances have ended.
+        """Report to the coordinator that all transactions of some worker instances have ended.
 
-        ``owners`` maps each instance to its last committed epoch. The report also covers epochs
-        that an instance reports later, and epochs that were begun but never prepared, which no sink
-        lists.
+        ``owners`` maps each instance to the number (epoch) of its last committed transaction. The
+        report also covers transactions that an instance reports later. And it covers transactions
+        that were begun but never prepared, although no sink lists them.
 
-        Call this only after the instances were fenced in the sinks, as a partition takeover does.
-        The periodic scan does not fence them there, so it uses `report_ended`.
+        Call this only after the instances were fenced in the sinks. A partition takeover does that
+        fencing. The periodic scan for leftover transactions does not, so the scan calls
+        `report_ended` instead.
         """
         if self.reporter is not None:
             for incarnation, commit_epoch in owners.items():
                 self.reporter.report_incarnation_resolved(BranchId(incarnation, commit_epoch))
 
     async def report_missing(self, branches: Iterable[tuple[str, BranchId]], message: str) -> None:
-        """Report prepared transactions that a sink lost although Kafka committed their epoch. Call
+        """Report to the coordinator that sinks have lost prepared transactions.
+
+        Kafka has committed these transactions, so the sinks should have committed them too. Call
         this before the worker exits.
         """
         if self.reporter is not None:

@@ -1,10 +1,14 @@
-"""Writes the messages of an outbox topic into the sink's target, each exactly once.
+"""Writes each message of an outbox topic to the sink's target database exactly once.
 
-A worker has one applier per sink. It reads the outbox partitions with the numbers that it owns,
-from the offset in the target's progress row, and updates that row in the transaction that writes
-the rows. So a stale applier, even one that runs concurrently with its successor, cannot write a
-message twice. Nothing is remembered across a failure: the progress is read again and compared with
-the log.
+A worker has one `OutboxSinkWriter` per sink. If the worker owns input partition N, its writer reads
+outbox partition N.
+
+The target stores the next offset to read in a *progress row*. The writer updates the progress row
+and writes the data in the same database transaction. So a message cannot be written twice, even
+while a partition's old and new owner run concurrently.
+
+After a failure, the writer relies on nothing in its memory. It reads the progress row again, and
+checks the offset against the topic.
 """
 
 from __future__ import annotations
@@ -74,18 +78,19 @@ T = TypeVar("T")
 
 
 class OutboxState:
-    """A worker's progress in applying one outbox topic, and the thread that calls the sink.
+    """Tracks how much of an outbox topic this worker has written to the sink's database.
 
     Fields:
-        topic_id: the outbox topic's id; empty until it has been fetched.
-        identity: identifies the target, and is the key of every message for it.
-        partition_numbers: the partitions that this worker applies.
-        progress: each partition's progress row in the target; None if nothing was applied.
-        read_to: per partition, the offset below which all messages are applied, counting control
-            records.
-        pending_ms: timestamp of the oldest message that is read and not applied.
-        failing_since_s: when the target began to fail, on the monotonic clock.
-        thread: runs all calls to the sink except ``encode``.
+        topic_id: Kafka's id of the outbox topic. It is empty until it has been fetched.
+        identity: the id of the target database. Every outbox message has this id as its key.
+        partition_numbers: the outbox partitions that this worker writes to the database.
+        progress: maps each partition number to the offset that the database has stored for it (the
+            progress row). The value is None if nothing was written yet.
+        read_to: maps each partition number to the offset below which all messages are written.
+            Unlike ``progress``, this offset also advances over Kafka's control records.
+        pending_ms: the timestamp of the oldest message that was read but is not yet written.
+        failing_since_s: the monotonic time at which the database began to fail.
+        thread: the thread that runs all calls to the sink, except ``encode``.
     """
 
     def __init__(self, sink: OutboxSink, topic: str) -> None:
@@ -112,34 +117,36 @@ class OutboxState:
 
     @property
     def partitions(self) -> list[Partition]:
-        """The outbox partitions that this worker applies."""
+        """The outbox partitions whose messages this worker writes to the sink."""
         return [Partition(self.topic, number) for number in sorted(self.partition_numbers)]
 
     @property
     def sink_failure_duration_s(self) -> float:
-        """The number of seconds for which the target has been failing."""
+        """How many seconds the sink's database has been failing; 0 if it is working."""
         since_s = self.failing_since_s
         return 0.0 if since_s is None else env.monotonic() - since_s
 
     def time_lag_s(self) -> float:
-        """Return the age of the oldest message that is not applied, in seconds."""
+        """Return the age in seconds of the oldest message not yet written to the sink."""
         if self.pending_ms is None:
             return self.sink_failure_duration_s
         return max(self.sink_failure_duration_s, (wall_ms() - self.pending_ms) / 1000, 0.0)
 
 
 class OutboxDeadLetterSender:
-    """Sends the messages that a sink's database rejected to the dead-letter topic.
+    """Sends the outbox messages that a sink's database rejected to the dead-letter topic.
 
-    The database stores each rejected message exactly once, in the table ``onceflow_refused``. A
-    copy is sent with the next epoch, and is then marked as sent in that table. A crash between
-    these two steps may send the copy twice; its headers identify the message.
+    The database stores each rejected message exactly once, in the table ``onceflow_refused``. This
+    class sends a copy in the next Kafka transaction, and then marks the message as sent in that
+    table. After a crash between these two steps, the copy may be sent twice. The copy's headers
+    identify the original message.
 
-    The copy has the original key and value. To apply the message again, send the copy to the topic
-    and partition that its headers name.
+    The copy has the original key and value. To retry the message, send the copy to the topic and
+    partition in its headers.
 
-    Each copy is remembered until its commit is known, so that it is not sent again while commits
-    are stalled. This class never waits for a commit, because the applier has other work.
+    This class never waits for a Kafka commit, because the sink's writer has other work to do.
+    Instead, it remembers each copy until the copy is committed. So a stalled commit does not cause
+    the copy to be sent again.
     """
 
     def __init__(
@@ -152,8 +159,8 @@ class OutboxDeadLetterSender:
         self._sent: dict[tuple[str, int, int], tuple[RefusedMessage, asyncio.Future[Any]]] = {}
         """The dead letters that were sent but are not yet known to be committed.
 
-        The key is the position of the outbox message. There are at most ``OUTBOX_UNTOLD_MAX``
-        entries.
+        Each key identifies the rejected message's position in the outbox topic. The dict has at
+        most ``OUTBOX_UNTOLD_MAX`` entries.
         """
 
     def request_rescan(self) -> None:
@@ -161,11 +168,13 @@ class OutboxDeadLetterSender:
         self._needs_rescan = True
 
     async def copy_rejected_messages(self) -> None:
-        """Send rejected messages to the dead-letter topic, unless they were already sent. First
-        record in the sink's database which earlier copies have been committed.
+        """Send a dead letter for each rejected outbox message that does not have one yet.
+
+        Before sending, record in the sink's database which earlier dead letters Kafka has
+        committed.
 
         Raises:
-            ParticipantUnavailable: the target did not answer; try again.
+            ParticipantUnavailable: the database did not respond; try again.
         """
         await self._mark_committed_copies()
         capacity = OUTBOX_UNTOLD_MAX - len(self._sent)
@@ -189,7 +198,7 @@ class OutboxDeadLetterSender:
             self._needs_rescan = False
 
     async def _mark_committed_copies(self) -> None:
-        """Record in the target which dead-letter copies are committed."""
+        """Record in the sink's database which dead letters Kafka has committed."""
         done = {place: each for place, each in self._sent.items() if each[1].done()}
         committed: list[RefusedMessage] = []
         for message, future in done.values():
@@ -227,10 +236,11 @@ class OutboxDeadLetterSender:
 
 
 class OutboxMonitor:
-    """Measures the lag of an outbox topic, deletes applied messages, and detects a replaced topic.
+    """Measures the lag of an outbox topic, and deletes messages that the sink has stored.
 
-    Runs beside the applier, so that it works while the target is unavailable. Deletes only up to
-    the progress that the target confirmed.
+    The monitor also detects if the topic was deleted or recreated. It runs as a separate asyncio
+    task, so it keeps working while the sink's database is unavailable. It deletes messages only up
+    to the offset that the database has confirmed.
     """
 
     def __init__(self, context: WorkerContext, clients: KafkaClients, outbox: OutboxState) -> None:
@@ -240,7 +250,10 @@ class OutboxMonitor:
         self._trimmed_s = env.monotonic()
 
     async def run(self) -> None:
-        """Measure and trim the topic every few seconds, retrying while brokers are unavailable."""
+        """Periodically measure the outbox topic's lag, and delete delivered messages.
+
+        The loop runs every few seconds, and keeps retrying while brokers are unavailable.
+        """
         while True:
             await asyncio.sleep(OUTBOX_MEASURE_S)
             try:
@@ -316,20 +329,19 @@ class OutboxSinkWriter(OutboxState):
         self._advanced = asyncio.Event()
 
     async def open(self, scope: Scope) -> None:
-        """Open the sink. Raises as `OutboxSink.open` does."""
+        """Open the sink. Any error of `OutboxSink.open` is propagated."""
         opened = self.call_sink(self.sink.open, scope, timeout_s=SINK_OPEN_S_MAX)
         self.identity = (await opened).encode()
 
     def set_source_topic(self, source: str, partition_count: int) -> None:
-        """Set the input topic that decides which outbox partitions this worker applies.
+        """Set the input topic whose assignment decides which outbox partitions to read.
 
-        The worker applies the outbox partitions with the same numbers as its partitions of that
-        topic.
+        If this worker owns partition N of ``source``, it writes outbox partition N to the sink.
         """
         self._source, self.partition_count = source, partition_count
 
     def start(self) -> None:
-        """Start applying messages. Idempotent."""
+        """Start writing outbox messages to the sink in the background. Idempotent."""
         if not self._tasks:
             self._tasks = [
                 asyncio.ensure_future(job) for job in (self._run_apply_loop(), self._monitor.run())
@@ -338,12 +350,18 @@ class OutboxSinkWriter(OutboxState):
                 task.add_done_callback(self._on_task_done)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        """Fail the worker if a background task ends, since rows would pile up unnoticed."""
+        """Stop the worker with an error if a background task ends without being cancelled.
+
+        Otherwise, rows would accumulate in the outbox topic unnoticed.
+        """
         if not task.cancelled():
             self.context.fail(task.exception())
 
     async def stop(self, timeout_s: float) -> None:
-        """Apply the committed messages for at most ``timeout_s``, then close the sink."""
+        """Write the remaining committed messages to the sink, then close the sink.
+
+        Writing stops after ``timeout_s`` seconds, even if messages are left.
+        """
         if self.partition_numbers and not any(task.done() for task in self._tasks):
             with suppress(TimeoutError, Unreachable):
                 await asyncio.wait_for(self._wait_until_drained(), timeout_s)
@@ -369,20 +387,26 @@ class OutboxSinkWriter(OutboxState):
         return all(self.read_to.get(p.number, 0) >= end for p, end in ends.items())
 
     async def is_drained(self) -> bool:
-        """Return whether all committed messages of this worker's outbox partitions are applied."""
+        """Return whether the sink has all committed messages of this worker's partitions."""
         if self.partition_numbers != self._owned_partition_numbers():
             return False
         return self._has_applied_up_to(await self.clients.admin.fetch_end_offsets(self.partitions))
 
     def _owned_partition_numbers(self) -> frozenset[int]:
-        """Return the numbers of the partitions to apply. They do not change during shutdown."""
+        """Return the numbers of the outbox partitions that this worker must write to the sink.
+
+        The result no longer changes once the worker is shutting down.
+        """
         if self.context.is_stopping:
             return self.partition_numbers
         claimed = self.inbox.machine.committed_offsets
         return frozenset(p.number for p in claimed if p.topic == self._source)
 
     async def _run_apply_loop(self) -> None:
-        """Apply messages forever, with backoff while Kafka or the target is unavailable."""
+        """Write outbox messages to the sink in an endless loop.
+
+        Retry with backoff while Kafka or the sink's database is unavailable.
+        """
         while True:
             try:
                 await self._poll_and_apply()
@@ -431,8 +455,10 @@ class OutboxSinkWriter(OutboxState):
         await self._dead_letters.copy_rejected_messages()
 
     async def _poll_outbox(self, reader: ChangelogReader) -> list[RecordRun]:
-        """Poll the outbox topic. If the next offset was deleted, raise an error so that the caller
-        reads the sink's progress again.
+        """Return the next messages of the outbox topic.
+
+        Another worker may already have written those messages to the sink and deleted them. In that
+        case, raise an error, so that the caller rereads the offsets that the sink has stored.
         """
         reading = self.thread.run(
             reader.poll, OUTBOX_POLL_RECORDS, OUTBOX_POLL_S, timeout_s=ADMIN_S_MAX
@@ -494,7 +520,11 @@ class OutboxSinkWriter(OutboxState):
         self._dead_letters.request_rescan()
 
     async def _find_progress_mismatch(self, found: object) -> str | None:
-        """Return why the target's progress is inconsistent with the topic, or None."""
+        """Check that the offsets stored in the sink are consistent with the outbox topic.
+
+        ``found`` has the stored offsets, by partition number. Return a description of the
+        inconsistency, or None if the check passes.
+        """
         progress = cast("dict[int, Progress]", found)
         admin = self.clients.admin
         topic = (await admin.describe_topics([self.topic])).get(self.topic)

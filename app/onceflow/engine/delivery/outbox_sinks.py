@@ -1,8 +1,9 @@
-"""The outbox sinks of a worker: their topics, and the rows that agents yield to them.
+"""Manages a worker's outbox sinks, and sends the rows that agents yield to them.
 
-A yield becomes messages in the epoch's Kafka transaction, in the partition with the same number as
-the input record's. So they commit or abort with the record and keep its order. After the commit, an
-`OutboxSinkWriter` per sink writes them into the target.
+Yielded rows are first sent to an outbox topic, in the current Kafka transaction. The rows of a
+record from input partition N go to outbox partition N. So the rows commit or abort together with
+their input record, and they stay in input order. After the commit, each sink's `OutboxSinkWriter`
+writes the rows to the target database.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class _OutboxAssignmentTopic(NamedTuple):
 
 
 class OutboxSinks:
-    """All outbox sinks of this worker, each with its own applier."""
+    """Manages this worker's outbox sinks, with one `OutboxSinkWriter` for each sink."""
 
     def __init__(
         self,
@@ -113,7 +114,10 @@ class OutboxSinks:
         return names
 
     def _choose_source_topic(self, name: str) -> _OutboxAssignmentTopic:
-        """Return the topic with the most partitions among those that feed a sink."""
+        """Return the input topic of the sink ``name`` that has the most partitions.
+
+        The input topics of a sink are the topics that its agents read.
+        """
         counts = self.context.partition_counts
         known = [
             _OutboxAssignmentTopic(topic, counts[topic])
@@ -134,7 +138,7 @@ class OutboxSinks:
         return any(each.on_error is OnRefused.DEAD_LETTER for each in sinks)
 
     def start(self) -> None:
-        """Start all appliers. Idempotent."""
+        """Start writing each outbox topic to its sink in the background. Idempotent."""
         for applier in self.appliers.values():
             applier.start()
 
@@ -147,12 +151,12 @@ class OutboxSinks:
         await asyncio.gather(*stopping)
 
     def send_rows(self, sink: OutboxSink, value: object, reader: StreamReader) -> None:
-        """Send the rows that an agent yielded, in the epoch of its record.
+        """Send an agent's yielded rows to the sink's outbox topic, in the current transaction.
 
         Raises:
             SerializationError: the value cannot be encoded.
-            OutsideRecord: the record is finished already.
-            StaleAttempt: the record's attempt was aborted; the rows are dropped.
+            OutsideRecord: the agent has already finished its input record.
+            StaleAttempt: the input record's transaction was aborted. The rows are dropped.
         """
         applier = self.appliers.get(sink.name)
         if applier is None or applier.sink is not sink:
@@ -168,7 +172,10 @@ class OutboxSinks:
 
 
 def check_outbox_topic_config(name: str, config: dict[str, str]) -> None:
-    """Raise `ConfigError` if the topic's settings let Kafka delete rows before they are applied."""
+    """Check that Kafka cannot delete an outbox topic's rows before they reach the sink.
+
+    Raise `ConfigError` if the topic's settings allow such a deletion.
+    """
     wrong = {
         key: config[key] for key, ours in OUTBOX_CONFIG.items() if config.get(key, ours) != ours
     }

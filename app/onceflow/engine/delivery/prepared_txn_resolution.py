@@ -1,10 +1,12 @@
-"""Commits or rolls back the prepared transactions (branches) left in two-phase sinks.
+"""Commits or rolls back prepared transactions that were left behind in two-phase sinks.
 
-The decisions come from takeovers and the scan, both in `decisions.commit.prepared_txn_recovery`.
-The scan runs once a minute and cleans up branches, and entries of the coordinator's transaction
-log, that no takeover will see. Each effect is performed here and answered by one event. Calls to
-unavailable servers are retried indefinitely: nothing may be claimed or released before the result
-is known.
+Recovery runs when a worker takes over a partition, and in a scan once a minute. The scan finds the
+prepared transactions that no takeover would find. It also closes abandoned entries of the
+coordinator's transaction log.
+
+`decisions.commit.prepared_txn_recovery` decides on each step. This module performs the step, and
+returns the result as an event. Calls to unavailable servers are retried indefinitely, because no
+partition may be taken over or released before the result is known.
 """
 
 from __future__ import annotations
@@ -58,7 +60,11 @@ _STUCK_S = FENCE_S_MAX * 4
 
 @dataclass(eq=False)
 class InDoubtTransactionResolver:
-    """Resolves leftover prepared sink transactions by calling Kafka and the sinks."""
+    """Commits or rolls back the prepared transactions that were left behind in sinks.
+
+    This class makes the calls to Kafka and the sinks. `decisions.commit.prepared_txn_recovery`
+    decides which calls to make.
+    """
 
     context: WorkerContext
     clients: KafkaClients
@@ -98,16 +104,20 @@ class InDoubtTransactionResolver:
                 assert_never(effect)
 
     def start_early_fencing(self, dead: Iterable[Incarnation]) -> None:
-        """Start fencing dead workers in the background while this worker is still starting.
+        """Begin to fence dead workers in the background, while this worker is starting.
 
-        Fencing takes half a second if a transaction is open. After early fencing, the takeover
-        finds no open transaction and does not have to wait.
+        Fencing takes half a second if the dead worker has an open transaction. Early fencing aborts
+        that transaction in advance, so this worker does not have to wait when it takes over the
+        partitions.
         """
         fencing = self._early_fencing = asyncio.ensure_future(self._fence_transactional_ids(dead))
         fencing.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
 
     async def fence(self, incarnations: Iterable[Incarnation]) -> None:
-        """Fence both Kafka transactional ids of each of these worker instances."""
+        """Fence these worker instances in Kafka, so that they can no longer commit.
+
+        Each instance has two transactional ids, and both ids are fenced.
+        """
         if self._early_fencing is not None:
             await asyncio.wait({self._early_fencing})
         for incarnation in sorted(incarnations):
@@ -141,16 +151,22 @@ class InDoubtTransactionResolver:
         await self.clients.retry_transient_errors(try_fence)
 
     async def read_all_commit_markers(self) -> dict[Partition, CommittedOffset]:
-        """Read the metadata (commit marker) of every offset that the group has committed.
+        """Read every committed offset of the consumer group, with its metadata.
 
-        The reads are stable: they wait for open transactions. Topics that this version of the app
-        no longer reads are included. A marker there may be the only evidence that an epoch
-        committed, and without it the epoch would be rolled back in the sinks.
+        The metadata (commit marker) shows which transaction a worker committed. The reads wait for
+        open transactions to end.
 
-        The partitions of different owners are read at different times, which is safe for two
-        reasons. The marker of a committed epoch stays on each of its partitions until all sinks
-        have finished that epoch. And an owner that could commit meanwhile is either fenced, or
-        named in the marker that it wrote when it took the partition.
+        The result includes topics that this version of the app no longer reads. A marker in such a
+        topic may be the only evidence that a transaction committed. Without that marker, the
+        transaction would be rolled back in the sinks.
+
+        The partitions of different workers are read at different times. That is safe for two
+        reasons:
+
+        - A committed transaction's marker stays on each of its partitions until all sinks have
+          finished the transaction.
+        - A worker that could commit between the reads is either fenced, or visible in the result.
+          It is visible because it wrote a marker when it took over the partition.
         """
         # A broker may not yet know about newly created topics.
         ours, clients = self.context.subscribed_partitions, self.clients
@@ -212,8 +228,9 @@ class InDoubtTransactionResolver:
 
 
 async def resolve_orphaned_sink_txns(resolver: InDoubtTransactionResolver) -> int:
-    """Scan all sinks once for leftover prepared transactions. Return the number of transactions
-    that were rolled back.
+    """Scan all sinks once, and resolve the prepared transactions that were left behind.
+
+    Return the number of transactions that were rolled back.
     """
     scan = bs.resolve_orphaned_sink_txns(resolver.context.incarnation)
     effect = next(scan)
@@ -225,18 +242,20 @@ async def resolve_orphaned_sink_txns(resolver: InDoubtTransactionResolver) -> in
 async def close_abandoned_transactions(
     resolver: InDoubtTransactionResolver,
 ) -> frozenset[Incarnation]:
-    """Close the coordinator's log entries for transactions whose worker is gone.
+    """Mark the transactions of dead workers as ended in the coordinator's transaction log.
 
-    Return the ids of those worker instances. Normally the next owner of the partitions closes the
-    entries. It cannot if it dies first, or if the coordinator has no majority.
+    Return the ids of those worker instances. Normally, the next owner of a dead worker's partitions
+    closes these log entries. The entries stay open if that owner also dies, or if the coordinator
+    cluster has no majority.
 
-    The steps are those of the periodic scan: fence the workers, list their prepared sink
-    transactions, then read the commit markers. A worker that still has prepared transactions is
-    left to the next scan. An entry stays open if it involves a sink that this app does not have,
-    because that sink cannot be queried here.
+    This function fences the dead workers, lists their prepared sink transactions, and then reads
+    the metadata of the committed offsets. The periodic scan for leftover transactions takes the
+    same steps. A worker that still has prepared transactions is left for the next scan. An entry
+    also stays open if it involves a sink that this app does not have, because that sink cannot be
+    queried.
 
-    Only entries that are open now are closed. A worker that is merely disconnected may report more
-    transactions later.
+    Only the entries that are open now are closed. A worker that is merely disconnected may report
+    more transactions later.
     """
     reports = resolver.reports
     if reports.reporter is None:
@@ -271,8 +290,9 @@ async def close_abandoned_transactions(
 async def resolve_orphaned_txns_periodically(resolver: InDoubtTransactionResolver) -> None:
     """Clean up leftover sink transactions about once a minute, until cancelled.
 
-    Abandoned entries of the transaction log are also closed at once. They block ``rescale`` and
-    ``reset``, and an operator may run a worker for only a few seconds to resolve them.
+    Each round also closes the entries that dead workers left open in the coordinator's transaction
+    log. Such entries are closed at startup too, without the one-minute wait. They block ``rescale``
+    and ``reset``, and an operator may run a worker for only a few seconds to close them.
     """
     await close_abandoned_transactions(resolver)
     while True:

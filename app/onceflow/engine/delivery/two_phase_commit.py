@@ -1,17 +1,20 @@
-"""Prepares, commits and rolls back this worker's own transactions in two-phase sinks.
+"""Prepares, commits and rolls back this worker's transactions in two-phase sinks.
 
-All sinks prepare concurrently, before Kafka decides. Commits and roll-backs run concurrently with
-later epochs and are retried until they succeed. Results are posted as events to the commit
-protocol.
+All sinks prepare concurrently, before the Kafka transaction commits. The commit or rollback in the
+sinks runs in the background while later records are processed, and is retried until it succeeds.
+Each result is posted as an event to the commit state machine.
 
-A sink that is down holds back only the partitions that need it. A release does not wait for it: the
-marker lets the next owner finish the branch. A stop does wait, up to its timeout, because there may
-be no next owner for a while.
+If a sink is down, only the partitions with rows for that sink are paused. A worker that gives up a
+partition does not wait for the sink. The next owner can finish the prepared transaction, using the
+metadata of the committed offset (the commit marker). A worker that shuts down does wait, up to its
+timeout, because there may be no next owner for a while.
 
-A worker with sinks that has lost a partition without releasing it continues as a new
-incarnation. The next owner fences its marker rows, so the old incarnation cannot prepare any more.
-And the partition's last marker must keep naming the incarnation's last epoch with rows, or "the
-sink is ahead of Kafka" would prove nothing.
+A worker with sinks may lose a partition without an orderly release. The worker then continues under
+a new instance id (incarnation), for two reasons:
+
+- The next owner fences the old id in the sinks' marker rows, so the old id cannot prepare any more.
+- The partition's last commit marker must keep naming the old id's last transaction with rows.
+  Otherwise, a sink that is ahead of Kafka would not prove an inconsistency.
 """
 
 from __future__ import annotations
@@ -69,25 +72,30 @@ _PREPARE_FAILURE_KINDS: tuple[tuple[type[BaseException], ev.SinkPrepareFailureKi
     (RowsRefused, ev.SinkPrepareFailureKind.ROWS),
     (ParticipantUnavailable, ev.SinkPrepareFailureKind.UNAVAILABLE),
 )
-"""Maps each error that a sink's PREPARE can raise to a kind of failure.
+"""Pairs each exception type that a sink's PREPARE can raise with the failure to report.
 
-The list is in order of priority, which decides if several sinks fail.
+If several sinks fail, the failure that comes first in this list is reported.
 """
 
 
 class SinkPausedPartitions:
-    """Partitions that are paused because a sink cannot currently accept their rows.
+    """Tracks the input partitions that are paused because a sink cannot accept their rows.
 
-    A sink that is down aborts every epoch with rows for it, which would repeat the work of all
-    partitions again and again. So partitions with such rows are not read after the rewind, while
-    the others continue. They resume after all sinks have responded and a backoff delay has passed.
+    While a sink is down, every transaction with rows for that sink is aborted. Without the pause,
+    the records of all partitions would be reprocessed again and again. So the affected partitions
+    are not read after the abort, and the other partitions continue. The paused partitions resume
+    after all sinks have responded and a backoff delay has passed.
 
     Fields:
-        is_due: whether the partitions may be resumed, as soon as no abort is under way.
+        is_due: whether the backoff delay has passed. The partitions then resume as soon as no abort
+            is in progress.
     """
 
     def __init__(self, inputs: InputPartitions, on_due: Callable[[], None]) -> None:
-        """Start with no paused partitions. ``on_due`` is called when ``is_due`` becomes true."""
+        """Start with no paused partitions.
+
+        ``on_due`` is called whenever a pause has elapsed and the partitions may resume.
+        """
         self.is_due = False
         self._inputs = inputs
         self._on_due = on_due
@@ -127,8 +135,10 @@ class SinkPausedPartitions:
         )
 
     def pause_for(self, partitions: frozenset[Partition], for_s: float) -> None:
-        """Pause partitions for ``for_s`` seconds. Their failures would otherwise force other
-        partitions to reprocess records.
+        """Pause partitions with failing records for ``for_s`` seconds.
+
+        Without the pause, repeated aborts would force the other partitions to reprocess their
+        records.
         """
         is_sink_down = bool(self.partitions) and self._timer is None and not self.is_due
         self._mark_paused(partitions)
@@ -139,7 +149,7 @@ class SinkPausedPartitions:
             self._timer = asyncio.get_running_loop().call_later(for_s, self._on_backoff_elapsed)
 
     def start_backoff(self) -> None:
-        """Start the delay before resuming, now that all sinks have responded."""
+        """Start the timer that resumes the paused partitions, now that all sinks respond."""
         if self.partitions and self._timer is None and not self.is_due:
             self._timer = asyncio.get_running_loop().call_later(
                 self._wait_s, self._on_backoff_elapsed
@@ -147,7 +157,7 @@ class SinkPausedPartitions:
             self._wait_s = min(self._wait_s * 2, PARTICIPANT_RETRY_S_MAX)
 
     def reset_backoff(self) -> None:
-        """Reset the delay, because the sinks have prepared an epoch."""
+        """Reset the backoff delay to its minimum, because all sinks prepared a transaction."""
         self._wait_s = PARTICIPANT_RETRY_S
 
     def _on_backoff_elapsed(self) -> None:
@@ -168,12 +178,13 @@ class SinkPausedPartitions:
 
 @dataclass(eq=False)
 class TwoPhaseCommitter:
-    """Prepares, commits and rolls back this worker's own epochs in the two-phase sinks.
+    """Prepares, commits and rolls back this worker's transactions in two-phase sinks.
 
     Fields:
-        phases: receives the duration of the PREPARE, in seconds.
-        paused: partitions that are not read while a sink cannot accept their rows.
-        in_doubt: when each unfinished branch was begun, on the monotonic clock.
+        phases: the durations of the commit phases, in seconds. This class sets the entry "prepare".
+        paused: the partitions that are not read while a sink cannot accept their rows.
+        in_doubt: maps the number (epoch) of each unfinished sink transaction to its start time, on
+            the monotonic clock.
     """
 
     context: WorkerContext
@@ -189,7 +200,7 @@ class TwoPhaseCommitter:
         self.paused = SinkPausedPartitions(self.inputs, self.inbox.awake.set)
         self.in_doubt: dict[CommitEpoch, float] = {}
         self._rejection_counts: Counter[str] = Counter()
-        """Per sink, the number of records rejected since it last accepted a row."""
+        """Counts each sink's rejected records since that sink last accepted a row."""
 
     @property
     def rows(self) -> ev.SinkRowPresence:
@@ -209,7 +220,10 @@ class TwoPhaseCommitter:
         return frozenset(pending.positions) if pending is not None else frozenset()
 
     async def prepare(self, effect: fx.PrepareSinkTxn) -> None:
-        """Prepare in every sink, then post ``SinkTxnPrepared`` or ``SinkPrepareFailed``."""
+        """Write the transaction's rows to every two-phase sink, and PREPARE them there.
+
+        Then post the event ``SinkTxnPrepared`` or ``SinkPrepareFailed``.
+        """
         started_s = self.in_doubt[effect.commit_epoch] = env.monotonic()
         participants = self.participants
         rows = {
@@ -247,10 +261,11 @@ class TwoPhaseCommitter:
         last = BranchId(branch.incarnation, self.inbox.machine.branch.last_committed)
 
         def prepare() -> bool:
-            """Prepare the transaction. Return False instead if the sink lacks the previous commit.
+            """Prepare the transaction in the sink, and return True.
 
-            The check and the PREPARE share one call on the sink's thread, because agents are
-            waiting.
+            If this worker's previous commit is missing from the sink, prepare nothing and return
+            False. The check and the PREPARE run in a single call on the sink's thread. That saves
+            time, because the agents are waiting.
             """
             if last.commit_epoch and _read_marker_epoch(sink, last) < last.commit_epoch:
                 return False
@@ -311,10 +326,11 @@ class TwoPhaseCommitter:
         rows: list[BufferedRows],
         rejected: list[tuple[BufferedRows, RowsRefused]],
     ) -> bool:
-        """Try to remove rejected rows from the open epoch. Return whether that succeeded.
+        """Try to drop the rows that a sink rejected, without aborting the transaction.
 
-        The records that produced the rows get their failure action, such as dead-lettering. This is
-        possible only if these records had no other effects in the epoch.
+        The input records that produced the rows are dead-lettered or skipped. This is possible only
+        if these records have sent or written nothing else in the transaction. Return whether the
+        rows were dropped.
         """
         records = {each.record for each, _ in rejected}
         others = [each for each in self.participants.handles if each != name]
@@ -332,10 +348,11 @@ class TwoPhaseCommitter:
         return True
 
     async def _recommit_last_epoch(self, handle: TwoPhaseSinkCaller, last: BranchId) -> None:
-        """Commit this worker's previous transaction again, in a sink that does not show it.
+        """Commit this worker's previous transaction again, because a sink lacks that commit.
 
         The sink may have been restored from a backup. Without this step, the sink would accept the
-        next transaction and silently lack the rows in between.
+        next transaction, and earlier rows would be missing without an error. Raise `DataAtRisk` if
+        the commit is still missing afterwards.
         """
         sink = handle.participant
         if last in await handle.call(sink.branches, timeout_s=PREPARE_S_MAX):
@@ -362,7 +379,11 @@ class TwoPhaseCommitter:
         failed: dict[str, BaseException],
         rows: dict[str, list[BufferedRows]],
     ) -> None:
-        """Post the highest-priority sink failure. Raise any error that is not a sink failure."""
+        """Post a ``SinkPrepareFailed`` event after PREPARE failed in one or more sinks.
+
+        If several sinks failed, the order of `_PREPARE_FAILURE_KINDS` decides which error is
+        reported. An error of a type outside that list is raised instead.
+        """
         for error in failed.values():
             if not isinstance(error, tuple(kind for kind, _ in _PREPARE_FAILURE_KINDS)):
                 raise error
@@ -393,12 +414,12 @@ class TwoPhaseCommitter:
     ) -> None:
         """Determine which input records caused the rows that a sink rejected.
 
-        The partitions of these records then back off for longer than the failed attempt took.
+        The partitions of these records are then paused for longer than the failed transaction took.
 
-        A valid record's row may be rejected because an earlier bad record wrote to a table. Only
-        the abort undoes that write. So only the first rejected record of each task counts as
-        failed, and some of the other records are retried individually. If the sink keeps rejecting
-        every row, all the records count as failed.
+        A bad record can write a value to a table that makes the rows of later, valid records fail
+        too. Only the abort undoes that write. So only the first rejected record of each task
+        (partition number) counts as failed. Some of the other rejected records are retried
+        individually. If the sink keeps rejecting every row, all the records count as failed.
         """
         rejected = error.rejected if isinstance(error, _RejectedRowsError) else []
         if not (rejected and all(each.culprits.records == 1 for each, _ in rejected)):
@@ -420,7 +441,11 @@ class TwoPhaseCommitter:
             tasks.add(task)
 
     def _pause_epoch_partitions(self, commit_epoch: CommitEpoch, state: EpochState) -> None:
-        """Pause the partitions that have rows in an epoch, if it is about to be aborted."""
+        """Pause the input partitions that produced sink rows in a failing transaction.
+
+        Do nothing if the transaction ``commit_epoch`` has already ended, or is no longer in
+        ``state``.
+        """
         machine = self.inbox.machine
         if machine.commit_epoch != commit_epoch or machine.state is not state:
             return  # It was aborted for another reason; other records are read by now.
@@ -431,8 +456,11 @@ class TwoPhaseCommitter:
         )
 
     async def wait_for_earlier_transactions(self, effect: fx.AwaitEarlierSinkTxns) -> None:
-        """Wait a limited time for earlier prepared sink transactions to finish. Then post
-        ``EarlierSinkTxnsTimedOut``.
+        """Run the timeout for a commit that is waiting for earlier sink transactions.
+
+        Sleep for `AWAIT_BRANCHES_S_MAX` seconds, then post the event ``EarlierSinkTxnsTimedOut``.
+        If the earlier transactions are still unfinished, also pause the partitions that have rows
+        for the sinks.
         """
         await asyncio.sleep(AWAIT_BRANCHES_S_MAX)
         if effect.branches & self.in_doubt.keys():
@@ -482,10 +510,10 @@ class TwoPhaseCommitter:
         self.inbox.post(ev.SinkTxnCommitted(effect.commit_epoch))
 
     async def roll_back(self, effect: fx.RollBackSinkTxn) -> None:
-        """Roll back an epoch's prepared transaction in every sink.
+        """Roll back a prepared transaction in every sink, then post ``SinkTxnRolledBack``.
 
-        Also roll back the transactions that aborted attempts left behind. Then post
-        ``SinkTxnRolledBack``.
+        The PREPARE of an earlier aborted transaction may have reached a sink late. Such leftover
+        transactions are rolled back too.
         """
         own, participants = self.context.incarnation, self.participants
         branch = self._build_sink_transaction_id(effect.commit_epoch)
@@ -525,8 +553,9 @@ class TwoPhaseCommitter:
             self.paused.start_backoff()
 
     def log_in_doubt_transactions(self) -> None:
-        """Log the sink transactions that are still prepared when this worker exits. In that case
-        the worker does not release its partitions.
+        """Log the sink transactions that are still prepared when this worker exits.
+
+        A worker with such transactions exits without releasing its partitions.
         """
         if self.in_doubt:
             log.error(
@@ -551,7 +580,10 @@ class TwoPhaseCommitter:
 
 
 class _RejectedRowsError(RowsRefused):
-    """Carries the rows that a sink rejected, each with its error. The epoch is aborted."""
+    """An error that lists the rows that a sink rejected, each with its reason.
+
+    Raising this error aborts the transaction.
+    """
 
     def __init__(
         self, rejected: list[tuple[BufferedRows, RowsRefused]], error: RowsRefused
@@ -569,9 +601,10 @@ def _find_rejected_rows(
 
 
 def _read_marker_epoch(sink: Participant, last: BranchId) -> int:
-    """Return the last epoch that a worker instance committed in a sink.
+    """Return the number (epoch) of the last transaction that a worker committed in a sink.
 
-    The epoch is read from the instance's marker row. Return 0 if there is no such row.
+    ``last`` identifies the worker instance. The sink stores the number in one marker row per
+    instance. Return 0 if the instance has no marker row.
     """
     row = sink.marker_row(last.incarnation)
     return 0 if row is None else row.commit_epoch

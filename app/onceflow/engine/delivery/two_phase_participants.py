@@ -1,9 +1,12 @@
-"""A worker's two-phase sinks, each with its own thread and retries.
+"""Calls a worker's two-phase-commit sinks, each on its own thread.
 
-Participants block, and each is called from one thread only, so that a roll-back never overtakes its
-PREPARE. A call that never returns makes the worker exit. Prepared transactions must be finished,
-so these calls are retried indefinitely, with backoff and an error log. `two_phase` makes these
-calls for this worker's own epochs, `branch_resolution` for branches that were left behind.
+Sink calls are blocking. Each sink has only one thread, so a rollback can never run before the
+PREPARE that it undoes. If a call never returns, the worker exits.
+
+A prepared transaction must always be committed or rolled back. So those calls are retried
+indefinitely, with backoff, and each failure is logged. `two_phase_commit` makes the calls for this
+worker's own transactions. `prepared_txn_resolution` makes the calls for transactions that were left
+behind.
 """
 
 from __future__ import annotations
@@ -72,7 +75,10 @@ S = TypeVar("S", "Participant", "OutboxSink")
 
 
 class BufferedRows(NamedTuple):
-    """The encoded rows of one yielded value, and the agent and records that produced them."""
+    """The encoded rows of one value that an agent yielded to a two-phase sink.
+
+    The other fields identify the agent and the input records that produced the rows.
+    """
 
     encoded: EncodedRows
     agent: str
@@ -89,14 +95,14 @@ class BufferedRows(NamedTuple):
 class EpochRowBuffer(EpochListener):
     """Buffers the current transaction's rows for each two-phase sink.
 
-    Each row is stored with the input records that produced it.
-
-    Yielded values are encoded immediately, so that an error can be attributed to a record. They are
-    kept until the epoch is prepared or aborted.
+    Each row is stored with the input records that produced it. A yielded value is encoded
+    immediately, so that an encoding error can be attributed to a record. The rows are kept until
+    the transaction is prepared or aborted.
 
     Fields:
-        opened: the worker's participants by name.
-        size_bytes: the total size of the rows. The epoch ends early when it grows large.
+        opened: the worker's open two-phase sinks, by name.
+        size_bytes: the total size of the rows. If this size grows large, the transaction is
+            committed early.
     """
 
     def __init__(self, gate: RecordDeliveryGate, upgrade: UpgradeState) -> None:
@@ -108,11 +114,11 @@ class EpochRowBuffer(EpochListener):
         self._sizes_bytes: dict[str, int] = {}
 
     def add(self, participant: Participant, value: object, reader: StreamReader) -> None:
-        """Encode and buffer a value that an agent yielded.
+        """Encode and buffer a value that an agent yielded to a two-phase sink.
 
         Raises:
-            OutsideRecord: the record is finished already.
-            StaleAttempt: the record's attempt was aborted; the rows are dropped.
+            OutsideRecord: the agent has already finished its input record.
+            StaleAttempt: the input record's transaction was aborted. The rows are dropped.
         """
         if self.opened.get(participant.name) is not participant:
             raise ConfigError(
@@ -165,7 +171,10 @@ class EpochRowBuffer(EpochListener):
 
 
 def encode_for_sink(sink: Participant | OutboxSink, value: object) -> EncodedRows:
-    """Encode a yielded value for a sink. A serialization error is marked as permanent."""
+    """Encode a value that an agent yielded as rows for a sink.
+
+    A `SerializationError` is marked as permanent, because a retry would fail in the same way.
+    """
     try:
         return sink.encode(value)
     except SerializationError as error:
@@ -194,9 +203,12 @@ def require_in_flight_record(
 def collect_sinks(
     app: AppT, sinks_of: Callable[[Any], Iterable[S]]
 ) -> tuple[dict[str, S], dict[str, set[str]]]:
-    """Return all agents' sinks and the topics that feed them, both keyed by sink name.
+    """Collect the sinks of all agents, and the input topics of each sink.
 
-    ``sinks_of`` returns the sinks of one agent.
+    Return two dicts. The first maps each sink name to the sink. The second maps each sink name to
+    the topics that the sink's agents read.
+
+    ``sinks_of`` is a function that returns the sinks of one agent.
     """
     found: dict[str, S] = {}
     topics: dict[str, set[str]] = {}
@@ -339,7 +351,10 @@ class TwoPhaseSinkSet:
         return iter(self.handles.values())
 
     async def stop(self) -> None:
-        """Close all sinks; the next owner finishes the prepared transactions."""
+        """Close all sinks.
+
+        Transactions that are still prepared are left to the next owner of this worker's partitions.
+        """
         await asyncio.gather(*(handle.stop() for handle in self))
 
     async def list_prepared_transactions(
@@ -365,7 +380,10 @@ class TwoPhaseSinkSet:
     async def commit_prepared_transactions(
         self, branches: Iterable[tuple[str, BranchId]]
     ) -> set[tuple[str, BranchId]]:
-        """Commit prepared sink transactions. Return those that are missing from their sink."""
+        """Commit prepared transactions, each given as a (sink name, transaction id) pair.
+
+        Return the pairs whose transaction is missing from the sink.
+        """
 
         async def commit_in_sink(name: str, branch: BranchId) -> FinishOutcome:
             handle, started_s = self.handles[name], env.monotonic()
@@ -422,9 +440,10 @@ class TwoPhaseSinkSet:
     async def read_marker_rows(
         self, incarnations: Iterable[Incarnation]
     ) -> dict[tuple[str, Incarnation], MarkerRow | None]:
-        """Read the marker row of each of these worker instances from every sink.
+        """Read from every sink which transaction each worker instance committed last.
 
-        A marker row stores the last epoch that the instance committed in the sink.
+        A sink stores this in one marker row per instance. The result maps (sink name, instance) to
+        that row, or to None if the row does not exist.
         """
 
         async def read_row(

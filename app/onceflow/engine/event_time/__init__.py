@@ -1,1 +1,1 @@
-"""Event time at run time: task watermarks, and the windows and timers that they trigger."""
+"""Tracks watermarks in a running worker, and closes windows and fires timers by them."""

@@ -1,7 +1,8 @@
-"""Finds and removes the windows, timers and sessions that are due when an epoch ends.
+"""Finds and removes the windows, timers and sessions that are due before a commit.
 
-`window_closing` takes the entries in event-time order. Entries that callbacks write meanwhile are
-queued too if they are due.
+An entry is due once the watermark has reached its time. `window_closing` takes the due entries in
+event-time order, and runs their callbacks. If a callback writes an entry that is already due, that
+entry is queued too.
 """
 
 from __future__ import annotations
@@ -18,24 +19,27 @@ from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.state.key_encoding import decode_sortable_seconds
 
 MORE_DUE_KEY = b"\xff"
-"""A sentinel key that means that the store has more due entries than this epoch read.
+"""A sentinel key that means that the store has more due entries than were read.
 
-The sentinel sorts after all real keys, so entries with the same due time come first.
+Each transaction reads only a limited number of due windows or timers. The sentinel sorts after all
+real keys, so real entries with the same due time come first.
 """
 
 
 class DueEntryCollector:
     """Finds and removes the windows, timers or sessions that a watermark has reached.
 
-    An instance handles one table partition during one epoch.
+    One instance handles one table partition during one transaction. Each transaction reads only a
+    limited number of due entries.
 
     Fields:
-        watermark_ms: the watermark up to which entries are due.
-        index_entries: the due timer index entries as (time, row key), up to the per-epoch limit.
-        entries: the queue that `FiringQueue` merges with those of other tables.
-        closed_count: the number of due entries that were removed so far.
-        horizon: the store key below which index entries are due.
-        stored: the stored rows below ``horizon``, up to the per-epoch limit.
+        watermark_ms: The watermark up to which entries are due.
+        index_entries: The sorted (due time, store key) pairs of the due entries that were read.
+        entries: The queue of due entries. `FiringQueue` merges it with the queues of the other
+            tables.
+        closed_count: The number of due entries that have been removed so far.
+        horizon: The store key that corresponds to the watermark. All smaller index keys are due.
+        stored: The keys and values that were read from the store below ``horizon``.
     """
 
     def __init__(self, table: StoredTable, part: TablePartition, watermark_ms: int) -> None:
@@ -54,53 +58,60 @@ class DueEntryCollector:
         )
 
     def read_due_rows(self) -> dict[bytes, bytes]:
-        """Return the stored rows that are due at the watermark, up to the per-epoch limit."""
+        """Read the store's entries that are due at the watermark, up to a limit per transaction."""
         return dict(self.part.expiry.scan_expired(self.horizon))
 
     def _get_due_ms(self, row_key: bytes) -> int | None:
         return self._read_to_ms if row_key == MORE_DUE_KEY else self.get_due_ms(row_key)
 
     def iter_index_entries(self) -> Iterator[tuple[int, bytes]]:
-        """Iterate over the timer index entries that are due.
+        """Iterate over the (due time, store key) pairs of the due entries, earliest first.
 
-        The caller may stop early if the epoch runs out of time.
+        The caller may stop early if the transaction runs out of time.
         """
         return iter(self.index_entries)
 
     @abstractmethod
     def parse_index_key(self, store_key: bytes) -> tuple[int, bytes]:
-        """Return the time and row key of a timer index entry."""
+        """Split a key of the due-time index into the due time and the key of the table entry."""
 
     @abstractmethod
     def due_index_keys(self) -> Iterable[bytes]:
-        """Return the keys of the timer index entries that are due at the watermark.
+        """Return the keys in the due-time index that are due at the watermark.
 
-        The result reflects the changes that this epoch has made.
+        The result includes the uncommitted changes of the current transaction.
         """
 
     @abstractmethod
     def get_due_ms(self, row_key: bytes) -> int | None:
-        """Return a row's due time, or None if the row does not exist."""
+        """Return when the entry ``row_key`` is due, or None if the entry does not exist."""
 
     @abstractmethod
     def pop_due(self, row_key: bytes) -> WindowOrTimerCallbackArgs | None:
-        """Delete a row's due window, timer or session. Return the arguments for the table's
-        callback, or None if there is no callback.
+        """Delete the due window, timer or session under ``row_key``.
+
+        Return the arguments for the table's callback, or None if the table has no callback.
         """
 
     @abstractmethod
     def requeue_written_rows(self, watermark_ms: int) -> None:
-        """Queue the rows that a callback wrote, if they come later in the firing order."""
+        """Add entries that a callback has just written to the queue of due entries.
+
+        An entry is added only if its turn to fire has not already passed.
+        """
 
     def set_overdue_timer_firing_time(self, watermark_ms: int) -> None:
-        """Set the firing time for timers that a callback schedules in the past."""
+        """Set the event time at which a timer fires if a callback sets it to a past time."""
 
     @abstractmethod
     def finish(self, *, is_left: bool) -> None:
-        """Schedule the deletion of the handled rows. Leave the other due rows to the next epoch."""
+        """Schedule the entries that have fired for deletion from the store.
+
+        ``is_left`` is true if due entries remain. They are handled in the next transaction.
+        """
 
     def callback_time_ms(self, arguments: WindowOrTimerCallbackArgs) -> int:
-        """Return the event time at which the callback runs."""
+        """Return the event time at which the callback for a due window or timer runs."""
         return arguments.timestamp_ms
 
 
@@ -111,9 +122,9 @@ class ClosedWindowCollector(DueEntryCollector):
         self._due_ms_by_start: dict[bytes, int] = {}
         self._seen = len(part.dirty)
         self._removed_keys: list[bytes] = []
-        """The keys of closed windows that were deleted without being marked as changed.
+        """The keys of closed windows that were deleted in bulk instead of as individual changes.
 
-        All stored rows that sort before the last of these keys are deleted too.
+        All stored entries that sort before the last of these keys are deleted too.
         """
         super().__init__(table, part, watermark_ms)
 
@@ -127,15 +138,15 @@ class ClosedWindowCollector(DueEntryCollector):
         return due_ms, store_key
 
     def due_index_keys(self) -> Iterable[bytes]:
-        """Return the keys of the closed windows that are stored or changed in this epoch."""
+        """Return the keys of the closed windows, from the store and from uncommitted changes."""
         return {*self.stored, *self.iter_written_keys()}
 
     def iter_written_keys(self) -> Iterator[bytes]:
-        """Iterate over the keys of closed windows that this epoch wrote or deleted."""
+        """Iterate over the closed windows' keys that the current transaction wrote or deleted."""
         return (cell.store_key for cell in self.part.dirty if cell.store_key < self.horizon)
 
     def get_due_ms(self, row_key: bytes) -> int | None:
-        """Return a window's due time, or None if the window is deleted."""
+        """Return the watermark at which a window closes, or None if the window was deleted."""
         cell = self.part.by_store_key.get(row_key)
         if cell is None:
             exists = row_key in self.stored
@@ -144,7 +155,10 @@ class ClosedWindowCollector(DueEntryCollector):
         return self.parse_index_key(row_key)[0] if exists else None
 
     def pop_due(self, row_key: bytes) -> WindowOrTimerCallbackArgs | None:
-        """Delete a window. Return the callback's arguments if the table has a callback."""
+        """Delete a closed window, and return the arguments for ``on_window_close``.
+
+        Return None if the table has no such callback.
+        """
         arguments = self._build_arguments(row_key) if self.table.closes_windows() else None
         self.closed_count += 1
         part = self.part
@@ -170,7 +184,10 @@ class ClosedWindowCollector(DueEntryCollector):
         return build_window_close_arguments(part, store_key, cell.row or cell.mark, value)
 
     def requeue_written_rows(self, watermark_ms: int) -> None:
-        """Queue the windows that a callback wrote and that are due after this watermark."""
+        """Add the windows that a callback has just written to the queue of windows to close.
+
+        Only windows that close later than ``watermark_ms`` are added.
+        """
         dirty = self.part.dirty
         for cell in dirty[self._seen :]:
             if self.parse_index_key(cell.store_key)[0] > watermark_ms:
@@ -178,8 +195,9 @@ class ClosedWindowCollector(DueEntryCollector):
         self._seen = len(dirty)
 
     def finish(self, *, is_left: bool) -> None:
-        """Schedule the deletion of the handled windows. Leave the other closed windows to the next
-        epoch.
+        """Schedule the windows that were closed for deletion from the store.
+
+        ``is_left`` is true if due windows remain. They are closed in the next transaction.
         """
         part = self.part
         candidates = (
@@ -199,9 +217,10 @@ class ClosedWindowCollector(DueEntryCollector):
 def build_window_close_arguments(
     part: TablePartition, store_key: bytes, row: bytes, value: object
 ) -> WindowOrTimerCallbackArgs:
-    """Return the arguments for the ``on_window_close`` callback.
+    """Return the arguments for a closed window's ``on_window_close`` callback.
 
-    ``row`` is only used to decode the key, so it need not contain more than the key's type hint.
+    ``row`` is the window's stored value. It is needed only for the hint that gives the key's type,
+    so it may consist of that hint alone.
     """
     codec = part.codec
     key, text = codec.decode_key(store_key, row), codec.changelog_key(store_key)

@@ -1,8 +1,11 @@
-"""Tables whose windows close permanently: ``tumbling(grace=)`` and ``hopping(grace=)``.
+"""Implements tables whose windows close permanently after a grace period.
 
-`decisions.event_time.grace_period` decides from the task's watermark which windows are closed. A
-late record does not recreate a closed window. It is sent to the table's late topic, once per table,
-with the list of windows that it missed. It still counts in those of its windows that are open.
+Such tables are declared with ``tumbling(grace=)`` or ``hopping(grace=)``.
+`decisions.event_time.grace_period` decides from the watermark which windows are closed.
+
+A late record does not recreate a closed window. The record is sent once to the table's topic for
+late records, with a list of the windows that it missed. If the record also falls into open windows,
+it still counts in those.
 """
 
 from __future__ import annotations
@@ -75,12 +78,13 @@ def configure_grace_period(
 
 
 class GraceWindowPartition(TablePartition, is_undoable=True):
-    """One partition of a table whose windows close permanently.
+    """One partition of a table whose windows close permanently after a grace period.
 
     Fields:
-        late: the current bounds for late writes.
-        checked_batch: the batch of the last write, whose reader has been checked.
-        late_records: the records that were diverted as late in this epoch.
+        late: The current cutoff times that decide whether a record is late.
+        checked_batch: The last polled batch that passed `check_write_has_single_record`. The check
+            runs only once per batch.
+        late_records: The records that have been reported as late in the current transaction.
     """
 
     __slots__ = ("checked_batch", "late", "late_records")
@@ -100,16 +104,20 @@ class GraceWindowPartition(TablePartition, is_undoable=True):
         self.closed = WindowCloseTimeStore(store, codec.name, GRACE_KEY, grace.grace_ms)
 
     def set_watermark(self, watermark_ms: int | None) -> None:
-        """Treat records as late for the windows that are closed at this watermark."""
+        """Update the cutoff for late records. Windows that this watermark closes reject writes."""
         self.late = self.grace.bounds(self.lateness_watermark_ms(watermark_ms))
 
     def clear_epoch_state(self) -> None:
-        """Forget the late records of the epoch."""
+        """Forget which records were reported as late, because the transaction has ended."""
         self.late_records.clear()
 
 
 class GraceWindowSet(WindowSet):
-    """The windows of one key that contain the current record. Some may be closed."""
+    """The result of ``table[key]`` for a windowed table with a grace period.
+
+    It stands for the key's windows that contain the current record. Updates skip any of these
+    windows that are already closed.
+    """
 
     def apply(self, op: Callable[[Any, Any], Any], value: Any, event: Any = None) -> Any:
         """Change the key's value in every open window that the record falls into."""
@@ -128,18 +136,18 @@ class GraceWindowSet(WindowSet):
 
 
 class MergedWindowSet(WindowSet):
-    """Gives access to one key of a table with session or sliding windows.
+    """The result of ``table[key]`` for a table with session or sliding windows.
 
     The key's value is merged from several stored values. This class delegates to two methods of the
     table's wrapper:
 
     - ``at`` returns the value at a given time, or ABSENT.
-    - ``change`` updates the value for a record. It calls a function to compute the new value, and
-      passes that function a getter for the current value.
+    - ``change`` updates the value for a record. It takes a function that computes the new value.
+      That function receives a getter for the current value.
     """
 
     def apply(self, op: Callable[[Any, Any], Any], value: Any, event: Any = None) -> Any:
-        """Change the key's value at the time of the record."""
+        """Replace the key's value at the record's event time with ``op(old value, value)``."""
         wrapper: Any = self.wrapper
         wrapper.change(self.key, event or self.event, lambda present: op(present(), value))
         return self
@@ -173,8 +181,9 @@ class GraceWindowWrapper(WindowWrapper):
         return map(part.cell_to_write, zip(repeat(key), windows))
 
     def select_open_windows(self, part: TablePartition, event: Any) -> list[WindowRange]:
-        """Return a record's open windows, oldest first. If any of the record's windows is closed,
-        also report the record as late.
+        """Return the open windows that contain a record, oldest first.
+
+        If the record also falls into a closed window, report the record as late.
         """
         timestamp = self.get_timestamp(event)
         ranges, late = self.find_windows(timestamp), self.get_lateness_cutoffs(part, event)
@@ -226,7 +235,11 @@ class GraceWindowWrapper(WindowWrapper):
 def divert_late_record(
     table: StoredTable, part: Any, event: RecordEvent, missed: list[WindowRange]
 ) -> None:
-    """Count a late record and send it unchanged to the late topic, once per table."""
+    """Count a late record, and forward it to the table's topic for late records, if any.
+
+    The key and value stay unchanged, and headers list the ``missed`` windows. Repeated calls for
+    the same record and table do nothing.
+    """
     where = event.batch, event.index
     if where in part.late_records:
         return
@@ -254,7 +267,11 @@ def is_part_of_batch(event: RecordEvent) -> bool:
 
 
 def check_write_has_single_record(table: StoredTable, event: RecordEvent) -> None:
-    """Reject a write made for several records at once, since they would share a timestamp."""
+    """Raise `ConfigError` if an agent writes to this table while processing a list or batch.
+
+    A write to a table with a grace period needs the timestamp of its record. In a list or batch,
+    all records would get the same timestamp.
+    """
     if is_part_of_batch(event):
         raise ConfigError(
             f"Table {table.name} was written while processing a list or batch of records. All of "

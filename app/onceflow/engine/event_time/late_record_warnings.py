@@ -1,7 +1,7 @@
-"""Warns about records that are late because the watermark advanced while a partition was idle.
+"""Warns about records that are late because the watermark advanced during an idle time.
 
-Late records are counted and may go to a late topic, but neither shows that idleness was the cause:
-the records would have been on time had they arrived without a pause.
+Such records would have been on time if their partition had not paused. The metric and the topic for
+late records do not show this cause, so it is logged.
 """
 
 from __future__ import annotations
@@ -31,7 +31,11 @@ class LateRecordWarner:
     def warn_if_late_due_to_idleness(
         self, watermarks: Iterable[WatermarkState], feeds: Callable[[Any], FeedingTopics]
     ) -> None:
-        """Consume the epoch's late record counts, and warn if an idle partition caused them."""
+        """Log a warning if a table had late records after an input partition was idle.
+
+        This method also resets the counts of late records. ``feeds`` returns a table's input
+        topics.
+        """
         late = self._context.pop_late_record_counts()
         for source in self._state.list_state_sources() if late else ():
             if source.name not in late or source.name in self._warned:

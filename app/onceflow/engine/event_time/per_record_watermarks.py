@@ -1,11 +1,11 @@
-"""Computes the watermark of a table between two records of an epoch.
+"""Computes a table's watermark between two records, in the middle of a transaction.
 
-`punctuation` uses this watermark. It equals the watermark that a commit at this point would compute
-(`decisions.event_time.watermarks`), as far as the records alone determine it.
+`punctuation` uses this watermark to fire timers between records. The value is the watermark that a
+commit at this point would compute (see `decisions.event_time.watermarks`), with one difference.
 
-Two inputs of the computation need a request to Kafka, so they change only when an epoch ends. The
-first is the set of idle partitions. The second is the progress of the sources that feed the
-application's own topics.
+Two inputs of the computation need a request to Kafka, so they are updated only at the end of a
+transaction. The first input is the set of idle partitions. The second is the progress of the source
+topics that feed the application's internal topics.
 """
 
 from __future__ import annotations
@@ -22,20 +22,23 @@ if TYPE_CHECKING:
     from onceflow.ids import Partition
 
 UNKNOWN_MS = -1
-"""The event time of a partition that has had no record yet. No timer or window is due at this time.
+"""The placeholder event time of a partition that has had no record yet.
+
+The value is so low that no timer or window is due at this time.
 """
 
 
 @dataclass(slots=True, eq=False)
 class ReaderWatermark:
-    """The watermark of one stream reader in one partition.
+    """The event time that one stream has reached in one partition.
 
-    Only the records that the reader has finished count.
+    Only records that the stream's agent has finished count.
 
     Fields:
-        latest: finds the highest event time before the reader's position. None if records do not
-            advance the partition's watermark.
-        is_idle: True if, when the epoch began, no table's watermark was waiting for this partition.
+        latest: The scanner that finds the highest event time before the stream's position. None if
+            the partition's watermark does not follow its own records.
+        is_idle: Whether the partition was idle when the transaction began, so that no table's
+            watermark waited for it.
     """
 
     input: InputPartition
@@ -45,18 +48,24 @@ class ReaderWatermark:
     is_idle: bool
 
     def advance(self, position: int | None) -> None:
-        """Advance the watermark over the records below an offset."""
+        """Advance the watermark to the highest event time before the offset ``position``."""
         if position is not None and self.latest is not None:
             self.time_ms = self.latest.advance(position, self.time_ms)
 
     @property
     def limits_table_watermark(self) -> bool:
-        """Whether the watermarks of the tables that this reader feeds must wait for it."""
+        """Whether this stream can hold back the watermarks of the tables that it feeds.
+
+        It cannot if its partition is idle and has no unfinished records.
+        """
         return not self.is_idle or bool(self.input.unfinished)
 
 
 def get_finished_offset(cursor: SubscriptionCursor, partition: Partition) -> int | None:
-    """Return the offset below which a cursor has finished all records, or None if unknown."""
+    """Return the offset below which a subscription has finished all records of a partition.
+
+    Return None if that offset is unknown.
+    """
     position = cursor.get_position(partition)
     if not cursor.in_progress or position is None:
         return position
@@ -69,7 +78,10 @@ def get_finished_offset(cursor: SubscriptionCursor, partition: Partition) -> int
 
 
 def min_reader_watermark_ms(readers: Sequence[ReaderWatermark]) -> int:
-    """Return the lowest watermark among the readers that the table must wait for."""
+    """Return a table's watermark: the lowest watermark of the streams that feed the table.
+
+    If there are several streams, those on idle partitions are ignored.
+    """
     if len(readers) == 1:
         return readers[0].time_ms
     return min(

@@ -1,14 +1,16 @@
 """Fires timers and closes windows between records, as soon as the watermark has passed them.
 
-If callbacks ran only at the end of an epoch (`window_closing`), results would depend on where
-commits fall: in a backlog, a payment would cancel a timer that was due long before it. So a reader
-checks with the `DueCallbackPunctuator` before each record. If something is due, all readers of the
-worker pause between two records, and the callbacks run in the open transaction. The results are the
-same as if the worker committed after every record. Kafka Streams calls this punctuation.
+Kafka Streams calls this *punctuation*. Without it, callbacks would run only before a commit (see
+`window_closing`), and results would depend on when commits happen. For example, in a backlog, a
+payment could cancel a timer that was due long before the payment.
 
-The check costs time, so it runs only in tasks whose results depend on the order of callbacks and
-records. These tasks have event-time timers, or a window callback that uses another table. In other
-tasks a window's result is the same whenever it closes.
+So each stream asks the `DueCallbackPunctuator` before it delivers a record. If a callback is due,
+all streams of the worker pause between two records, and the callback runs in the open transaction.
+The results are the same as if the worker committed after every record.
+
+The check costs time, so it runs only for partitions where the order of callbacks and records
+matters. That is the case with event-time timers, and with a window callback that uses another
+table. Otherwise a window's result does not depend on when the window closes.
 """
 
 from __future__ import annotations
@@ -59,21 +61,23 @@ if TYPE_CHECKING:
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 _TURN_S: Final = 0.005
-"""How long callbacks may run before they yield to the event loop.
+"""How long timer and window callbacks may run before they yield to the event loop.
 
-A paused reader also checks at this interval whether the records in flight are finished.
+A stream that is paused for callbacks also checks at this interval whether it can continue.
 """
 
 _COMMIT_DELAY_SHARE: Final = 1 / 3
-"""How long callbacks may delay a commit, as a fraction of the processing timeout
-(``record_bound_s``).
+"""How long timer and window callbacks may delay a commit.
+
+The value is a fraction of the processing timeout, ``record_bound_s``.
 """
 
 _CONCURRENT_EVERY: Final = 16
-"""The number of records between watermark updates while an agent runs concurrently.
+"""The number of records between watermark updates if an agent has several in progress.
 
-Updating less often is harmless, because the order of concurrent records is undefined. It saves
-time, because an update inspects every instance of the agent.
+Normally the watermarks are updated before every record. Fewer updates save time, because each
+update inspects every instance of the agent. They do no harm, because concurrent records have no
+defined order anyway.
 """
 
 
@@ -82,9 +86,9 @@ class _TableCallbackSchedule:
     """The timers or windows of one table partition, and the watermark that fires them.
 
     Fields:
-        queue: the due queue; None if the table has no application callback.
-        readers: the readers that advance its watermark; empty if it moves only at the end of the
-            epoch.
+        queue: The timers or windows, ordered by due time. None if the table has no user callback.
+        readers: The streams whose progress advances the watermark. Empty if the watermark advances
+            only at commits.
     """
 
     table: StoredTable
@@ -99,10 +103,11 @@ class _TableCallbackSchedule:
 
 @dataclass(slots=True, eq=False)
 class _TaskCallbackSchedule:
-    """Determines which timer or window callback of a task runs next in this epoch.
+    """Determines which timer or window callback runs next for one task.
 
-    It holds the task's stream readers and tables. The tables are sorted in the order in which their
-    callbacks run; see `decisions.event_time.timer_firing_order`.
+    A task is one partition number across co-partitioned topics and tables. The schedule holds the
+    task's streams and tables, and is valid for one transaction. The tables are sorted in the order
+    in which their callbacks run. See `decisions.event_time.timer_firing_order`.
     """
 
     task: Task
@@ -122,7 +127,11 @@ class _TaskCallbackSchedule:
         return first
 
     def waits_for_other_reader(self, cursor: SubscriptionCursor, partition: Partition) -> bool:
-        """Return whether only slower readers of the partition keep a callback from being due."""
+        """Return whether a callback would be due, were it not for slower agents on ``partition``.
+
+        Several agents may read the same partition, and the slowest agent holds back the watermark.
+        ``cursor`` is the calling agent's subscription.
+        """
         for each in self.tables:
             rest = [
                 reader
@@ -143,12 +152,14 @@ class _TaskCallbackSchedule:
 class DueCallbackPunctuator:
     """Pauses processing between two records to run due timer and window callbacks.
 
-    A reader calls `must_pause` before it takes a record. If that returns True, it
-    awaits `fire_callbacks_or_wait` and starts over, because anything may have happened meanwhile.
+    A stream calls `must_pause` before it delivers a record. If the result is True, the stream
+    awaits `fire_callbacks_or_wait`. It must then look up its next record again, because the state
+    may have changed during the wait.
 
     Fields:
-        cursors: returns the cursors that read a partition.
-        skipped: the entries whose callbacks failed, here or at the end of an epoch.
+        cursors: A function that returns the subscriptions that read a partition.
+        skipped: The timers and windows whose callbacks have failed, whether between records or just
+            before a commit.
     """
 
     context: WorkerContext
@@ -166,29 +177,38 @@ class DueCallbackPunctuator:
         self._callbacks: WindowAndTimerCallbackRunner | None = None
         self._fired = asyncio.Event()
         self._delaying_since_s: float | None = None
-        """The time at which paused readers began to delay a requested commit."""
+        """The time since which due callbacks have been delaying a requested commit, or None."""
         self._due: _TaskCallbackSchedule | None = None
-        """The task whose due callbacks keep the readers paused."""
+        """The schedule whose due callbacks currently keep all streams paused, or None."""
         self._paused: tuple[Partition, float] | None = None
-        """The partition whose reader paused first, and when."""
+        """The partition whose stream paused first for due callbacks, and the time of that pause."""
         self._priority: tuple[Sequence[SubscriptionCursor], float] | None = None
-        """The readers that have priority, and the time at which their priority ends.
+        """The subscriptions that temporarily run before all others, and when that priority ends.
 
-        A reader gets priority after it had to wait for a slow agent. Without priority, a reader
-        with timers to fire would process only one record per slow call.
+        Callbacks can run only when no agent is processing a record. So a stream with due timers may
+        have to wait for another, slow agent. The stream then gets priority. Otherwise it would
+        process only one record for each record of the slow agent.
         """
         self._awaits_end = False
-        """Whether a commit or abort was requested. No more callbacks run until it happens."""
+        """Whether a failed callback has led to a request for a commit or an abort.
+
+        No more callbacks run until the commit or abort happens.
+        """
 
     @cached_property
     def partition_counts(self) -> frozenset[int]:
-        """The partition counts of the tasks that need punctuation."""
+        """The partition counts of the tables whose callbacks must run between records.
+
+        Only topics with these partition counts are checked for due callbacks.
+        """
         return frozenset([each.partition_count for each in self._order_sensitive_tables])
 
     @cached_property
     def _order_sensitive_tables(self) -> list[StoredTable]:
-        """The tables for which the order of callbacks and records affects the results. These are
-        timer tables, and tables whose callback uses another table.
+        """The tables whose results depend on the order of callbacks and records.
+
+        These are tables with timers or a TTL callback, and tables whose window callback uses
+        another table.
         """
         return [
             table
@@ -199,13 +219,16 @@ class DueCallbackPunctuator:
 
     @property
     def is_needed(self) -> bool:
-        """Whether the readers of this application have to call `must_pause`."""
+        """Whether the application has callbacks that must run between records.
+
+        If not, streams need not call `must_pause`.
+        """
         return bool(self._order_sensitive_tables)
 
     def must_pause(self, cursor: SubscriptionCursor, batch: InFlightBatch, index: int) -> bool:
-        """Return whether a reader must pause before it takes its next record.
+        """Return whether a stream must pause before its next record, so that callbacks can run.
 
-        If so, the reader must await `fire_callbacks_or_wait`.
+        If so, the stream must await `fire_callbacks_or_wait`.
         """
         gate = self.gate
         if gate.is_punctuating or (self._awaits_end and not gate.closed):
@@ -222,7 +245,7 @@ class DueCallbackPunctuator:
     def _is_callback_due_before_record(
         self, cursor: SubscriptionCursor, partition: Partition, offset: int, index: int
     ) -> bool:
-        """Advance the watermarks; return whether callbacks have to run before a record."""
+        """Advance the watermarks up to a record, and return whether a callback must run first."""
         schedule = self._get_task_schedule(partition)
         if schedule is None or (cursor.in_progress and index % _CONCURRENT_EVERY):
             return False
@@ -236,10 +259,9 @@ class DueCallbackPunctuator:
         return False
 
     async def fire_callbacks_or_wait(self) -> None:
-        """Run due callbacks if no record is in flight; otherwise wait briefly.
+        """Run due timer and window callbacks, or wait briefly if an agent is still on a record.
 
-        Call this directly after `must_pause`, with no ``await`` between the two
-        calls.
+        Call this method directly after `must_pause`, with no ``await`` between the two calls.
         """
         gate, schedule = self.gate, self._due
         is_idle = not (gate.is_punctuating or any(each.in_progress for each in gate.cursors))
@@ -253,7 +275,10 @@ class DueCallbackPunctuator:
                 await self._fired.wait()
 
     def _must_skip_pause(self, batch: InFlightBatch) -> bool:
-        """Return whether a reader must take its next record although callbacks are due."""
+        """Return whether a stream must deliver its next record even though callbacks are due.
+
+        For example, pausing could cause a deadlock, or make a commit time out.
+        """
         gate, record, since_s = self.gate, current_record(), self._delaying_since_s
         delay_s_max = self.context.settings.record_bound_s * _COMMIT_DELAY_SHARE
         return (
@@ -270,7 +295,11 @@ class DueCallbackPunctuator:
         )
 
     def _should_yield_to_priority_readers(self, cursor: SubscriptionCursor) -> bool:
-        """Return whether a reader must yield to readers that have priority."""
+        """Return whether this subscription must wait, because others currently have priority.
+
+        A subscription gets priority for a while after its due callbacks had to wait for a slow
+        agent.
+        """
         if self._priority is None:
             return False
         first, until_s = self._priority
@@ -287,7 +316,11 @@ class DueCallbackPunctuator:
         partition: Partition,
         offset: int,
     ) -> None:
-        """Advance a task's watermarks before ``cursor`` takes the record at ``offset``."""
+        """Advance the watermarks of the tables in ``schedule`` to just before the next record.
+
+        The subscription ``cursor`` is about to deliver that record, which is at ``offset`` in
+        ``partition``.
+        """
         is_simple = not (cursor.in_progress or cursor.collected)
         for reader in schedule.readers:
             own = reader.input.partition
@@ -306,7 +339,7 @@ class DueCallbackPunctuator:
                     each.set_watermark(bounded_ms)
 
     async def _fire_due_entries(self, schedule: _TaskCallbackSchedule) -> None:
-        """Run the due callbacks of a task for at most one time slice.
+        """Run the due timer and window callbacks of ``schedule``, for at most `_TURN_S` seconds.
 
         If a commit is requested during that time, the commit waits.
         """
@@ -339,9 +372,11 @@ class DueCallbackPunctuator:
     async def _fire_first_due_callback(
         self, schedule: _TaskCallbackSchedule, due_ms: int, rank: int
     ) -> None:
-        """Delete the task's first due timer or window, and run its callback.
+        """Delete the earliest due timer or window of ``schedule``, and run its callback.
 
-        As at the end of an epoch, the entries with a TTL that a record has replaced come first.
+        There is one exception. An agent may have overwritten entries whose TTL had already expired.
+        Their ``on_expire`` callbacks then run instead, because they come first. The same order
+        applies just before a commit.
         """
         replaced = [
             (arguments.timestamp_ms, each_rank)
@@ -373,11 +408,11 @@ class DueCallbackPunctuator:
         )
 
     def _end_epoch_if_callback_skipped(self) -> bool:
-        """End the epoch if ``on_error="skip"`` skipped a callback; return whether it ends.
+        """End the transaction if ``on_error="skip"`` applied to a callback. Return True if so.
 
-        Only an abort can undo the failed callback's effects. The next attempt commits as soon as it
-        has skipped that callback: if it continued, it might hit another failure each time and never
-        commit.
+        If the callback has just failed, request an abort, because only an abort undoes the
+        callback's effects. The retry then skips that callback. In that case, request a commit
+        immediately. A longer transaction could hit a new failure on every retry, and never commit.
         """
         if self.skipped.has_new_failure:
             self._awaits_end = True
@@ -388,7 +423,7 @@ class DueCallbackPunctuator:
         return self._awaits_end
 
     def _abort_attempt(self, error: BaseException) -> None:
-        """Abort an attempt in which a callback did not finish."""
+        """Abort the current transaction, because a timer or window callback did not finish."""
         mark_attempt_uncommittable(self.gate, StaleAttempt(f"A callback did not finish. {error}"))
         self._awaits_end = True
         if isinstance(error, ProcessingError):
@@ -397,7 +432,10 @@ class DueCallbackPunctuator:
             self.failures.inbox.on_send_rejected(self.gate.rejected)
 
     def _resume_record_processing(self, schedule: _TaskCallbackSchedule) -> None:
-        """Resume record processing at the watermarks with which the callbacks ran."""
+        """After callbacks have run, let the paused streams continue with their records.
+
+        The tables keep the watermarks that triggered the callbacks.
+        """
         for each in schedule.tables:
             each.set_watermark(each.watermark_ms)
             if isinstance(each.part, TimerOrSessionPartition):
@@ -410,7 +448,11 @@ class DueCallbackPunctuator:
         self._fired.clear()
 
     def _get_task_schedule(self, partition: Partition) -> _TaskCallbackSchedule | None:
-        """Return the schedule of a partition's task; None if the task needs no punctuation."""
+        """Return the schedule of timer and window callbacks for an input partition.
+
+        Co-partitioned partitions share one schedule. Return None if no callbacks need to run
+        between this partition's records.
+        """
         if partition not in self._schedules:
             count = self.context.partition_counts.get(partition.topic, 0)
             task = self.watermarks.tasks.get(TaskId(count, partition.number))
@@ -477,8 +519,9 @@ class DueCallbackPunctuator:
 
     @cached_property
     def _shared_table_names(self) -> frozenset[str]:
-        """The names of windowed tables that have a callback and may be used by several agents of
-        one topic.
+        """The names of windowed tables with a callback that several agents may share.
+
+        A table counts only if these agents read the same topic.
         """
         agents = self.context.app.agents
         return frozenset(
@@ -489,24 +532,30 @@ class DueCallbackPunctuator:
         )
 
     def reset(self) -> None:
-        """Forget the schedules, because the next epoch or attempt begins."""
+        """Discard the cached callback schedules, because a new transaction begins."""
         self._schedules.clear()
         self._awaits_end = False
         self._due = self._paused = self._callbacks = self._delaying_since_s = None
 
 
 def _has_event_time_callback(table: StoredTable) -> bool:
-    """Return whether a table has an application callback that fires on event time."""
+    """Return whether a table has a user-defined callback that is triggered by event time."""
     return table.follows_clock and table.closes_windows() and table.unmatched_join is None
 
 
 def _is_timer_table(table: StoredTable) -> bool:
-    """Return whether records can cancel or postpone a table's callbacks: timers, or a TTL."""
+    """Return whether a table holds timers, or entries with a TTL.
+
+    In both cases, a record can cancel or postpone a callback.
+    """
     return table.callback == "on_due" or table.kind.ttl_ms is not None
 
 
 def _create_due_queue(part: TablePartition) -> DueTimeQueue:
-    """Return a queue for a partition of timers, sessions, windows or entries with a TTL."""
+    """Return a queue that orders a table partition's entries by the time they become due.
+
+    The entries can be timers, sessions, windows, or entries with a TTL.
+    """
     if isinstance(part, TtlCallbackPartition):
         return TtlQueue(part)
     return TimerQueue(part) if isinstance(part, TimerOrSessionPartition) else WindowQueue(part)

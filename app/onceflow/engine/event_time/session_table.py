@@ -1,10 +1,12 @@
-"""Session windows: ``app.Table(...).session(gap, merge=...)``, one window per burst of activity.
+"""Implements session windows, as declared with ``app.Table(...).session(gap, merge=...)``.
 
-`decisions.event_time.session_windows` says which records belong together. ``table[key]`` is the
-session of the current record: a write extends it, connects it with its neighbour, or begins a new
-one. The rows store the open sessions, not their records, so that a long session costs no more than
-a short one. A key's open sessions share one row. If they do not fit, the key gets additional rows,
-called *pages*.
+A session covers one burst of a key's records. `decisions.event_time.session_windows` decides which
+records belong together. ``table[key]`` refers to the session of the current record. A write extends
+a session, merges two neighbouring sessions, or begins a new session.
+
+The store holds one value per open session, not the session's records. So a long session costs no
+more than a short session. All open sessions of a key share one store entry. If they do not fit, the
+key gets additional entries, called *pages*.
 """
 
 from __future__ import annotations
@@ -92,11 +94,11 @@ class SessionWindowType(WindowType):
 
     @property
     def gap_ms(self) -> int:
-        """The inactivity gap."""
+        """The time without records after which a session ends, in milliseconds."""
         return self.windows.gap_ms
 
     def manifest_traits(self) -> dict[str, str]:
-        """Return the inactivity gap."""
+        """Return the session gap, which must match for an upgrade to reuse the table."""
         return {"gap": f"{self.gap_ms} ms"}
 
     def late_before_ms(self, policy: LatenessPolicy, watermark_ms: int) -> float:
@@ -109,23 +111,28 @@ class SessionWindowType(WindowType):
 
 
 TouchedSessions: TypeAlias = "list[tuple[int, TimerOrSession]]"
-"""The sessions that a record extends. Each is paired with the id of the row that stores it."""
+"""A list of the session windows that a record extends, as (page id, session) pairs.
+
+A key's sessions may be spread over several store entries, called pages.
+"""
 
 PageReader: TypeAlias = "Callable[[int], TimerOrSessionRow | None]"
-"""A function that reads one of the rows that store a key's sessions. The id ``HEAD_PAGE`` selects
-the key's main row.
+"""A function that reads one page of a key's session windows, given the page's id.
+
+A page is a store entry that holds sessions of one key. The id ``HEAD_PAGE`` selects the key's main
+entry.
 """
 
 
 class SessionTablePartition(TimerOrSessionPartition):
-    """One partition of a table with sessions.
+    """One partition of a table with session windows.
 
     Fields:
-        windows: gap and grace of the sessions.
-        merge: combines the values of two sessions.
-        closed_until_ms: sessions whose last record is at this time or earlier are closed.
-        checked_batch: the last batch that passed `check_write_has_single_record`.
-        late_records: records that were diverted as late in this epoch.
+        windows: The sessions' inactivity gap and grace period.
+        merge: The function that combines the values of two sessions.
+        closed_until_ms: A session is closed if its last record is at this time or earlier.
+        checked_batch: The last polled batch that passed `check_write_has_single_record`.
+        late_records: The records that have been reported as late in the current transaction.
     """
 
     __slots__ = (
@@ -185,7 +192,10 @@ class SessionTablePartition(TimerOrSessionPartition):
         return self._find_sessions_in_row(timed, partial(self._read_page, cell), at_ms)
 
     def find_committed_sessions(self, key: Any, at_ms: int) -> TouchedSessions:
-        """Return the sessions to which a record belongs, as of the last commit."""
+        """Return the sessions of ``key`` that a record at ``at_ms`` would extend.
+
+        Only committed state is read.
+        """
         read = partial(self._read_committed_page, self.find_committed_key(key))
         timed = read(HEAD_PAGE)
         return [] if timed is None else self._find_sessions_in_row(timed, read, at_ms)
@@ -257,9 +267,10 @@ class SessionTablePartition(TimerOrSessionPartition):
         return PagedSessionRows(self.windows, () if timed is None else timed.pages, read)
 
     def _get_page_cell(self, cell: TableCacheEntry, end_ms: int) -> TableCacheEntry:
-        """Return the cache entry of one of the rows that store a key's sessions.
+        """Return the cache entry for one page of a key's session windows.
 
-        ``cell`` is the cache entry of the key's main row.
+        A key's sessions may be spread over several store entries, called pages. ``end_ms`` is the
+        page's id, and ``cell`` is the cache entry of the key's main page.
         """
         if end_ms == HEAD_PAGE:
             return cell
@@ -297,7 +308,7 @@ class SessionTablePartition(TimerOrSessionPartition):
         return self.codec.value_of(span.row or b"")
 
     def to_row_key(self, key: Any) -> Any:
-        """Return the key without its window."""
+        """Return the plain key from a ``(key, window)`` pair."""
         return key[0]
 
     def to_table_item(self, key: Any, span: TimerOrSession) -> tuple[Any, Any]:
@@ -339,8 +350,9 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
             )
 
     def change(self, key: Any, event: Any, change: Callable[[Callable[[], Any]], Any]) -> None:
-        """Replace the value of the session to which a record belongs.
+        """Update the value of the session window to which the record ``event`` belongs.
 
+        The function ``change`` receives a getter for the current value, and returns the new value.
         A late record changes nothing, and is passed to `divert_late_record`.
         """
         table: Any = self.table
@@ -376,7 +388,10 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
 
     @callable_from_any_thread
     def at(self, key: Any, timestamp: float) -> Any:
-        """Return the value of the session to which a record of that time would belong."""
+        """Return the value of the session that a record of ``key`` at ``timestamp`` would join.
+
+        Return ABSENT if there is no such session.
+        """
         table = cast("StoredTable", self.table)
         part = cast("SessionTablePartition | None", table.part_for_read())
         at_ms = round(timestamp * 1000)

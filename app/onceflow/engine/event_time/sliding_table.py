@@ -1,10 +1,14 @@
-"""Windows that end at each record: tables with ``sliding(size, merge=)``.
+"""Implements sliding windows, as declared with ``sliding(size, merge=)``.
 
-`decisions.event_time.sliding_windows` assigns a key's values to time blocks. Each block
-is a row, with the block as its window:
-``[key,[start,end]]`` in the changelog. Its value is JSON: ``[[times],[values]]`` or, if the block
-is split, ``[[first times],[last times],[merged values]]``. Blocks are deleted like windows with
-grace, but without a callback.
+A sliding window ends at the time of the current record. Its value is computed by merging the key's
+values within the window.
+
+`decisions.event_time.sliding_windows` groups a key's values into *blocks*, each covering a range of
+time. Each block is one table entry, with the key ``[key,[start,end]]`` in the changelog. The
+entry's value is the JSON ``[[times],[values]]``. If the block has been split into smaller blocks,
+the value is ``[[first times],[last times],[merged values]]``.
+
+Old blocks are deleted in the same way as windows with a grace period, but without a callback.
 """
 
 from __future__ import annotations
@@ -94,7 +98,11 @@ def configure_sliding_windows(table: StoredTable, merge: Any, grace: Any) -> Sli
 
 @dataclass(frozen=True)
 class SlidingWindowType(WindowType):
-    """Sliding windows, which are stored as blocks of time and merged when they are read."""
+    """The window type of a table with sliding windows.
+
+    The table stores each key's values grouped into blocks of time. A window's value is merged from
+    these blocks when it is read.
+    """
 
     windows: SlidingWindows
 
@@ -108,11 +116,11 @@ class SlidingWindowType(WindowType):
         return self.windows.size_ms
 
     def manifest_traits(self) -> dict[str, str]:
-        """Return the window size."""
+        """Return the window size, which must match for an upgrade to reuse the table."""
         return {self.lookback_trait: f"{self.lookback_ms} ms"}
 
     def query_results(self, rows: Sequence[FoundRow], at_ms: int | None) -> Iterator[FoundRow]:
-        """Yield the result of an interactive query: one window per partition.
+        """Merge a key's stored values into one sliding window per partition, to answer a query.
 
         The window ends at ``at_ms``. If ``at_ms`` is None, the window ends at the key's newest
         record.
@@ -137,9 +145,9 @@ class SlidingWindowType(WindowType):
 
 
 class EncodedValue(NamedTuple):
-    """A mutable value in encoded form, together with its decoder.
+    """A mutable value of a sliding-window table in encoded form, together with its decoder.
 
-    Each merge decodes the value again, and so gets its own copy.
+    The value is decoded again for each merge, so the merge function cannot modify the stored value.
     """
 
     row: bytes
@@ -147,27 +155,36 @@ class EncodedValue(NamedTuple):
 
 
 _IMMUTABLE_TYPES = frozenset({int, float, bool, str})
-"""The value types that are immutable, and so need no copy."""
+"""The immutable value types, which a sliding-window table can keep without copying."""
 
 
 _CACHEABLE_KEY_TYPES = frozenset({int, str, bytes})
-"""The key types for which equal keys always have the same encoding."""
+"""The key types that can serve as cache keys, because equal keys have equal encodings."""
 
 
 def decode_frozen_value(value: Any) -> Any:
-    """Return a value equal to the one that was passed to `SlidingWindowCodec.freeze_value`."""
+    """Decode an `EncodedValue`, and return any other value unchanged.
+
+    This function reverses `SlidingWindowCodec.freeze_value`.
+    """
     return value.read(value.row) if value.__class__ is EncodedValue else value
 
 
 def merge_frozen_values(merge: Callable[[Any, Any], Any], values: list[Any]) -> Any:
-    """Decode and merge a non-empty list of a time block's stored values, in order."""
+    """Combine a sliding window's stored values into one value, using ``merge`` in order.
+
+    Any `EncodedValue` is decoded first. ``values`` must not be empty.
+    """
     if EncodedValue not in map(type, values):
         return reduce(merge, values)
     return reduce(merge, map(decode_frozen_value, values))
 
 
 class SlidingWindowCodec(WindowedCodec):
-    """Encodes the time blocks of a sliding-window table, and the values in them."""
+    """Encodes the entries of a sliding-window table.
+
+    Each entry is a *block*: the timestamps and values of one key within a range of time.
+    """
 
     def __init__(self, plain: UnwindowedTableCodec) -> None:
         super().__init__(plain, self._encode_block, self._decode_block)
@@ -176,14 +193,16 @@ class SlidingWindowCodec(WindowedCodec):
         self._read = decode_typed_value if declared is None else declared.decode_value
         values = SequenceCodec(list, ANY if declared is None else declared.form)
         self._forms = {times: SequenceCodec(list, values, (ANY,) * times) for times in (1, 2)}
-        """Type descriptions for encoding the row of a time block. The key is the number of
-        timestamp lists in the row (1 or 2).
+        """The type descriptions for encoding a table entry, by its number of timestamp lists.
+
+        An entry is ``[[times],[values]]`` (1 list) or ``[[first times],[last times],[merged
+        values]]`` (2 lists).
         """
 
     def freeze_value(self, value: Any) -> Any:
-        """Convert a value to the form in which time blocks store it.
+        """Return a value in a form that later changes by the user's code cannot affect.
 
-        An immutable value is returned unchanged. A mutable value is encoded.
+        An immutable value is returned unchanged. A mutable value is encoded as an `EncodedValue`.
         """
         cls = value.__class__
         # JSON has only finite numbers, for which x - x is 0.
@@ -223,7 +242,10 @@ class SlidingWindowCodec(WindowedCodec):
 
 
 class SlidingTablePartition(GraceWindowPartition):
-    """One partition of a table with sliding windows. Each cached row holds a `TimeBlockContent`."""
+    """One partition of a table with sliding windows.
+
+    Each cached entry is a `TimeBlockContent`: the values of one key within a range of time.
+    """
 
     __slots__ = ("keys", "windows")
     has_blocks = has_contents = True
@@ -243,14 +265,17 @@ class SlidingTablePartition(GraceWindowPartition):
         return found
 
     def clear_epoch_state(self) -> None:
-        """Drop the cached blocks once their cells have been evicted."""
+        """Reset per-transaction state. If the entry cache is empty, drop the per-key accessors."""
         super().clear_epoch_state()
         if not self.by_store_key:
             self.keys.clear()
 
 
 class SlidingKeyBlockAccessor:
-    """Reads and updates the time blocks that store one key's sliding-window values."""
+    """Reads and updates the stored values of one key in a sliding-window table.
+
+    The values are grouped into blocks, each covering a range of time.
+    """
 
     __slots__ = ("_blocks", "_cells", "_key", "_part")
 
@@ -267,7 +292,7 @@ class SlidingKeyBlockAccessor:
         return cell
 
     def read(self, block: TimeBlock) -> TimeBlockContent | None:
-        """Return a block's content, or None if the block does not exist."""
+        """Return the key's timestamps and values in one block of time, or None if it has none."""
         cell = self._cells.get(block) or self._load_cell(block)
         content = cell.value if cell.fresh else self._part.decode_cell(cell)
         return None if content is ABSENT else content
@@ -281,12 +306,15 @@ class SlidingKeyBlockAccessor:
 
 
 class SlidingWindowWrapper(GraceWindowWrapper):
-    """A table with windows that end at each record."""
+    """A table with sliding windows. Each window ends at the time of the current record."""
 
     ValueType = MergedWindowSet
 
     def read_window_values(self, key: Any, timestamp: float) -> list[Any]:
-        """Return a key's values in the window that ends at a time, in their stored form."""
+        """Return a key's unmerged values in the sliding window that ends at ``timestamp``.
+
+        Mutable values are still encoded, as `EncodedValue` objects.
+        """
         table = self.table
         part = table.part_for_read()
         read = (
@@ -299,13 +327,17 @@ class SlidingWindowWrapper(GraceWindowWrapper):
 
     @callable_from_any_thread
     def at(self, key: Any, timestamp: float) -> Any:
-        """Return the value of the window that ends at a time, or ABSENT."""
+        """Return a key's merged value in the sliding window that ends at ``timestamp``.
+
+        Return ABSENT if the window has no values.
+        """
         values = self.read_window_values(key, timestamp)
         return merge_frozen_values(self.table.grace.merge, values) if values else ABSENT
 
     def change(self, key: Any, event: Any, change: Callable[[Callable[[], Any]], Any]) -> None:
-        """Replace the value that is stored at a record's timestamp.
+        """Update the value that ``key`` has at the timestamp of the record ``event``.
 
+        The function ``change`` receives a getter for the current value, and returns the new value.
         A late record changes nothing, and is passed to `divert_late_record`.
         """
         table = self.table
@@ -353,7 +385,7 @@ class SlidingWindowWrapper(GraceWindowWrapper):
 
 
 def _create_committed_block_reader(table: Any, key: Any) -> BlockReader:
-    """Return the function that reads the committed blocks of a key."""
+    """Return a function that reads a key's committed sliding-window values in a time block."""
 
     def read(block: TimeBlock) -> TimeBlockContent | None:
         content = table.committed((key, block_range_s(block)))

@@ -1,4 +1,4 @@
-"""The interface through which event-time processing sees an application's state."""
+"""Defines the interface through which event-time code lists an app's tables and aggregates."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class EventTimeStateView(Protocol):
 
     @property
     def aggregates(self) -> Sequence[EventTimeTable]:
-        """The columnar aggregates."""
+        """The application's windowed aggregates, as declared with ``app.windowed_aggregate()``."""
         ...
 
     def list_tables(self) -> list[StoredTable]:
@@ -23,5 +23,5 @@ class EventTimeStateView(Protocol):
         ...
 
     def list_state_sources(self) -> Sequence[EventTimeTable]:
-        """Return all tables, followed by all columnar aggregates."""
+        """Return all of the application's tables, followed by its windowed aggregates."""
         ...

@@ -1,8 +1,10 @@
-"""The watermarks of this worker's tasks, computed for each epoch and committed with it.
+"""Computes a worker's watermarks before each commit, and commits them with the offsets.
 
-`decisions.event_time.watermarks` has the rules, which apply if the application has a table with
-``grace``. The previous epoch's watermarks decide which records are late; the current epoch's close
-windows. Each table uses the watermark of the topics that feed it, according to
+Watermarks are kept per *task*: one partition number across co-partitioned topics. They are needed
+only if the application has a table with ``grace``. `decisions.event_time.watermarks` has the rules.
+
+The watermarks of the previous transaction decide which records are late. The new watermarks decide
+which windows close. Each table uses the watermark of the topics that feed it, according to
 `topology.dataflow_graph`.
 """
 
@@ -48,12 +50,17 @@ if TYPE_CHECKING:
     from onceflow.ids import Offset
 
 _IDLE_COMMIT_INTERVAL_MS = 60_000
-"""How often the watermarks of idle partitions are committed while they have open windows. After a
-crash, a window may close that much later.
+"""How often the watermarks of idle partitions are committed while windows are open.
+
+A crash loses the advance since the last commit. So a window may then close later, by up to this
+interval.
 """
 
 _PROPAGATION_INTERVAL_MS = 1_000
-"""How often an idle partition's watermark is committed if downstream partitions depend on it."""
+"""How often an idle partition's watermark is committed if it feeds an internal topic.
+
+The watermarks of internal topics, such as repartition topics, depend on the committed value.
+"""
 
 
 def _monotonic_ms() -> int:
@@ -61,7 +68,7 @@ def _monotonic_ms() -> int:
 
 
 class WatermarkStatus(NamedTuple):
-    """A partition's watermark for status output, with the source that it waits for."""
+    """A partition's watermark, and the partition or agent that holds it back, for display."""
 
     partition: Partition
     watermark_s: float | None
@@ -70,26 +77,28 @@ class WatermarkStatus(NamedTuple):
 
 @dataclass(slots=True)
 class _StreamTime:
-    """The highest event time that one subscription has passed in one input partition."""
+    """The highest event time that one subscription has read so far in one input partition."""
 
     scanner: MaxEventTimeScanner | None
     time_ms: int
 
 
 class TaskWatermarks(EpochListener):
-    """Tracks the watermarks of the open tasks.
+    """Tracks the watermarks of the partitions that this worker owns.
+
+    Watermarks are kept per *task*: one partition number across co-partitioned topics.
 
     Fields:
-        tasks: this worker's open tasks, in the order in which their windows are closed.
-        progress: reports which partitions are caught up.
-        closing: the closing target once a bounded run has read all input; otherwise None.
-        process_ms: returns monotonic time.
-        wall_ms: returns wall-clock time.
-        age_ms: returns the age of an event time.
-        propagation_interval_ms: how often watermarks that downstream partitions depend on are
-            committed.
-        recorded: during a point-in-time replay, returns the recorded watermark for a task and its
-            feeding topics.
+        tasks: This worker's tasks, in the order in which their windows are closed.
+        progress: The tracker that reports which partitions have been read to the end.
+        closing: The watermarks up to which a bounded run closes its remaining windows after it has
+            read all input. None before that.
+        process_ms: A function that returns the monotonic time.
+        wall_ms: A function that returns the wall-clock time.
+        age_ms: A function that returns how far an event time is in the past.
+        propagation_interval_ms: How often a watermark is committed if internal topics depend on it.
+        recorded: A function that returns the historical watermark for a task and a table's input
+            topics. It is set only during a point-in-time replay.
     """
 
     def __init__(
@@ -116,20 +125,28 @@ class TaskWatermarks(EpochListener):
         self._late_warner = LateRecordWarner(context, state)
         self._is_pending = self._is_due = False
         self._has_moved = False
-        """Whether a watermark that downstream partitions depend on has advanced since the last
-        commit.
+        """Whether a watermark that internal topics depend on has advanced since the last commit.
+
+        For example, a repartition topic's watermark depends on the watermark of its source topic.
         """
         self._committed_ms = 0
         self._stream_times: dict[tuple[SubscriptionCursor, Partition], _StreamTime] = {}
         self._replayed_ms: dict[Partition, int] = {}
-        """The stream time of each partition in a replay, which records only table watermarks."""
+        """Maps each partition to its highest event time so far, during a point-in-time replay.
+
+        The value is tracked here because replay checkpoints hold only the watermarks of tables.
+        """
         self._counted: list[tuple[InputPartition, int]] = []
-        """Event times that had been withheld from the watermark until this epoch applied them. If
-        the epoch aborts, they are withheld again.
+        """The previously withheld event times that this transaction applied to the watermarks.
+
+        Event times are withheld while an agent that may repartition records has not started yet. If
+        the transaction aborts, these times are withheld again.
         """
         self._searched: list[tuple[ExpiringPartition, int | None]] = []
-        """The table partitions in which a search found nothing due, each with the watermark of that
-        search. The result stays valid unless the epoch writes to the partition.
+        """The table partitions in which no window or timer was due, as (partition, watermark).
+
+        The list avoids repeating the search. A result stays valid unless the transaction writes to
+        the partition.
         """
 
     # -- task lookup --
@@ -139,17 +156,17 @@ class TaskWatermarks(EpochListener):
         return self.tasks.get(TaskId(count, partition.number))
 
     def tasks_with_watermarks(self) -> list[Task]:
-        """Return the tasks that have input watermarks."""
+        """Return the tasks (sets of co-partitioned partitions) whose inputs have watermarks."""
         return [task for task in self.tasks.values() if task.watermarks.inputs]
 
     def tasks_with_pending_watermarks(self) -> list[Task]:
-        """Return the tasks for which this epoch has computed new watermarks."""
+        """Return the tasks whose new watermarks have been computed but not yet committed."""
         return [task for task in self.tasks.values() if task.pending is not None]
 
     def event_time_tables(self, task: Task) -> list[tuple[EventTimeTable, ExpiringPartition]]:
-        """Return a task's (table, partition) pairs in the order in which callbacks run.
+        """Return a task's event-time tables, as (table, table partition) pairs.
 
-        Aggregates come last.
+        The tables are in the order in which their callbacks run. Windowed aggregates come last.
         """
         tables = sorted(self._state.list_tables(), key=attrgetter("firing_rank"))
         sources: list[EventTimeTable] = [*tables, *self._state.aggregates]
@@ -170,25 +187,29 @@ class TaskWatermarks(EpochListener):
         return self._graph.get_topics_that_update_table(table) & topics or topics
 
     def pending_watermark_ms(self, table: Any, number: int) -> int | None:
-        """Return a table partition's watermark as of this epoch, or None if it is unknown."""
+        """Return the new, uncommitted watermark of a table's partition ``number``.
+
+        Return None if the watermark is unknown.
+        """
         task = self.tasks.get(TaskId(table.partition_count, number))
         if task is None or task.pending is None:
             return None
         return self._table_watermark_ms(table, task, task.pending)
 
     def _table_watermark_ms(self, table: Any, task: Task, watermarks: WatermarkState) -> int | None:
-        """Return a table's watermark.
+        """Return the watermark of the topics that feed a table, taken from ``watermarks``.
 
-        During an upgrade, the result does not exceed the watermark of the active version.
+        For the standby version of a blue/green upgrade, the result does not exceed the active
+        version's watermark.
         """
         return self.limit_to_active_version(
             table, task, watermarks.table_watermark_ms(self.feeding_topics(table, task))
         )
 
     def limit_to_active_version(self, table: Any, task: Task, reached_ms: int | None) -> int | None:
-        """In shadow mode, cap a table's watermark at the watermark of the active version.
+        """Cap a table's watermark, so that a blue/green standby does not pass the active version.
 
-        Outside shadow mode, return ``reached_ms`` unchanged.
+        If this version is not in shadow mode, return ``reached_ms`` unchanged.
         """
         upgrade = self._context.upgrade
         if not upgrade.is_shadow:
@@ -197,22 +218,29 @@ class TaskWatermarks(EpochListener):
         return upgrade.cap_watermark_ms(table.name, place, get_window_timing(table), reached_ms)
 
     def find_blocking_partitions(self, task: Task, feeds: FeedingTopics) -> set[Partition]:
-        """Return the partitions of these topics that were not idle when the epoch began."""
+        """Return the task's partitions of the topics ``feeds`` that can hold back a watermark.
+
+        These are the partitions that were not idle when the transaction began.
+        """
         return task.watermarks.find_blocking_partitions(
             feeds, self.process_ms(), self._get_idle_timeout
         )
 
     def is_watermark_record_driven(self, at: InputPartition) -> bool:
-        """Return whether a partition's watermark is simply its newest record's timestamp."""
+        """Return whether a partition's watermark is simply the highest timestamp of its records.
+
+        That is not the case for an internal topic, or while watermarks are on hold, such as during
+        a rescale.
+        """
         topic, context = at.partition.topic, self._context
         is_own = topic in self._graph.origins or topic in self._graph.find_internal_topic_sources()
         return not (is_own or context.pending_repartitions or context.is_event_time_frozen)
 
     def get_stream_time_ms(self, record: RecordEvent) -> int:
-        """Return the highest event time that precedes a record in its input partition.
+        """Return the highest event time among the records before ``record`` in its partition.
 
-        The result is `UNKNOWN_MS` if there is none, or if the partition's watermark does not follow
-        its own records. It does not depend on where epochs end.
+        The result does not depend on when commits happen. It is `UNKNOWN_MS` if there is no earlier
+        record, or if the partition's watermark does not follow its own records.
         """
         batch, cursor = record.batch, record.channel.cursor
         reader = self._stream_times.get((cursor, batch.partition))
@@ -232,14 +260,18 @@ class TaskWatermarks(EpochListener):
         return reader.time_ms
 
     def record_punctuation(self, table: Any, task: Task, watermark_ms: int) -> None:
-        """Record that callbacks have run at this watermark. The epoch will commit a watermark that
-        is at least as high.
+        """Note that a table's callbacks have run between records, up to ``watermark_ms``.
+
+        The current transaction will then commit a watermark that is at least as high.
         """
         feeds = self.feeding_topics(table, task)
         task.punctuated[feeds] = max(task.punctuated.get(feeds, watermark_ms), watermark_ms)
 
     def get_window_closing_progress(self) -> dict[str, WindowClosingProgress]:
-        """Return, per table, the watermarks up to which this epoch closes windows."""
+        """Return how far each table's windows are closed once the current transaction commits.
+
+        A blue/green upgrade reports this progress to the other application version.
+        """
         closed: dict[str, WindowClosingProgress] = {}
         for task in self.tasks_with_pending_watermarks():
             for table, _ in self.event_time_tables(task):
@@ -262,7 +294,10 @@ class TaskWatermarks(EpochListener):
         )
 
     def measured_delay_ms(self, partition: Partition) -> int | None:
-        """Return the measured delay of a partition's data, or None if it has not been sampled."""
+        """Return how far a partition's event times lag behind the wall clock, as measured.
+
+        Return None if no measurement has been taken.
+        """
         task = self._find_task(partition)
         watermark = None if task is None else task.watermarks.inputs.get(partition)
         return watermark.delay_ms if watermark is not None and watermark.ages_ms else None
@@ -275,7 +310,10 @@ class TaskWatermarks(EpochListener):
         starts: Mapping[Partition, PartitionStartPosition],
         delays_ms: Mapping[Partition, int | None],
     ) -> None:
-        """Restore the watermarks of newly claimed partitions from their commit markers."""
+        """Restore the watermarks of newly assigned partitions from their committed offsets.
+
+        Each watermark is stored in the metadata of the partition's committed offset.
+        """
         if not self._context.has_event_time:
             return
         self._adopt_pending_watermarks()
@@ -297,10 +335,11 @@ class TaskWatermarks(EpochListener):
         self._graph.find_internal_topic_sources()  # before anything is sent
 
     def drop_partitions(self, partitions: frozenset[Partition]) -> None:
-        """Drop the watermarks of revoked partitions that had not yet joined their task.
+        """Forget the watermarks of revoked partitions, in tasks that keep running.
 
-        This happens if a rebalance occurs just before a running task starts to read an additional
-        topic.
+        A task is a set of co-partitioned partitions, and is normally revoked as a whole. But a
+        running task can gain a partition of an additional topic. A rebalance may revoke that
+        partition just before the task starts to read it.
         """
         if self._context.has_event_time:
             self._adopt_pending_watermarks()
@@ -311,7 +350,7 @@ class TaskWatermarks(EpochListener):
     # -- the steps of an epoch, in order --
 
     def advance_watermarks(self, offsets: Mapping[Partition, Offset]) -> None:
-        """Compute the epoch's watermarks, now that all records below ``offsets`` are processed."""
+        """Compute the watermarks to commit, once all records below ``offsets`` are processed."""
         if not self._context.has_event_time:
             return
         now_ms = self.process_ms()
@@ -361,8 +400,9 @@ class TaskWatermarks(EpochListener):
         )
 
     def adopt_watermarks(self, watermarks: Mapping[Partition, tuple[int, int | None]]) -> bool:
-        """Adopt the watermarks and measured delays of another version of the application.
+        """Advance this worker's watermarks to those of the active version in an upgrade.
 
+        ``watermarks`` maps each partition to the active version's (watermark, measured delay).
         Return whether any watermark advanced.
         """
         has_moved = False
@@ -382,18 +422,19 @@ class TaskWatermarks(EpochListener):
 
     @property
     def max_read_watermark_ms(self) -> int:
-        """The highest watermark that any table has reached by reading input records.
+        """The highest watermark that any table has reached just by reading input records.
 
-        A bounded run advances the watermarks further after its last record. Windows up to this
-        watermark close even without that final advance.
+        After its last record, a bounded run advances the watermarks further in order to close the
+        remaining windows. This value does not include that final advance.
         """
         read = [task.read for task in self.tasks_with_pending_watermarks()]
         return max([at_ms for each in read for at_ms in each.table_watermarks.values()] or [0])
 
     def is_propagation_pending(self) -> bool:
-        """Return whether any downstream partition has yet to reach the watermark of its sources.
+        """Return whether any internal topic's watermark is still behind that of its source topics.
 
-        Call this only while this worker has all partitions, and nothing is left to read.
+        Call this method only while this worker owns all partitions, and no records are left to
+        read.
         """
         inputs = {
             p: at
@@ -416,13 +457,14 @@ class TaskWatermarks(EpochListener):
         return False
 
     def cap_watermarks(self, watermark_ms: int) -> None:
-        """Lower this epoch's watermarks to the time up to which windows were closed.
+        """Lower the watermarks to commit to ``watermark_ms``, up to which windows were closed.
+
+        At the end of a bounded run, the watermarks jump ahead, but one transaction closes only a
+        limited number of windows. Example: the watermark has jumped to 13:00, but windows were
+        closed only up to 12:10. If 13:00 were committed, the results of those windows would be late
+        for a downstream window that ends at 12:15.
 
         A watermark is never lowered below the value that it reached by reading input records.
-
-        Example: the watermark of a bounded run is at 13:00, but this epoch closed windows only up
-        to 12:10. If the epoch committed 13:00, the results of those windows would be late for a
-        window that ends at 12:15.
         """
         for task in self.tasks.values():
             if task.pending is not None:
@@ -431,12 +473,9 @@ class TaskWatermarks(EpochListener):
     def due_time_range(self, *tasks: Task) -> DueTimeRange | None:
         """Return when the first and the last timer or window of these tasks are due.
 
-        Return None if the tasks have no timers or windows.
-
-        Only rows with a callback or an output count.
-
-        Rows that begin more than ``clock_ahead_ms`` after the present have a wrong timestamp and
-        are ignored.
+        Only timers and windows with a callback or an output count. Those that begin more than
+        ``clock_ahead_ms`` in the future are ignored, because their timestamps must be wrong. Return
+        None if nothing counts.
         """
         limit_ms = self.wall_ms() + self._context.settings.clock_ahead_ms
         # Rows without a callback stay: later runs may still need them.
@@ -481,8 +520,10 @@ class TaskWatermarks(EpochListener):
         )
 
     def _has_due_entries(self) -> bool:
-        """Return whether any stored window or timer is due. This epoch's writes need no check,
-        because an epoch with writes is always committed.
+        """Return whether any window or timer in the state stores is due at the new watermarks.
+
+        Uncommitted writes are not checked. The result only decides whether a commit is needed, and
+        a transaction with writes is committed anyway.
         """
         for task in self.tasks_with_pending_watermarks():
             for table, part in self.event_time_tables(task):
@@ -493,7 +534,7 @@ class TaskWatermarks(EpochListener):
         return False
 
     def _track_source_watermark_advance(self) -> None:
-        """Record whether a watermark that downstream partitions depend on has advanced."""
+        """Set ``_has_moved`` if the watermark of a topic that feeds an internal topic advanced."""
         causes = [each.topics for each in self._graph.find_internal_topic_sources().values()]
         source_topics = set[str]().union(*self._graph.origins.values(), *causes)
         if source_topics and not self._has_moved:
@@ -506,10 +547,11 @@ class TaskWatermarks(EpochListener):
             )
 
     def _is_idle_commit_due(self, now_ms: int, limit_ms: int) -> bool:
-        """Return whether the watermarks must be committed although the epoch is empty.
+        """Return whether to commit just to save the watermarks, although no records arrived.
 
-        Without such commits, a worker that is restarted every hour would never close a two-hour
-        window.
+        An idle partition's watermark advances with the wall clock, and a restart loses any
+        uncommitted advance. Without these commits, a worker that is restarted every hour would
+        never close a two-hour window.
 
         Windows that begin after ``limit_ms`` are ignored. Their timestamps are wrong, so they may
         stay open for years.
@@ -528,11 +570,11 @@ class TaskWatermarks(EpochListener):
 
     @property
     def is_due(self) -> bool:
-        """Whether the epoch needs a commit because time has passed, even without records."""
+        """Whether a commit is needed even without records, because watermarks have advanced."""
         return self._is_due
 
     def get_watermarks_to_commit(self) -> dict[Partition, MarkerWatermark]:
-        """Return the watermarks to store in the epoch's commit markers."""
+        """Return each partition's new watermark, to store in its committed offset's metadata."""
         return {
             partition: MarkerWatermark(at.watermark_ms, has_due_left=task.has_due_left)
             for task in self.tasks.values()
@@ -542,7 +584,7 @@ class TaskWatermarks(EpochListener):
         }
 
     def on_commit(self, ended: EpochEnded) -> None:
-        """Adopt the watermarks of the committed epoch."""
+        """Make the watermarks that were just committed the current watermarks."""
         del ended
         if self._is_pending:
             self._committed_ms, self._has_moved = self.process_ms(), False
@@ -552,7 +594,10 @@ class TaskWatermarks(EpochListener):
             self._adopt_pending_watermarks()
 
     def opened(self) -> None:
-        """Apply the previous epoch's watermarks to the tables, to decide which records are late."""
+        """At the start of a transaction, pass the current watermarks to the tables.
+
+        The tables use these watermarks to decide which records are late.
+        """
         if not self._context.has_event_time:
             return
         self._adopt_pending_watermarks()
@@ -561,9 +606,9 @@ class TaskWatermarks(EpochListener):
                 part.set_watermark(self._table_watermark_ms(table, task, task.watermarks))
 
     def _adopt_pending_watermarks(self) -> None:
-        """Adopt the pending watermarks of the last epoch.
+        """Make the watermarks that the last transaction computed the current watermarks.
 
-        An empty epoch is not committed, but its watermarks are valid all the same.
+        An empty transaction is not committed, but its watermarks are still valid.
         """
         for part, watermark_ms in self._searched:
             part.mark_nothing_due(watermark_ms)
@@ -577,7 +622,7 @@ class TaskWatermarks(EpochListener):
         self._is_pending = self._is_due = False
 
     def on_abort(self, ended: EpochEnded) -> None:
-        """Discard the watermarks and late record counts of an aborted attempt."""
+        """Discard the watermarks and the late record counts of an aborted transaction."""
         del ended
         self._context.pop_late_record_counts()
         for at in self.progress.inputs.values():
@@ -590,7 +635,10 @@ class TaskWatermarks(EpochListener):
         self._adopt_pending_watermarks()
 
     async def poll_upstream(self) -> None:
-        """Poll the watermarks of sources upstream of ``group_by``. Called about once a second."""
+        """Fetch the watermarks of the topics that feed repartition (``group_by``) topics.
+
+        This method is called about once a second.
+        """
         if self._context.has_event_time:
             await self._upstream.poll_sources(
                 self._input_watermarks_ms, self.process_ms(), self.age_ms

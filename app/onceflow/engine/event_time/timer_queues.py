@@ -1,8 +1,11 @@
-"""Priority queues of a table partition's timers, sessions and windows, for `punctuation`.
+"""Priority queues that order a table partition's timers, sessions and windows by due time.
 
-A queue lives for one epoch, during which the store does not change. It merges the stored entries,
-which it reads in order and only a little beyond the watermark, with those that the epoch writes.
-Taking an entry is an ordinary deletion, so the end of the epoch needs to know nothing about it.
+The `punctuation` module uses these queues to run callbacks between records. A queue lasts for one
+epoch (the work of one Kafka transaction), during which the state store does not change.
+
+A queue merges the stored entries with the entries that the epoch writes. It reads the stored
+entries in order, and only a little beyond the watermark. Popping an entry deletes the entry from
+the table like any other deletion, so the commit needs no special handling.
 """
 
 from __future__ import annotations
@@ -26,10 +29,10 @@ _SCAN_KEYS: Final = 256
 """The maximum number of stored entries that one scan reads."""
 
 _LOOKAHEAD_MS: Final = 500
-"""How far beyond the watermark an epoch's first scan for due entries reads.
+"""How far past the watermark a queue's first scan of the state store reads, in ms.
 
-The distance doubles with each scan, so a backlog needs few scans. It starts small, so that live
-traffic does not scan all cancelled timers.
+The distance doubles with each scan, so a backlog needs few scans. The distance starts small, so
+that a worker without a backlog does not scan all cancelled timers.
 """
 
 
@@ -100,7 +103,7 @@ class DueTimeQueue(ABC):
 
     @abstractmethod
     def _push_written_entries(self) -> None:
-        """Add the entries that the epoch has written since the last call."""
+        """Push the table entries written since the last call onto the heap."""
 
     @abstractmethod
     def _get_due_ms(self, key: bytes) -> int | None:
@@ -145,7 +148,7 @@ class WindowQueue(DueTimeQueue):
     def __init__(self, part: TablePartition) -> None:
         super().__init__(part)
         self._seen = 0
-        """How many of the entries changed in this epoch have been pushed onto the heap."""
+        """The number of changed windows (``part.dirty``) that are already on the heap."""
 
     def _to_heap_item(self, store_key: bytes) -> tuple[int, bytes]:
         return self.part.grace.due_ms(decode_sortable_seconds(store_key[:8])), store_key

@@ -1,8 +1,9 @@
-"""One partition of timers or sessions: a row per key, and a timer index sorted by time.
+"""Stores the timers or session windows of one table partition.
 
-An epoch finds the due keys through the index alone, however many keys there are.
-`state.timer_codec` defines the rows and index entries. Both are in the changelog, so they move with
-their partition.
+Each key has a stored row with its timer or sessions. A separate timer index lists the rows by due
+time, so finding the due keys does not require reading all keys. `state.timer_codec` defines the
+format of rows and index entries. Rows and index entries are written to the changelog, so they move
+with their partition.
 """
 
 from __future__ import annotations
@@ -59,8 +60,9 @@ def timed_table_kind(
 
 
 class TimerOrSessionCodec:
-    """The codec for tables of timers or sessions. The value of each timer or session is encoded as
-    in any other table.
+    """Encodes and decodes the keys and stored rows of a timer table or session table.
+
+    The value of each timer or session is encoded as in any other table.
     """
 
     windowed = False
@@ -85,7 +87,7 @@ class TimerOrSessionCodec:
         del key
 
     def key_type_hint(self, key: Any) -> bytes:
-        """Return the type hint for a key that JSON does not round-trip."""
+        """Return the bytes that record a key's Python type, if JSON would lose that type."""
         return self.of_windows.key_type_hint((key,))
 
     def changelog_key(self, store_key: bytes) -> bytes:
@@ -120,13 +122,11 @@ class TimerOrSessionPartition(TablePartition):
     rows_from = ROWS_FROM
     has_contents = True
     write_hint: ClassVar[str]
-    """The sentence of an error message that explains how to write to this kind of table."""
+    """Error message text that tells the user how to write to this kind of table."""
     close_delay_ms = 0
-    """The time from the last timestamp of a timer or session until it is due, in ms."""
+    """The time in ms from a session's last record, or a timer's timestamp, until it is due."""
     reach_ms = 0
-    """The delay, in ms, between a record's timestamp and the due time of the timer or session that
-    the record creates.
-    """
+    """How long after a record's timestamp the timer or session that it creates is due, in ms."""
 
     def __init__(self, codec: TimerOrSessionCodec, number: int, store: Any) -> None:
         super().__init__(cast("TableCodec", codec), number, store)
@@ -181,15 +181,17 @@ class TimerOrSessionPartition(TablePartition):
         pages: tuple[int, ...] | None = None,
         grown_bytes: int | None = None,
     ) -> None:
-        """Replace the timer or sessions (the *spans*) that a row stores. The row's entry in the
-        timer index is updated only if the row is now due earlier.
+        """Replace the timer or the sessions in a stored row.
+
+        The row's entry in the timer index moves only if the row is now due earlier than before.
 
         Args:
-            cell: the row's cell.
-            spans: the new spans. If there are none, the row is deleted.
-            pages: the key's additional rows; None leaves them unchanged.
-            grown_bytes: the change in the total size of the values, if known. Computing it is slow
-                with many spans.
+            cell: the cache entry of the row.
+            spans: the new timer or sessions. An empty tuple deletes the row.
+            pages: the additional rows that hold further sessions of the key. None keeps the current
+                list.
+            grown_bytes: the change in the total size of the values. None computes the change, which
+                is slow for many sessions.
         """
         timed = cell.value if cell.fresh else self.decode_cell(cell)
         if not spans:
@@ -322,8 +324,9 @@ class TimerOrSessionPartition(TablePartition):
     def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
         """Return the first and last due time of the stored timers or sessions, or None.
 
-        Only entries from records up to ``timestamp_ms`` count. The timer index covers only the
-        first session of each row, so the last row's other sessions are read too.
+        A timer or session counts only if it is due by ``timestamp_ms + reach_ms``. Later due times
+        belong to records after ``timestamp_ms``. The timer index lists only the first session of
+        each row, so this method also reads the other sessions of the last row.
         """
         timestamp_ms += self.reach_ms
         first_ms = self.first_index_time_ms()
@@ -343,7 +346,7 @@ class TimerOrSessionPartition(TablePartition):
     # -- end of the epoch --
 
     def seal(self) -> PartitionRowChanges:
-        """Return the changed rows and timer index entries."""
+        """Return the rows and timer index entries that the current transaction changed."""
         rows = super().seal()
         rows.store_keys += self.index_changes
         rows.changelog_keys += to_changelog_keys(self.index_changes)
@@ -356,7 +359,7 @@ class TimerOrSessionPartition(TablePartition):
         return rows
 
     def clear_epoch_state(self) -> None:
-        """Clear the per-epoch state."""
+        """Reset the index changes and other per-transaction state after a commit or abort."""
         self.index_changes.clear()
         self.changed = self.closing_ms = None
 
@@ -374,10 +377,10 @@ class DueTimersOrSessions(DueEntryCollector):
         part.closing_ms, part.changed = watermark_ms, []
 
     def iter_index_entries(self) -> Iterator[tuple[int, bytes]]:
-        """Iterate over the due entries of the timer index.
+        """Yield (time, row key) for each due entry of the timer index.
 
-        The visited entries are remembered, so that `finish` can postpone the entries that were too
-        early.
+        An index entry may be earlier than the actual due time of its row. This method remembers
+        each yielded key, so that `finish` can move such entries to the actual due time.
         """
         for entry in self.index_entries:
             if entry[1] != MORE_DUE_KEY:
@@ -405,8 +408,9 @@ class DueTimersOrSessions(DueEntryCollector):
         return self.part.get_due_ms(row_key)
 
     def pop_due(self, row_key: bytes) -> WindowOrTimerCallbackArgs | None:
-        """Delete a key's timer or earliest session. Return the arguments for the table's callback,
-        or None if there is no callback.
+        """Delete a key's timer or earliest session, and return its callback's arguments.
+
+        Return None if the table has no callback.
         """
         part = self.part
         cell = part.find_cache_entry_by_store_key(row_key)

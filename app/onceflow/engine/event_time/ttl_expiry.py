@@ -1,8 +1,11 @@
 """Finds and deletes the expired entries of tables with a TTL.
 
-An entry of a table with ``on_expire`` behaves like a timer. It takes its turn in the firing order,
-between records (`TtlQueue`) or at the end of an epoch (`DueTtlEntries`). In other tables nothing
-observes the deletion, so `purge_expired_entries` deletes the entries in bulk, after all callbacks.
+If a table has an ``on_expire`` callback, each entry expires like a timer, in time order with the
+other timers. `TtlQueue` handles expiry between records, and `DueTtlEntries` handles expiry just
+before a commit.
+
+If a table has no such callback, the order does not matter. `purge_expired_entries` then deletes the
+entries in bulk, after all callbacks have run.
 """
 
 from __future__ import annotations
@@ -29,14 +32,18 @@ from onceflow.state.ttl_codec import (
 )
 
 _SCANNED_PER_WRITE = 2
-"""The number of index entries that an epoch may handle per entry that it changed.
+"""How many extra TTL index entries a transaction may scan for each table entry it changed.
 
-This is in addition to the fixed limit. It lets expiry keep up with any rate of writes.
+This allowance is added to a fixed limit per transaction, so that expiry keeps up with any write
+rate.
 """
 
 
 def _scan_due_entries(part: TtlPartition, watermark_ms: int) -> tuple[list[bytes], list[bytes]]:
-    """Scan the index up to a watermark; see `ExpiryScanner.scan_ttl_index`."""
+    """Scan the TTL index for the table entries that may have expired at a watermark.
+
+    `ExpiryScanner.scan_ttl_index` describes the two returned lists.
+    """
     extra = _SCANNED_PER_WRITE * len(part.dirty)
     return part.expiry.scan_ttl_index(part.horizon_key(watermark_ms), extra)
 
@@ -63,7 +70,10 @@ def purge_expired_entries(part: TtlPartition, watermark_ms: int) -> int:
 def _read_indexed_rows(
     part: TtlPartition, index_keys: Sequence[bytes]
 ) -> dict[bytes, bytes | None]:
-    """Return the current rows of indexed entries by store key; None if an entry is deleted."""
+    """Return the table rows that TTL index keys point to, as a dict by store key.
+
+    The result includes uncommitted writes. A deleted row is None.
+    """
     store_keys = [each[TIME_DIGITS:] for each in index_keys]
     stored = part.store.get_many(part.codec.name, store_keys) if store_keys else []
     rows = dict(zip(store_keys, stored, strict=True))
@@ -79,9 +89,10 @@ def _finish_index_range(
     deleted_keys: Collection[bytes],
     watermark_ms: int,
 ) -> None:
-    """Schedule the removal of handled index entries, and index the remaining rows again.
+    """Schedule the removal of scanned TTL index entries, and re-index rows that still exist.
 
-    A row without a write time predates the TTL. Its TTL starts at the watermark.
+    A row has no write time if it was written before the table had a TTL. The TTL of such a row
+    starts at ``watermark_ms``.
     """
     if not index_keys:
         return
@@ -108,7 +119,7 @@ def _pop_entry(part: TtlCallbackPartition, store_key: bytes) -> WindowOrTimerCal
 
 
 class DueTtlEntries(DueEntryCollector):
-    """The entries of one partition with ``on_expire`` that have expired at a watermark."""
+    """Collects the expired entries of one table partition for the ``on_expire`` callback."""
 
     part: TtlCallbackPartition
 
@@ -117,15 +128,21 @@ class DueTtlEntries(DueEntryCollector):
         """The number of newly created entries that are already in the queue."""
         self._last_visited: tuple[int, bytes] | None = None
         self._overdue: set[bytes] = set()
-        """The entries that a callback created after their turn. They wait for the next epoch."""
+        """The keys of entries that were already expired when a callback created them.
+
+        These entries are handled in the next transaction.
+        """
         super().__init__(table, part, watermark_ms)
 
     def read_due_rows(self) -> dict[bytes, bytes]:
-        """Return the stored index entries that are due, up to the epoch's limit."""
+        """Return the due keys of the stored TTL index, up to the limit per transaction.
+
+        Each key maps to empty bytes.
+        """
         return dict.fromkeys(_scan_due_entries(self.part, self.watermark_ms)[0], b"")
 
     def parse_index_key(self, store_key: bytes) -> tuple[int, bytes]:
-        """Return the earliest time at which an index entry's row expires, and the row's key."""
+        """Split a TTL index key into (earliest possible expiry time, key of the table row)."""
         written_ms, row_key = split_index_key(store_key)
         return written_ms + self.part.ttl_ms, row_key
 
@@ -135,14 +152,19 @@ class DueTtlEntries(DueEntryCollector):
         return {*self.stored, *created}
 
     def iter_index_entries(self) -> Iterator[tuple[int, bytes]]:
-        """Iterate over the due index entries, and remember how far the epoch got."""
+        """Yield the due entries of the TTL index, and remember the last entry for `finish`."""
         for entry in self.index_entries:
             if entry[1] != MORE_DUE_KEY:
                 self._last_visited = entry
             yield entry
 
     def get_due_ms(self, row_key: bytes) -> int | None:
-        """Return when an entry expires; None if it is missing, overdue or has no write time."""
+        """Return the time at which a table entry expires, or None.
+
+        The result is None if the entry does not exist or has no write time. It is also None if the
+        entry was already expired when a callback created it, because such an entry waits for the
+        next transaction.
+        """
         return None if row_key in self._overdue else self.part.get_due_ms(row_key)
 
     def pop_due(self, row_key: bytes) -> WindowOrTimerCallbackArgs:
@@ -162,7 +184,11 @@ class DueTtlEntries(DueEntryCollector):
         self._seen = len(created)
 
     def finish(self, *, is_left: bool) -> None:
-        """Replace the index entries that were visited. Leave the others to the next epoch."""
+        """Update the TTL index after the ``on_expire`` callbacks of this transaction have run.
+
+        The visited index entries are removed, and rows that still exist get new index entries. The
+        next transaction continues at the first index entry that was not visited.
+        """
         del is_left
         part, last = self.part, self._last_visited
         visited = [each for each in self.stored if last and self.parse_index_key(each) <= last]
@@ -172,7 +198,10 @@ class DueTtlEntries(DueEntryCollector):
 
 
 class TtlQueue(DueTimeQueue):
-    """Orders the entries of one partition with ``on_expire`` by the time at which they expire."""
+    """A priority queue of one table partition's entries, ordered by TTL expiry time.
+
+    The queue is used only for tables with an ``on_expire`` callback.
+    """
 
     part: TtlCallbackPartition
 
@@ -182,7 +211,11 @@ class TtlQueue(DueTimeQueue):
         """The number of newly created entries that were already pushed onto the heap."""
 
     def first_due_ms(self, watermark_ms: int) -> int | None:
-        """Return when the next entry expired. An overwritten entry is due at any watermark."""
+        """Return the expiry time of the next expired entry, or None if no entry has expired.
+
+        An expired entry may have been overwritten before its ``on_expire`` callback ran. Such an
+        entry comes first, whatever the watermark is.
+        """
         overwritten = self.part.overwritten
         return overwritten[0].timestamp_ms if overwritten else super().first_due_ms(watermark_ms)
 

@@ -53,7 +53,10 @@ _NO_TIMESTAMP = -1
 """The timestamp that Kafka reports for a record without one."""
 
 _INT_END = 2**63
-"""Integers of a smaller magnitude are encoded as their plain digits by every JSON codec."""
+"""The bound below which every JSON codec encodes an integer as plain digits.
+
+The bound applies to the integer's absolute value.
+"""
 
 
 class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
@@ -108,17 +111,28 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         self._batch_times_ms: list[int] = []
         self._channel: object = None
         self._read_alive: WeakKeyDictionary[RecordEvent, set[bytes]] = WeakKeyDictionary()
-        """With the wall clock, the store keys that each record found alive at its last read."""
+        """Maps each input record to the store keys that were unexpired when it last read them.
+
+        The mapping is used only with ``ttl_clock="wall"``.
+        """
 
     # -- time --
 
     @property
     def committed_time_ms(self) -> int | None:
-        """The time by which committed entries are expired for queries; None if it is unknown."""
+        """The time that queries use to decide whether an entry has expired; None if unknown.
+
+        This is the table's watermark, or the wall-clock time with ``ttl_clock="wall"``.
+        """
         return self._watermarks.wall_ms() if self._is_wall_clock else self.watermark_ms
 
     def get_reader_time_ms(self) -> int | None:
-        """Return the time by which entries are expired for the running code."""
+        """Return the time that counts as "now" when the caller checks an entry's TTL.
+
+        For an agent, this is the record's event time or the stream time, whichever is later. For a
+        window or timer callback, it is the due time. For other callers, and with
+        ``ttl_clock="wall"``, it is `committed_time_ms`.
+        """
         reference = get_current_ref(None)
         record: Any = None if reference is None else reference()
         if self._is_wall_clock or record.__class__ is not RecordEvent:
@@ -139,7 +153,10 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         return is_row_expired(row, self.ttl_ms, self.get_reader_time_ms())
 
     def _is_expired_for_read(self, store_key: bytes, row: bytes) -> bool:
-        """Return whether the running code must not see a row."""
+        """Return whether a row has expired, so that a read must treat the row as missing.
+
+        With ``ttl_clock="wall"``, also remember the answer for a later write by the same record.
+        """
         is_expired = self._is_expired(row)
         if self._is_wall_clock and (record := current_record()) is not None:
             alive = self._read_alive.setdefault(record, set())
@@ -147,10 +164,11 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         return is_expired
 
     def _is_expired_for_write(self, store_key: bytes, row: bytes) -> bool:
-        """Return whether a write replaces an expired row.
+        """Return whether the row that a write is about to replace has expired.
 
-        The wall clock may pass the expiry time between a record's read and its write. The entry
-        then counts as renewed. Otherwise its value would be both kept and reported as expired.
+        With ``ttl_clock="wall"``, an agent may read a row just before its expiry and write it just
+        after. Such a row counts as not expired. Otherwise the agent would keep the old value, and
+        ``on_expire`` would also receive it.
         """
         record = current_record() if self._is_wall_clock else None
         if record is not None and store_key in self._read_alive.get(record, ()):
@@ -158,10 +176,10 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         return self._is_expired(row)
 
     def _get_write_time_ms(self, record: Any) -> int:
-        """Return the time from which the TTL of a record's write counts.
+        """Return the time at which the TTL starts for an entry that ``record`` writes.
 
         Raises:
-            ConfigError: the agent received several records at once, so the time is ambiguous.
+            ConfigError: the agent received several records together, so the time is ambiguous.
         """
         if self._is_wall_clock or record.__class__ is not RecordEvent:
             return self._watermarks.wall_ms()
@@ -183,7 +201,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         return self._watermarks.wall_ms() if now_ms is None else now_ms
 
     def set_watermark(self, watermark_ms: int | None) -> None:
-        """Set the watermark, by which entries are expired for every reader."""
+        """Set the table's watermark. Entries that expire by then are hidden from all reads."""
         self.watermark_ms = watermark_ms
 
     # -- reads --
@@ -282,16 +300,19 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
     # -- the index --
 
     def horizon_key(self, watermark_ms: int | None) -> bytes:
-        """Return the end of the index entries that are due at a watermark."""
+        """Return the exclusive upper bound of the TTL index keys that are due at a watermark."""
         return b"" if watermark_ms is None else index_end_key(watermark_ms - self.ttl_ms)
 
     def has_pending_rows(self, timestamp_ms: int) -> bool:
-        """Return whether any stored entry has yet to expire."""
+        """Return whether the TTL index has any entries, which means that expiry work remains."""
         del timestamp_ms
         return self.expiry.has_rows_before(INDEX_END)
 
     def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
-        """Return None: the end of a bounded run does not advance time to expire entries."""
+        """Always return None, so that TTL entries are not forced to expire at the end of input.
+
+        A bounded run (``--until-end``) uses this range to advance event time after the last record.
+        """
         del timestamp_ms
 
     def build_new_index_keys(self) -> list[bytes]:
@@ -309,7 +330,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
 
     @property
     def is_dirty(self) -> bool:
-        """Whether the epoch changed anything, or expired entries wait to be deleted."""
+        """Whether the current transaction changed this partition, or expired entries remain."""
         return bool(self.dirty or self.handled_range or self.expiry.backlog)
 
     @property
@@ -327,9 +348,10 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         return rows
 
     def on_commit(self) -> None:
-        """Replace the handled index entries, now that the store has the epoch's rows.
+        """After a commit, replace the TTL index entries that the transaction has scanned.
 
-        A crash in between is harmless: the old entries are then handled again.
+        The state store already has the transaction's rows at this point. A crash before the index
+        is updated is harmless, because the old index entries are then scanned again.
         """
         kept, added = self.postponed, self._added_keys
         earliest = min(added)[:TIME_DIGITS] if added else INDEX_END
@@ -341,16 +363,17 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         super().on_commit()
 
     def clear_epoch_state(self) -> None:
-        """Clear the per-epoch state."""
+        """Reset the pending TTL index changes and deletions after a commit or abort."""
         self.unindexed, self.purged_keys, self.postponed, self._added_keys = [], [], [], []
         self.handled_range = self._batch = None
 
 
 class TtlCallbackPartition(TtlPartition, is_plain=True):
-    """A partition of a table with ``on_expire``.
+    """A partition of a TTL table that has an ``on_expire`` callback.
 
-    A record may be ahead of the watermark and replace an expired entry whose callback has not run
-    yet. The old value then waits in ``overwritten``, and its callback runs in the same epoch.
+    A record may overwrite an expired entry before the entry's callback has run. This happens when
+    the record is ahead of the watermark. The old value is then kept in ``overwritten``, and its
+    callback runs in the same transaction.
     """
 
     __slots__ = ("overwritten",)
@@ -385,7 +408,10 @@ class TtlCallbackPartition(TtlPartition, is_plain=True):
         return arguments
 
     def seal(self) -> PartitionRowChanges:
-        """Return the epoch's changes; see `TtlPartition.seal`."""
+        """Return the changes to commit, as `TtlPartition.seal` does.
+
+        First check that ``on_expire`` has run for every expired entry that was overwritten.
+        """
         invariant(
             not self.overwritten,
             "INV-TTL-2: on_expire must run in the epoch that removes the entry",
@@ -394,7 +420,7 @@ class TtlCallbackPartition(TtlPartition, is_plain=True):
         return super().seal()
 
     def clear_epoch_state(self) -> None:
-        """Clear the per-epoch state."""
+        """Reset the per-transaction state, including ``overwritten``, after a commit or abort."""
         super().clear_epoch_state()
         self.overwritten.clear()
 

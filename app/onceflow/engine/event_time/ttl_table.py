@@ -1,4 +1,4 @@
-"""Tables whose entries expire: validates ``ttl=``, and selects the table's kind."""
+"""Validates the TTL arguments of `App.Table`, and sets up the table for expiry."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class TtlOptions:
 
 
 def configure_ttl(table: StoredTable, options: TtlOptions) -> None:
-    """Validate a table's TTL arguments, and make its entries expire if they ask for it.
+    """Validate a table's TTL arguments, and enable expiry if ``ttl=`` is set.
 
     Raises:
         ConfigError: the arguments are invalid, or the table does not support a TTL.

@@ -36,7 +36,11 @@ if TYPE_CHECKING:
 
 
 class UpstreamWatermarks:
-    """Derives the watermarks of this worker's downstream partitions from their sources."""
+    """Computes watermarks for topics that the application both writes and reads.
+
+    An example is a repartition topic. Its watermark is derived from the watermarks of its source
+    topics, which are the inputs whose processing writes to it.
+    """
 
     def __init__(
         self,
@@ -51,7 +55,7 @@ class UpstreamWatermarks:
         self._ends = EndOffsetTracker(clients)
         self._inputs = inputs
         self._sources: dict[str, SourceWatermarks] = {}
-        """The combined source watermark, by destination topic."""
+        """Maps each topic that the app writes and reads to the watermarks of its source topics."""
         self._poll_lock = asyncio.Lock()
 
     async def poll_sources(
@@ -60,10 +64,11 @@ class UpstreamWatermarks:
         now_ms: int,
         age_ms: Callable[[int], int],
     ) -> None:
-        """Fetch the watermarks of the sources that feed this worker's downstream partitions.
+        """Fetch the watermarks of the upstream topics that feed this worker's input partitions.
 
-        Only the downstream partitions that ``watermarks`` returns at the start of the poll are
-        included.
+        This applies to input topics that the application itself writes, such as repartition topics.
+        ``watermarks`` returns the current watermark of each input partition. Partitions that are
+        assigned during the poll are not included.
         """
         filled = self._graph.origins.keys() | self._graph.find_internal_topic_sources().keys()
         if any(partition.topic in filled for partition in watermarks()):
@@ -138,7 +143,10 @@ class UpstreamWatermarks:
         return at.marks
 
     def _source_partitions(self, topic: str) -> list[Partition]:
-        """Return the source partitions of a topic; empty until their counts are known."""
+        """Return the partitions of the upstream topics whose processing writes to ``topic``.
+
+        The list is empty until the partition counts of all these topics are known.
+        """
         counts = self._context.partition_counts
         names = (
             self._graph.origins.get(topic)
@@ -165,9 +173,9 @@ class UpstreamWatermarks:
         return SourcePartitionSnapshot(at.offset, watermark_ms, is_read, has_due_left)
 
     def _never_had_source_records(self, topic: str) -> bool:
-        """Return whether all source topics of a topic have always been empty.
+        """Return whether all upstream topics that feed ``topic`` have always been empty.
 
-        In that case the topic cannot get a watermark.
+        In that case ``topic`` cannot get a watermark.
         """
         known = self._sources.get(topic)
         return known is not None and known.watermark_ms is None and known.holder is None
@@ -175,7 +183,11 @@ class UpstreamWatermarks:
     def compute_event_time_progress(
         self, partition: Partition, position: int, age_ms: Callable[[int], int]
     ) -> Progress:
-        """Return a downstream partition's event-time progress at ``position``."""
+        """Return the upstream watermark that applies to a partition at the offset ``position``.
+
+        The partition belongs to a topic that the application itself writes, such as a repartition
+        topic.
+        """
         pending = self._inputs[partition].marks
         if pending is None:
             return Progress()
@@ -212,8 +224,9 @@ class UpstreamWatermarks:
     def find_blocking_source(
         self, topic: str, known: WatermarkBlockingPartition
     ) -> WatermarkBlockingPartition | None:
-        """Return the source partition that holds back a topic's watermark. Return ``known`` if the
-        topic's sources are not tracked.
+        """Return the upstream partition that keeps the watermark of ``topic`` from advancing.
+
+        If no upstream partitions are tracked for the topic, return ``known``.
         """
         sources = self._sources.get(topic)
         return known if sources is None else sources.find_blocking_source()

@@ -1,10 +1,11 @@
-"""Runs the callbacks of the windows and timers that become due in an epoch.
+"""Runs the application's callbacks for closed windows and due timers.
 
-A callback runs like an agent with a record: its sends and table writes belong to the epoch. If it
-raises or takes too long there is no record to attribute the failure to, so the worker stops (or,
-with ``on_error="skip"``, deletes the row as if nothing had been called, and logs the failure). An
-abort undoes the sends and writes of a skipped callback; all such failures of an epoch are found in
-one attempt.
+A callback's sends and table writes belong to the current transaction, like those of an agent. If a
+callback raises or times out, no input record can be blamed, so the worker stops.
+
+With ``on_error="skip"``, the failure is logged instead, and the window or timer is deleted. If the
+failed callback has sent or written anything, the transaction is aborted and repeated without that
+callback. All due callbacks run before the abort, so one abort covers all failures.
 """
 
 from __future__ import annotations
@@ -72,10 +73,10 @@ class WindowOrTimerCallbackArgs(NamedTuple):
 
 
 class CallbackBatch(InFlightBatch):
-    """A batch of one synthetic record, which stands in for the input of a callback.
+    """A batch with one synthetic input record, for running a window or timer callback.
 
-    The record has no real offset that could identify it. ``due_ms`` is the time at which the
-    callback's window, timer or entry became due.
+    The callback runs as if it were processing this record. The record has no real offset.
+    ``due_ms`` is the time at which the window, timer or TTL entry became due.
     """
 
     __slots__ = ("_arguments", "_table", "due_ms")
@@ -103,16 +104,18 @@ class CallbackBatch(InFlightBatch):
 
 
 class FailedCallbackTracker(EpochListener):
-    """Tracks the windows and timers whose callbacks failed under ``on_error="skip"``.
+    """Remembers failed window and timer callbacks, so that a retry can skip them.
 
-    If a callback fails after it has sent or written something, the epoch is repeated without it.
-    All due callbacks run first, so that many failures cost one repetition.
+    The tracker is used with ``on_error="skip"``. If a callback fails after it has sent or written
+    something, the transaction is aborted and retried without that callback. All due callbacks run
+    before the abort, so that many failures cost only one retry.
 
     Fields:
-        has_new_failure: whether a callback failed in the present attempt, which cannot be
+        has_new_failure: whether a callback failed in the current attempt. That attempt cannot be
             committed.
-        ran_out_of_time: whether the last attempt had no time for all callbacks. The retry then runs
-            as few as possible, since more slow failures would prevent its commit too.
+        ran_out_of_time: whether the last attempt ran out of time before all callbacks had run. The
+            retry then runs as few callbacks as possible, because more slow failures would abort it
+            again.
     """
 
     def __init__(self) -> None:
@@ -138,7 +141,10 @@ class FailedCallbackTracker(EpochListener):
         return True
 
     def on_commit(self, ended: EpochEnded) -> None:
-        """Forget the entries whose callbacks were skipped, since they are now deleted."""
+        """Forget the failed callbacks that the committed transaction skipped.
+
+        Their windows and timers are now deleted.
+        """
         del ended
         self._failed -= self._skipped
         self._skipped.clear()
@@ -152,15 +158,16 @@ class FailedCallbackTracker(EpochListener):
 
 
 class WindowAndTimerCallbackRunner:
-    """Runs the window and timer callbacks of one epoch, within a time budget.
+    """Runs the window and timer callbacks of one transaction, within a time budget.
 
     Fields:
         context: the worker's context.
-        gate: identifies the current attempt to process the epoch.
-        tasks: the open tasks.
-        skipped: the entries whose callbacks are skipped.
-        call_count: the number of callbacks so far. The first always runs, so that every epoch makes
-            progress.
+        gate: controls record delivery. Its ``attempt_id`` shows whether the transaction was
+            aborted.
+        tasks: the worker's open stream tasks.
+        skipped: tracks the callbacks that failed earlier and must be skipped.
+        call_count: the number of callbacks run so far. The first callback ignores the time budget,
+            so that every transaction makes progress.
     """
 
     def __init__(
@@ -205,7 +212,7 @@ class WindowAndTimerCallbackRunner:
 
     @property
     def is_out_of_time(self) -> bool:
-        """Whether the remaining callbacks must wait for the next epoch."""
+        """Whether the time budget is used up, so that callbacks wait for the next transaction."""
         if self.call_count == 0:
             return False
         until_s = self._until_s if self.call_count < self._changed else self._enough_s
@@ -224,19 +231,20 @@ class WindowAndTimerCallbackRunner:
         timestamp_ms: int,
         due_ms: int,
     ) -> None:
-        """Run a table's callback, subject to the processing timeout.
+        """Run a table's window, timer or expiry callback, subject to the processing timeout.
 
-        It runs like an agent with a record of the partition, so that its sends and writes join the
-        epoch. ``timestamp_ms`` is that record's event time.
+        The callback runs as if it were processing an input record with the event time
+        ``timestamp_ms``. Its sends and writes therefore join the current transaction.
         """
         await self._run_single_callback(table, part, arguments, timestamp_ms, due_ms)
         if self._ttl_tables:
             await self.expire_overwritten_entries()
 
     async def expire_overwritten_entries(self) -> None:
-        """Run ``on_expire`` for the expired entries that writes have replaced in this epoch.
+        """Run ``on_expire`` for expired entries that were overwritten in this transaction.
 
-        These calls cannot wait for a later epoch, because the entries are no longer stored.
+        These calls cannot wait for a later transaction, because the old values are no longer
+        stored.
         """
         while waiting := [
             (table, part)

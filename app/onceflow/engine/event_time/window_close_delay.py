@@ -1,4 +1,4 @@
-"""Determines how long after its end a window closes, for any kind of table."""
+"""Derives the window timing (close delay and step) of any windowed table or aggregate."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ def has_sessions(table: Any) -> bool:
 
 
 def get_window_timing(table: Any) -> Windows:
-    """Return the timing of the windows of a table or columnar aggregate.
+    """Return the close delay and the step of a table's or columnar aggregate's windows.
 
-    The timing consists of the delay until a window closes, and the step between windows.
+    The close delay is the time from a window's end until the window closes. The step is the time
+    between the starts of two consecutive windows.
     """
     if not isinstance(table, StoredTable):
         spec = table.spec

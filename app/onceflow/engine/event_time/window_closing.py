@@ -85,7 +85,8 @@ def _purge_ttl_tables(
 ) -> None:
     """Delete the expired entries of the tables that have a TTL but no ``on_expire``.
 
-    A task with callbacks left for the next epoch is skipped, because they may read the entries.
+    A stream task is skipped while it still has window or timer callbacks to run, because those
+    callbacks may read the entries.
     """
     context, wall_ms = callbacks.context, watermarks.wall_ms()
     due: list[tuple[StoredTable, object, int | None]] = [
@@ -128,9 +129,9 @@ async def _close_due_entries_of_all_tasks(
 
 
 def get_wall_clock_timers(context: WorkerContext, state: EventTimeStateView) -> list[StoredTable]:
-    """Return the tables of wall-clock timers.
+    """Return the tables whose timers or TTL use the wall clock instead of event time.
 
-    During an upgrade, the list is empty unless this version is the active version.
+    During a blue/green upgrade, the list is empty unless this application version is active.
     """
     if context.upgrade.role.stage is not UpgradeStage.ACTIVE:
         return []
@@ -160,8 +161,10 @@ def _iter_due_wall_timers(
 async def _close_expired_windows(
     callbacks: WindowAndTimerCallbackRunner,
 ) -> list[_DueWindowAndTimerCloser]:
-    """Close the expired windows of tables with ``expires=``. The caller must call ``finish`` on the
-    returned objects after all callbacks have run.
+    """Close the expired windows of tables with ``expires=``.
+
+    Return one object for each table partition that had expired windows. The caller must call
+    ``finish`` on each object after all callbacks of the transaction have run.
     """
     found: list[_DueWindowAndTimerCloser] = []
     if callbacks.context.is_rescale_moving_state:
@@ -184,8 +187,9 @@ async def _close_expired_windows(
 
 
 def _collect_due_rows(watermarks: TaskWatermarks, task: Task) -> list[DueEntryCollector]:
-    """Return the due rows of each table of a task. Aggregates are left out, because they close
-    their own windows.
+    """Return a collector of the due windows and timers for each table of a stream task.
+
+    Columnar aggregates are left out, because they close their windows themselves.
     """
     return [
         table.kind.due(table, part, watermark_ms)
@@ -206,10 +210,10 @@ class _DueWindowAndTimerCloser:
         self._last_position = self.queue.now
         self._watermarks_ms: list[int] = []
         self._has_more_stored = False
-        """Whether the store has more due rows than the epoch has read."""
+        """Whether the state store has further due windows or timers that were not loaded."""
 
     def has_due_entries(self) -> bool:
-        """Return whether any partition has a due index entry."""
+        """Return whether the index of any table partition lists a due window or timer."""
         return any(each.index_entries for each in self._parts)
 
     async def close_next_due_entry(self, callbacks: WindowAndTimerCallbackRunner) -> bool:
@@ -254,9 +258,10 @@ class _DueWindowAndTimerCloser:
     async def close_all(self, callbacks: WindowAndTimerCallbackRunner, called_before: int) -> None:
         """Close due windows and timers until none are left or a limit is reached.
 
-        An epoch has a count limit and a time limit. ``called_before`` is the number of callbacks
-        that have already run for other tables. At least one more callback runs before the time
-        limit applies. This minimum of one callback is for all tasks together.
+        Each transaction has a count limit and a time limit. The time limit applies only once
+        ``callbacks.call_count`` exceeds ``called_before``, so at least one callback runs. Callers
+        pass the same ``called_before`` for all stream tasks, so this minimum is shared between the
+        tasks.
         """
         for _ in range(env.limit("due_rows", EXPIRED_ROWS_PER_EPOCH)):
             if callbacks.call_count > called_before and callbacks.is_out_of_time:
@@ -276,7 +281,10 @@ class _DueWindowAndTimerCloser:
         callbacks: WindowAndTimerCallbackRunner,
         committed: Callable[[StoredTable], int | None] | None = None,
     ) -> bool:
-        """Leave the remaining rows to the next epoch. Return whether a backlog remains."""
+        """Record how far closing got, and return whether due windows or timers remain.
+
+        The next transaction closes the remaining windows and timers.
+        """
         position = self.queue.peek_next()
         is_left = self._has_more_stored or position is not None
         for each, late_ms in zip(
@@ -305,7 +313,10 @@ class _DueWindowAndTimerCloser:
 async def _close_due_entries_of_task(
     due: _DueWindowAndTimerCloser, callbacks: WindowAndTimerCallbackRunner, called_before: int
 ) -> bool:
-    """Close the due rows of one task; return whether some are left for the next epoch."""
+    """Close a stream task's due windows and timers, up to the limits of one transaction.
+
+    Return whether any due windows or timers remain.
+    """
     await due.close_all(callbacks, called_before)
     return due.finish(callbacks)
 
@@ -315,7 +326,10 @@ async def _close_entries_at_end_of_input(
     callbacks: WindowAndTimerCallbackRunner,
     watermarks: TaskWatermarks,
 ) -> None:
-    """Close the rows that remain at the end of a bounded run, up to this epoch's limits."""
+    """Close the windows and timers that are still open when a bounded run has read all input.
+
+    One call closes only as many as the count and time limits of a transaction allow.
+    """
     due = {
         task: _DueWindowAndTimerCloser(_collect_due_rows(watermarks, task))
         for task in watermarks.tasks_with_pending_watermarks()

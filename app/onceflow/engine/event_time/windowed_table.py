@@ -1,9 +1,10 @@
-"""Windowed tables: Faust's wrapper and window set, with epochs and event time.
+"""Windowed tables: onceflow's subclasses of Faust's `WindowWrapper` and `WindowSet`.
 
-A record's window follows its timestamp, or the field that the table is relative to. A time without
-a zone is UTC, so that all workers agree. Window ranges are Faust's, with ends at
-``start + size - 0.1``, because they are part of the changelog's keys. Store keys begin with the
-window's start, so that expired rows lie together.
+A record's timestamp selects its window, unless the table uses ``relative_to_field``. A time without
+a time zone counts as UTC, so that all workers agree.
+
+A window ends at ``start + size - 0.1``, as in Faust, because the bounds are part of the changelog
+keys. Store keys begin with the window's start, so expired windows are adjacent in the state store.
 """
 
 from __future__ import annotations
@@ -58,11 +59,14 @@ _BOUNDS: Final = 2
 
 
 class WindowedCodec:
-    """Codec of keys (key, (start, end)); store keys begin with the window's bounds.
+    """Encodes and decodes the keys and values of a windowed table.
+
+    A table key has the form ``(key, (start, end))``. Its store key begins with the window's bounds.
 
     Args:
-        plain: the codec of the same table without windows.
-        encode, decode: convert a row's content to and from bytes, if it is not a single value.
+        plain: the codec that the table would have without windows.
+        encode, decode: convert a stored row to and from bytes. They are needed only if a row holds
+            more than a single value.
 
     Fields:
         row_of, value_of: encode and decode a single value.
@@ -97,13 +101,19 @@ class WindowedCodec:
         return build_window_store_key(self.encode_inner_key(inner), start_s, end_s)
 
     def legacy_key(self, key: Any) -> bytes | None:
-        """Return the store key that earlier versions wrote for a bytes key; otherwise None."""
+        """Return the store key that earlier onceflow versions used for a ``bytes`` key.
+
+        Return None for other keys.
+        """
         inner, (start_s, end_s) = key
         former = self._plain.legacy_inner_key(inner)
         return None if former is None else build_window_store_key(former, start_s, end_s)
 
     def key_type_hint(self, key: Any) -> bytes:
-        """Return the type hint for a key that JSON does not round-trip. Bytes keys need none."""
+        """Return the bytes that record a key's Python type, if JSON would lose that type.
+
+        The result is empty for ``str`` and ``bytes`` keys.
+        """
         return b"" if key[0].__class__ in (str, bytes) else self._plain.key_type_hint(key[0])
 
     def changelog_key(self, store_key: bytes) -> bytes:
@@ -132,9 +142,10 @@ CLOSING_WINDOWED_KIND: Final = WINDOWED_KIND._replace(
 
 
 def with_window_expiry(kind: TableKindBehavior, windows: HoppingWindows) -> TableKindBehavior:
-    """Return a copy of a `TableKindBehavior` whose windows expire after their end (``expires=``).
+    """Return a copy of a `TableKindBehavior` that deletes old windows (``expires=``).
 
-    Expiry follows the newest record of the partition. A late record recreates its window.
+    The timestamp of the partition's newest record decides which windows have expired. A late record
+    creates its expired window again.
     """
     grace = ExpiringWindows(windows)
 
@@ -167,7 +178,11 @@ class DueExpiredWindows(ClosedWindowCollector):
         return self.watermark_ms
 
     def iter_index_entries(self) -> Iterator[tuple[int, bytes]]:
-        """Iterate over the expired windows. Without a callback, delete them immediately."""
+        """Iterate over the expired windows.
+
+        If the table has no ``on_window_close`` callback, delete the windows immediately and yield
+        nothing.
+        """
         if self.table.closes_windows():
             return super().iter_index_entries()
         for _, key in self.index_entries:
@@ -562,7 +577,8 @@ def to_unix_seconds(value: Any) -> float:
 
 
 _CACHED_PANES_MAX = 1024
-"""The maximum size of the cache that maps time slices (panes) to their windows.
+"""The maximum number of panes for which the list of windows is cached.
 
-Out-of-order records alternate between a few slices. Reprocessing alternates between many.
+A pane is a time interval in which all records fall into the same windows. Out-of-order records
+touch a few panes, and reprocessing touches many.
 """

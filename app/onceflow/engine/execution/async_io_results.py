@@ -1,8 +1,8 @@
-"""Results of async calls: an unmodified copy for retries, and their size in memory.
+"""Stores the results of async I/O calls (``ahead=``), and estimates their memory use.
 
-An agent may mutate the list or dict that it receives. After an abort it receives the result again,
-and must not see the changes of the failed attempt. So a mutable result is pickled on first
-delivery, and restored from that copy if it has changed.
+An agent may mutate the list or dict that it receives as a result. After an abort, the agent
+receives the result again and must not see those changes. A mutable result is therefore pickled on
+first delivery, and restored from that copy if it has changed.
 """
 
 from __future__ import annotations
@@ -63,9 +63,10 @@ class AsyncCallResult:
 
     @property
     def is_unrestorable(self) -> bool:
-        """Whether the agent has received the value, and the value could not be pickled.
+        """Whether a retry needs a new call, because the original result cannot be restored.
 
-        The agent may have changed it, so a retry needs a new call.
+        This is true if the agent has received the result and the result could not be pickled. The
+        agent may have mutated the result.
         """
         return self._pickled == b""
 
@@ -81,13 +82,13 @@ class PendingAsyncCall:
 
 @dataclass(slots=True)
 class PartitionAsyncCalls:
-    """The async calls of one agent for the records of one partition.
+    """The async I/O calls (``ahead=``) of one agent for the records of one partition.
 
     Fields:
-        pending: records whose calls have not completed, by offset.
-        results: the results of uncommitted records, by offset.
-        stop: an offset and an error message. The worker stops with that error once all records
-            before the offset are committed.
+        pending: maps offsets to the records whose calls have not completed.
+        results: maps the offsets of uncommitted records to their call results.
+        stop: an (offset, error message) pair, or None. The worker stops with that error once all
+            records before the offset are committed.
     """
 
     pending: dict[int, PendingAsyncCall] = field(default_factory=dict[int, PendingAsyncCall])

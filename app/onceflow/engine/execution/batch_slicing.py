@@ -45,7 +45,10 @@ def slice_record_run(
 
 
 def filter_record_run(run: RecordRun, mask: list[bool]) -> RecordRun:
-    """Return a `RecordRun` of the records that ``mask`` selects, with Kafka's timestamps."""
+    """Return a new `RecordRun` with only the records for which ``mask`` is true.
+
+    Extracted event times are not copied, so the new records have only their Kafka timestamps.
+    """
     return RecordRun(
         run.partition,
         [*compress(run.offsets, mask)],

@@ -16,11 +16,11 @@ _NO_GENERATION = -2
 
 
 class ChannelEvent(Event):
-    """An event on an in-memory channel.
+    """An event on an in-memory channel (``app.channel()``).
 
-    The event belongs to the epoch of the input record that put it on the channel. If that epoch
-    aborts, the input record is reprocessed and puts a new event on the channel. The old event is
-    therefore dropped. If an agent has already received the old event, the agent's sends for it are
+    An agent puts the event on the channel while it processes an input record. The event belongs to
+    that record's transaction. If the transaction aborts, the record is reprocessed and creates a
+    new event, so the old event is dropped. Any sends that an agent makes for the old event are also
     dropped.
     """
 

@@ -1,4 +1,4 @@
-"""The commit state machine's event queue, and the interface of epoch listeners."""
+"""The event queue of the commit state machine, and the listener for commits and aborts."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ if TYPE_CHECKING:
 
 
 class EpochEnded(NamedTuple):
-    """A commit epoch that has ended.
+    """Describes an epoch (one Kafka transaction's work) that just committed or aborted.
 
     Fields:
-        offsets: the committed offset of every partition that this worker owns.
-        inputs: the partitions with records that were not committed before.
+        offsets: the committed offset of every partition that is assigned to this worker.
+        inputs: the input partitions that had uncommitted records when the epoch ended.
     """
 
     commit_epoch: CommitEpoch
@@ -76,7 +76,7 @@ class CommitEventInbox:
         self._machine: CommitStateMachine | None = None
 
     def start(self, machine: CommitStateMachine) -> None:
-        """Attach the state machine, which marks this process as a running worker."""
+        """Attach the commit state machine. From then on, `is_running` is true."""
         self._machine = machine
 
     def post(self, event: EpochEvent) -> None:
@@ -86,9 +86,9 @@ class CommitEventInbox:
         self.awake.set()
 
     def spawn(self, job: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
-        """Run a background job. The job must post its own result as an event.
+        """Run a coroutine as a background task. If the coroutine raises, the worker stops.
 
-        If the job raises an exception, the worker stops.
+        The coroutine's return value is ignored. It must report its result by calling `post`.
         """
         task: asyncio.Task[Any] = asyncio.ensure_future(job)
         self._jobs.add(task)
@@ -123,7 +123,7 @@ class CommitEventInbox:
 
     @property
     def machine(self) -> CommitStateMachine:
-        """The commit state machine. Only the epoch driver may call its ``handle``."""
+        """The commit state machine. Only the epoch driver may pass events to it."""
         if self._machine is None:
             message = "transactions are available only in a running worker; start the worker first"
             raise RuntimeError(message)

@@ -1,7 +1,8 @@
 """Tracks the read position and the consumer lag of this worker's partitions.
 
-Every second or two, the Kafka client's statistics report how many records it has not delivered yet.
-The records that have arrived, and those that the agents have received, are counted here.
+The lag has two parts. Every second or two, the Kafka client's statistics report the records that
+the client has not delivered yet. This module adds the records that the worker has polled but not
+finished.
 """
 
 from __future__ import annotations
@@ -25,12 +26,14 @@ if TYPE_CHECKING:
 
 
 class ReadProgress:
-    """Tracks the read position and the lag of each input partition.
+    """Tracks the read position and the consumer lag of each input partition.
 
     Fields:
         inputs: the input partitions of this worker.
-        is_at_end: returns whether the client has nothing to fetch of a partition at this moment.
-        has_ended_since: returns whether that was true at any time after a given one (monotonic, s).
+        is_at_end: a function that returns whether the Kafka client has fetched a partition to its
+            end.
+        has_ended_since: a function that returns whether the client has reached a partition's end
+            since a given monotonic time, in seconds.
     """
 
     def __init__(
@@ -49,7 +52,7 @@ class ReadProgress:
         self._poll_thread = poll_thread
 
     def on_records_delivered(self, at: InputPartition, run: RecordRun) -> None:
-        """Store the last timestamps of the records that are being delivered to the agents."""
+        """Update a partition's latest timestamp and event time when agents receive records."""
         if self._context.has_event_time:
             at.event_times.add_run(run)
         at.timestamp_ms = run.kafka_timestamps[-1]
@@ -103,7 +106,11 @@ class ReadProgress:
     def _update_lag(
         self, statistics: tuple[float, frozenset[Partition], dict[Partition, PartitionLagStats]]
     ) -> None:
-        """Record the consumer lag once all records polled before these statistics have arrived."""
+        """Update each partition's consumer lag and lag metrics from librdkafka's statistics.
+
+        The call comes after the worker has received all records that were polled before the
+        statistics.
+        """
         (measured_s, held_back, behind), mine = statistics, self._inbox.machine.committed_offsets
         at_ms, update = wall_ms(), self._context.metrics.update
         for partition, measured in behind.items():

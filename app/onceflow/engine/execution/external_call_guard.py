@@ -53,23 +53,30 @@ _EXEMPT_MODULES: Final = (
     *("opentelemetry.sdk.", "opentelemetry.exporter.", "sentry_sdk.transport."),
     *("sentry_sdk.worker.", "bdb.", "platform.", "ctypes.util.", "uuid."),
 )
-"""Modules whose external calls are always allowed, because they are not a record's effects.
+"""Prefixes of the modules that may make external calls even in shadow mode or a replay.
 
-These are onceflow's own clients, telemetry and the debugger. They also include the standard library
-modules that run a program to describe the system.
+Their calls are not side effects of the application's records. The list covers onceflow's clients,
+telemetry libraries and the debugger. It also covers standard library modules that run a program to
+get system information.
 """
 
 _CALLING_MODULES: Final = ("onceflow.", "asyncio.events.", "asyncio.runners.")
-"""The modules that call the application's code. The stack search stops at their frames."""
+"""Prefixes of the modules that invoke application code, such as onceflow and asyncio.
+
+When the guard searches the call stack for the origin of an external call, it stops at these
+modules.
+"""
 
 
 class ExternalCallGuard:
-    """Blocks the external calls of an application that reprocesses records, as in shadow mode. The
-    first blocked call stops the application.
+    """Blocks external calls, such as HTTP requests, while an app reprocesses records.
+
+    An application reprocesses records in shadow mode, in a replay and in an audit. Its calls would
+    then be duplicates. The first blocked call stops the application.
 
     Attributes:
         is_replay: whether the application runs in `onceflow replay` or `onceflow audit`.
-        stop: ends the run with an error; it is called on the worker's event loop.
+        stop: stops the application with an error. It is called on the worker's event loop.
     """
 
     def __init__(self, context: WorkerContext, loop: WorkerEventLoop) -> None:
@@ -86,7 +93,7 @@ class ExternalCallGuard:
         return is_repeating and self._context.settings.silent_calls is SilentCalls.REFUSE
 
     def apply_role(self) -> None:
-        """Install or remove the guard, depending on whether the app now reprocesses records."""
+        """Install the guard if external calls must now be blocked, and remove it otherwise."""
         if not self._should_block_calls:
             self.close()
         elif self._context.app not in _guards:
@@ -102,7 +109,7 @@ class ExternalCallGuard:
                 )
 
     def close(self) -> None:
-        """Remove this guard. Removing the process's last guard also removes the wrappers."""
+        """Uninstall this guard. If no guard remains, restore the patched I/O functions."""
         if _guards.pop(self._context.app, None) is not None and not _guards:
             _wrappers.remove()
 
@@ -189,9 +196,10 @@ unguarded: Final = partial(_attribute_calls_to, _GuardExemption.EXEMPT)
 
 
 def _find_guarded_caller() -> _GuardedCaller | None:
-    """Return the agent that makes the current external call, with its guard.
+    """Return the agent that is making the current external call, and its app's guard.
 
-    Return None unless the caller is processing a record of an application that has a guard.
+    Return None if the call needs no check. A call needs a check only if it is made for a record of
+    an application that has a guard.
     """
     scope = _scope.get()
     if scope is _GuardExemption.EXEMPT:

@@ -1,8 +1,7 @@
-"""The functions through which calls leave the process; `external_call_guard` wraps them.
+"""Lists the I/O functions that `external_call_guard` patches to block external calls.
 
-Pure-Python libraries ultimately use a socket or start a program. The other entries cover calls that
-the guard would otherwise miss. Such calls are made by C code, or by a background task or thread
-that belongs to no record.
+The socket and subprocess functions cover all pure-Python libraries. The other entries cover
+libraries that do their I/O in C code, or in a background task or thread that belongs to no record.
 """
 
 from __future__ import annotations
@@ -11,12 +10,13 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 CallDescriber = Callable[[Sequence[Any]], str]
-"""A function that describes a call from its positional arguments, or returns "" if the call stays
-within the process.
+"""A function that describes an I/O call for an error message: "connect to db:5432".
+
+It receives the call's positional arguments. It returns "" if the call does not leave the process.
 """
 
 OPAQUE_DRIVERS: Final = frozenset({"psycopg2", "MySQLdb", "mariadb", "pymssql", "pyodbc"})
-"""Database drivers whose connections are C objects, so that their queries cannot be wrapped."""
+"""Database drivers whose queries cannot be intercepted, because they connect in C code."""
 
 
 def _format_address(address: Any) -> str:
@@ -110,7 +110,7 @@ TARGETS: Final[dict[str, CallDescriber]] = {
         "paho.mqtt.client:Client.publish",
     ),
 }
-"""The functions to guard, each with a function that describes its call for the error.
+"""Maps each I/O function to patch to a `CallDescriber`, which describes a blocked call.
 
-The keys are in the notation of `FunctionPatcher`.
+The keys have the form ``"module:Class.method"`` that `FunctionPatcher` expects.
 """

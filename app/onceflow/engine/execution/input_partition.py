@@ -1,8 +1,9 @@
 """The worker's state for each input partition.
 
-All of it is in one `InputPartition`, which is discarded when the partition is revoked.
-`RecordIntake` moves the records. Each reason to hold them back (`DeliveryWaitReason`) is a rule in
-its own module, which reads and updates the `InputPartition`.
+One `InputPartition` holds the whole state of a partition, and is discarded when the partition is
+revoked. `RecordIntake` queues the polled records and delivers them to agents. `DeliveryWaitReason`
+lists the reasons why queued records may have to wait. Each reason is implemented in a separate
+module, which reads and updates the `InputPartition`.
 """
 
 from __future__ import annotations
@@ -43,7 +44,11 @@ class DeliveryWaitReason(Enum):
 
 
 class ArrivalTime(NamedTuple):
-    """The arrival time of records, by `TableWaitTracker.process_ms` and by the monotonic clock."""
+    """The time at which polled records reached the worker, measured on two clocks.
+
+    ``process_ms`` is a reading of `TableWaitTracker.process_ms`. ``monotonic_s`` is a reading of
+    the monotonic clock.
+    """
 
     process_ms: int
     monotonic_s: float
@@ -140,7 +145,7 @@ class InputPartition:
         return sum([len(each.run) for each in self.queue])
 
     def cancel_retry_timer(self) -> None:
-        """Cancel the back-off, so that the failed record can be retried."""
+        """Cancel the back-off timer of the partition's failed record, if a timer is running."""
         if self.retry is not None:
             self.retry.cancel()
             self.retry = None

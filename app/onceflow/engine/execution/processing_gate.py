@@ -54,13 +54,13 @@ _NO_LIMIT = 2**63 - 1
 
 @dataclass(slots=True, eq=False)
 class EpochAbortFlag:
-    """A flag that is set when an epoch aborts. The epoch's records are then reprocessed."""
+    """A flag that is set when a transaction aborts, so that its records will be reprocessed."""
 
     is_aborted: bool = False
 
 
 class ReaderWaitQueue:
-    """Readers that wait for records; each call of `wake_one` ends one wait."""
+    """A FIFO queue of stream readers that are waiting for records."""
 
     __slots__ = ("_futures",)
 
@@ -99,10 +99,10 @@ class ReaderWaitQueue:
 class BufferedTakeRecords:
     """The records of one partition that ``stream.take()`` has buffered for its next list.
 
-    Buffered records count as unread. ``due_s`` is the event loop time at which the list is
-    delivered even if it is not full. ``records`` holds (batch, index) pairs in offset order.
+    For commits, buffered records count as unread. ``records`` holds (batch, index) pairs in offset
+    order. At the event loop time ``due_s``, the list is delivered even if it is not full.
 
-    Invariant: ``records`` is never empty while a cursor holds this buffer.
+    Invariant: a buffer in `SubscriptionCursor.collected` is never empty.
     """
 
     partition: Partition
@@ -118,32 +118,36 @@ class BufferedTakeRecords:
 
 @dataclass(slots=True, eq=False)
 class SubscriptionCursor:
-    """The read position of one subscription, shared by all actors that read through it.
+    """The queue of unread batches and the read position of one topic subscription.
+
+    All agent instances (actors) that read the subscription share this object.
 
     Fields:
-        batches: queued batches, in order of arrival.
-        batch, index: the current batch and the index of its next record; the stream advances
-            ``index`` *before* it hands out the record.
-        in_progress: records handed out and not finished. Invariant: 0 at every seal.
-        done: per partition the offset after the last finished batch, at first the start offset.
-            Invariant: never moves back within one attempt.
-        begun: half-read batches in the queue, with the index to continue at.
-        collected: the records that each ``take()`` holds.
-        taken: per partition the offset after the last record that a ``take()`` handed out; all
-            records below it belong to the same epoch.
-        owner: name of the agent that reads, for its ``on_error`` policy; "" for other streams.
-        readers: the current iterations.
-        unacknowledged: records of ``noack()`` streams whose reader took the next one without
-            finishing them: (partition, offset) to batch, oldest first.
-        was_idle: whether a reader had nothing left to read since the gate opened.
-        paused: partitions whose next record waits for a retry, or in which another reader has
-            priority. This cursor reads them only as far as a closing gate requires.
-        first_until_s: until when this cursor has priority over the other readers of a partition,
-            because its records fail or are slow. A failing record then has no effects in other
-            agents.
-        followers: the readers that wait until this one has read its queued records of a partition;
-            see `reader_lockstep.make_readers_wait_for_priority`.
-        is_awaited: whether another reader waits for the records that a ``take()`` has collected.
+        batches: the queued batches, in order of arrival.
+        batch, index: the current batch and the index of its next record. The stream advances
+            ``index`` *before* it delivers the record.
+        in_progress: the number of delivered records that are not finished. Invariant: it is 0 at
+            every commit.
+        done: maps each partition to the offset after its last finished batch, initially the start
+            offset. Invariant: the offset never decreases within one transaction attempt.
+        begun: maps each partly read batch in the queue to the index of its next record.
+        collected: the records that each ``take()`` has buffered.
+        taken: maps each partition to the offset after the last record that ``take()`` delivered.
+            All earlier records must be committed in the same transaction.
+        owner: the name of the reading agent, which selects the ``on_error`` policy. It is "" for
+            streams outside agents.
+        readers: the iterations over the stream that are currently running.
+        unacknowledged: the records that a ``noack()`` stream has moved past without acknowledging
+            them. It maps (partition, offset) to the batch, oldest first.
+        was_idle: whether a reader has run out of records since delivery last resumed.
+        paused: the partitions that wait for a retry or for another subscription with priority. They
+            are read only as far as a commit requires.
+        first_until_s: the time until which this subscription reads a partition before other
+            subscriptions do. A subscription gets this priority when its records fail or are slow. A
+            failing record then has no effects in other agents.
+        followers: maps each partition to the subscriptions that wait for this subscription to read
+            its queued records; see `reader_lockstep.make_readers_wait_for_priority`.
+        is_awaited: whether another reader is waiting for the records that ``take()`` has buffered.
     """
 
     gate: RecordDeliveryGate
@@ -212,10 +216,11 @@ class SubscriptionCursor:
         return self.batch
 
     def _skip_if_excluded(self, batch: InFlightBatch) -> bool:
-        """Return whether this subscription skips the batch.
+        """Return whether this subscription must skip a batch instead of delivering it.
 
-        The gate's callbacks are notified if the record is misrouted, has exhausted its retries or
-        lacks an event time.
+        A batch is skipped if it is meant only for other agents. It is also skipped if its record is
+        in the wrong partition, has exhausted its retries or has no event time. In these three
+        cases, the matching handler of `RecordDeliveryGate` is called.
         """
         if batch.attempt_id is not self.gate.attempt_id:
             return False
@@ -260,7 +265,11 @@ class SubscriptionCursor:
         return limit is not None and batch.run.offsets[self.begun.get(batch, 0)] < limit
 
     def requeue_if_blocked(self, only: frozenset[Partition] | None) -> None:
-        """Requeue the current batch if its partition is paused or excluded; wake the readers."""
+        """Put the current batch back in the queue if its partition may not be read now.
+
+        A partition may not be read if it is paused, or if ``only`` is given and does not contain
+        it. All waiting readers are woken in any case.
+        """
         partition = None if self.batch is None else self.batch.partition
         if self.batch is not None and (
             partition in self.paused or (only is not None and partition not in only)
@@ -319,7 +328,7 @@ class SubscriptionCursor:
             self.on_batch_finished(batch)
 
     def get_position(self, partition: Partition) -> int | None:
-        """Return the next offset to hand out; None if this cursor does not read the partition."""
+        """Return the next offset to deliver, or None if the partition is not read here."""
         begun = self._find_first_unread(partition)
         return self.done.get(partition) if begun is None else begun
 
@@ -336,10 +345,10 @@ class SubscriptionCursor:
         return min(begun, default=None)
 
     def is_behind(self, partition: Partition, limit: int) -> bool:
-        """Return whether this cursor still has unread records before the offset ``limit``.
+        """Return whether this subscription has unread records before the offset ``limit``.
 
-        Offsets have gaps: one reader may be at the offset after a batch, and another one at the
-        first record of the next batch. Both have then read the same records.
+        Comparing positions is not enough, because offsets have gaps. If a batch ends at offset 9
+        and the next batch starts at 12, a reader at position 10 is not behind the limit 12.
         """
         begun = self._find_first_unread(partition)
         if begun is not None:
@@ -408,38 +417,40 @@ class CommitBlockingSubscription(NamedTuple):
 class RecordDeliveryGate:
     """Pauses and resumes the delivery of records to all agents, so that an epoch can commit.
 
+    An epoch is the work of one Kafka transaction. The gate is *closed* while delivery is paused.
+
     Fields:
-        awaited_topics: topics from which records in progress await a reply, with the number of
-            these records. These topics are read even while the gate closes.
-        closed: checked by streams before every record.
-        abort_flag: whether the open epoch was aborted, for values that its records put on in-memory
-            channels.
-        on_batch_finished: called with each batch that all its readers have read.
-        on_exhausted: called with a record's batch when an agent that exhausted its retries reaches
-            it.
-        closed_cursor_offsets: per partition how far subscriptions that ended during this epoch have
-            read.
-        excluded_records: records that were skipped, dead-lettered or are being retried. Their sink
-            rows are dropped.
+        awaited_topics: maps each reply topic to the number of in-flight records that await a reply
+            from it. These topics are read even while the gate is closed.
+        closed: whether delivery is paused. Streams check this before every record.
+        abort_flag: is set if the current epoch aborts. Events on in-memory channels check it.
+        on_batch_finished: is called with a batch once all its readers have read it.
+        on_exhausted: is called when an agent reaches a record for which it has no retries left.
+        closed_cursor_offsets: maps each partition to the offset reached by subscriptions that ended
+            during this epoch.
+        excluded_records: the records that were skipped or dead-lettered, or are being retried.
+            Their sink rows are dropped.
         is_committing: true from the request to commit until the next epoch opens.
         is_punctuating: whether callbacks are running between two records; see `punctuation`.
-        limits: while closed, per partition the position that every reader has to reach. Partitions
-            of which nothing was read have none.
-        opened: set while the gate is open.
-        partitions: the partitions that this worker owned when the gate was closed.
-        progress: set when a reader has nothing to read, or came closer to the limits.
-        attempt_id: the present (assignment, attempt); a batch with another one is dropped.
-        rejected: why an effect of the present attempt was rejected, if one was. Such an attempt is
-            never committed (INV-EPOCH-8).
+        limits: while the gate is closed, maps each partition to the offset that every reader must
+            reach. Unread partitions have no entry.
+        opened: an asyncio event that is set while the gate is open.
+        partitions: the partitions that were assigned to this worker when the gate closed.
+        progress: an asyncio event that is set when a reader runs out of records or gets closer to
+            ``limits``.
+        attempt_id: identifies the current assignment and transaction attempt. Batches with a
+            different id are dropped.
+        rejected: the error for a rejected send or write of the current attempt, or None. An attempt
+            with such an error is never committed (INV-EPOCH-8).
         loop: the worker's event loop, on which calls from other threads run.
-        on_reader_idle: called with a cursor whose reader has nothing left to read.
-        on_misrouted: called with the batch of a record that belongs to another partition, by each
-            of its readers.
-        targets: positions that the epoch must reach before it ends (records tried alone).
-        undo: the savepoints of the running actor if its agent failed recently; otherwise None.
-        on_missing_time: called with the batch of a record without event time, by each of its
-            readers.
-        only: the partitions that may be read in this epoch; None allows all.
+        on_reader_idle: is called with a subscription whose reader has run out of records.
+        on_misrouted: is called by each reader of a record that belongs in another partition.
+        targets: the offsets that the epoch must reach before it ends. They are set when records are
+            retried in isolation.
+        undo: the savepoints of the running agent instance if its agent failed recently; otherwise
+            None.
+        on_missing_time: is called by each reader of a record that has no event time.
+        only: the partitions that may be read in this epoch. None allows all partitions.
     """
 
     def __init__(self, attempt_id: AttemptId) -> None:
@@ -468,7 +479,7 @@ class RecordDeliveryGate:
         self.progress = asyncio.Event()
 
     def add(self, cursor: SubscriptionCursor) -> None:
-        """Register a cursor. From now on, every commit waits for that cursor."""
+        """Register a subscription. From now on, every commit waits for its readers."""
         self.cursors.append(cursor)
 
     def discard(self, cursor: SubscriptionCursor) -> None:
@@ -512,9 +523,10 @@ class RecordDeliveryGate:
 
     @contextmanager
     def awaiting_reply(self, topic: str) -> Generator[None]:
-        """Keep ``topic`` readable inside the block, in which a record awaits a reply from it.
+        """A context manager that keeps a reply topic readable while a record awaits a reply.
 
-        Otherwise a closing gate would deadlock: it waits for the record, the record for the reply.
+        A commit normally pauses all reading, and then waits for the records in flight. Without this
+        exception, the reply would never be read, and the commit would deadlock.
         """
         self.awaited_topics[topic] = self.awaited_topics.get(topic, 0) + 1
         self._recompute_drain_limits(topic)
@@ -566,7 +578,10 @@ class RecordDeliveryGate:
         self.on_reader_idle(cursor)
 
     def signal_progress(self) -> None:
-        """Signal that a reader finished a record or stopped; cheap while the gate is open."""
+        """Wake `wait_drained`, because a reader has finished a record or has stopped.
+
+        The call does nothing unless delivery is paused for a commit.
+        """
         if self.closed:
             self.progress.set()
 
@@ -619,11 +634,11 @@ class RecordDeliveryGate:
     async def wait_until_record_allowed(
         self, cursor: SubscriptionCursor, batch: InFlightBatch
     ) -> bool:
-        """Return whether the next record of ``batch`` may be processed while the gate is closed.
+        """While delivery is paused for a commit, return whether a reader may take a record.
 
-        Before returning False, the call may wait for the gate to open. After False, the reader must
-        ask its cursor for a batch again. This batch may be stale, or may have been put back in
-        favour of another.
+        Return True if the next record of ``batch`` must be processed before the commit. Otherwise
+        return False, possibly after waiting for delivery to resume. After False, the reader must
+        get a batch from ``cursor`` again, because ``batch`` may have been dropped or requeued.
         """
         if batch.attempt_id is not self.attempt_id:
             cursor.drop_batch(batch)
@@ -662,10 +677,10 @@ def set_drain_limit(gate: RecordDeliveryGate, partition: Partition) -> None:
 
 
 def has_handled_later_record(cursor: SubscriptionCursor, partition: Partition, offset: int) -> bool:
-    """Return whether a cursor has already handled a record after ``offset``.
+    """Return whether a subscription has already handled a record after ``offset``.
 
-    If so, the record at ``offset`` cannot be treated as unread. An epoch that ended before that
-    record would contain the effects of later records (INV-EPOCH-3).
+    If it has, the transaction cannot end just before ``offset``. The transaction would contain the
+    effects of a record whose offset it does not commit (INV-EPOCH-3).
     """
     begun = cursor.begun if cursor.batch is None else {**cursor.begun, cursor.batch: cursor.index}
     return cursor.done.get(partition, 0) > offset + 1 or any(
@@ -675,7 +690,10 @@ def has_handled_later_record(cursor: SubscriptionCursor, partition: Partition, o
 
 
 def set_attempt_id(gate: RecordDeliveryGate, attempt_id: AttemptId) -> None:
-    """Move the gate and all unfinished batches to a new attempt."""
+    """Set a new transaction attempt id on the delivery gate and on all unfinished batches.
+
+    The batches thus stay valid, because only batches with an outdated id are dropped.
+    """
     if attempt_id == gate.attempt_id:
         return
     gate.attempt_id = attempt_id

@@ -1,13 +1,13 @@
-"""Keeps multiple readers of one partition in lockstep.
+"""Keeps several agents that read the same partition close to the same offset.
 
-An epoch ends when all readers of a partition are at the same offset. If a fast agent read
-thousands of records ahead, the closing gate would wait for the slow one. So polled records are cut
-into slices (``InputPartition.piece``) that the slowest reader reads in about a second. The next
-slice is delivered when every reader has read the previous one. `RecordIntake` queues the records in
-the meantime.
+A commit needs all readers of a partition to be at the same offset. If a fast agent were thousands
+of records ahead, the commit would wait for the slow agent to catch up. Polled records are therefore
+cut into slices (``InputPartition.piece``), each about one second of work for the slowest reader.
+The next slice is delivered when every reader has finished the previous slice. `RecordIntake` queues
+the records in the meantime.
 
-A reader whose records fail reads a slice before the others get it. So a failing record has no
-effects in the other readers, and the epoch can end without it.
+After a reader has had a failure, it gets each slice before the other readers. A failing record then
+has no effects in the other readers, so the transaction can commit without that record.
 """
 
 from __future__ import annotations
@@ -27,14 +27,17 @@ if TYPE_CHECKING:
     from onceflow.ids import Partition
 
 _PRIORITY_S: Final = 60.0
-"""How long a reader has priority over the other readers of its partitions after a failure.
+"""For how many seconds after a failure an agent reads records before other agents do.
 
-The time is limited, because the other readers have to wait meanwhile.
+The time is limited, because the other agents that read the same partitions have to wait.
 """
 
 
 def prioritize_reader(reader: SubscriptionCursor) -> None:
-    """Give a reader priority for ``_PRIORITY_S``, because one of its records failed."""
+    """Let a reader get records before other readers do, because one of its records failed.
+
+    The priority lasts for ``_PRIORITY_S`` seconds.
+    """
     reader.first_until_s = max(reader.first_until_s, env.monotonic() + _PRIORITY_S)
 
 
@@ -67,18 +70,18 @@ def let_other_readers_catch_up(
 
 
 def start_lockstep_slice(at: InputPartition, piece: RecordRun) -> None:
-    """Record that all readers of a partition receive this slice of records now."""
+    """Store the slice of records that a partition's readers get next, with its start time."""
     at.piece = piece, env.monotonic()
 
 
 def finish_lockstep_slice(at: InputPartition, run: RecordRun, last_s: float) -> bool:
-    """Mark a partition's current slice of records as read by all readers.
+    """Mark a partition's current slice of records as read, and size the next slice.
 
-    If ``run`` is not the current slice, do nothing and return False. Otherwise return True. The
-    time that the slice took determines the size of the next slice.
+    Return False and do nothing if ``run`` is not the current slice. Otherwise return True.
 
-    ``last_s`` is the time at which the readers finished their previous slice, in any partition.
-    Until then this slice was only waiting, so earlier time is not counted.
+    The size of the next slice depends on how long this slice took. ``last_s`` is the time at which
+    the readers finished their previous slice in any partition. Time before ``last_s`` was spent
+    waiting and is not counted.
     """
     if at.piece is None or at.piece[0] is not run:
         return False
@@ -107,7 +110,10 @@ def _adapt_slice_size_to_duration(at: InputPartition, records: int, seconds: flo
 
 
 def shrink_lockstep_slices(inputs: Iterable[InputPartition]) -> None:
-    """Give readers fewer records at a time, after they did not finish in time for a commit."""
+    """Reduce to a quarter the number of records that a partition's readers get at a time.
+
+    This is called when the readers did not finish their records in time for a commit.
+    """
     for at in inputs:
         if at.piece is not None:
             at.piece_records = max(1, at.piece_records // 4)

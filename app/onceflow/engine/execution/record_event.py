@@ -1,7 +1,7 @@
-"""The events that agents receive. Each event is a view of one record in a batch.
+"""The event objects that agents receive. Each event is a view of one record in a batch.
 
-Records travel through the engine as one `InFlightBatch`. An ordinary agent gets a `RecordEvent` for
-each, whose key, headers and message are made only when they are read.
+The engine passes records around in an `InFlightBatch`. An agent gets one `RecordEvent` per record.
+The event's key, headers and message are created only when they are accessed.
 """
 
 from __future__ import annotations
@@ -31,7 +31,10 @@ from onceflow.engine.serde.key_codecs import KEY_HEADER
 from onceflow.errors import ConfigError
 
 current_event_ref: ContextVar[ref[Event] | None] = faust.streams._current_event  # pyright: ignore  # noqa: PGH003, SLF001
-"""Faust's own context variable: `faust.current_event()` reads it, so the engine sets it."""
+"""The context variable with a weak reference to the event that is being processed.
+
+The variable belongs to Faust. The engine sets it, so that `faust.current_event()` works.
+"""
 
 get_current_ref: Callable[[None], ref[Event] | None] = current_event_ref.get
 """The bound getter of `current_event_ref`, which saves a lookup on the hot path."""
@@ -56,7 +59,7 @@ time.
 """
 
 FILTERED = object()
-"""The placeholder for a value that a stream processor filtered out."""
+"""The sentinel that replaces a record's value after a stream filter has dropped it."""
 
 
 class RecordEvent(Event, Generic[V_co]):
@@ -303,21 +306,23 @@ def check_send_or_write_allowed(event: object, action: str) -> None:
 class CurrentRecordWeakRef(ref[Event]):
     """A weak reference to the record being processed, stored in a context variable.
 
-    A child task inherits the context, and may outlive the record. The reference is then dead, but
-    its class still shows that the task was started for a record. The engine can therefore
-    distinguish the task's sends from a timer's sends.
+    An asyncio task that an agent starts inherits this reference, and may outlive the record. The
+    reference is then dead, but its class still shows that the task was started for a record. The
+    engine uses this to distinguish the task's sends from sends that belong to no record, such as a
+    timer's.
     """
 
     __slots__ = ()
 
 
 class AgentContextMarker(ref[Event]):
-    """Marks the context of an agent that has not received a record yet. The agent's child tasks
-    inherit the marker.
+    """A placeholder for the current event in an agent that has not received a record yet.
+
+    It is stored in `current_event_ref`, so the agent's child tasks inherit it.
 
     Fields:
-        task: the agent's own task.
-        reader: the task that began to read a stream in this context, if one did.
+        task: the asyncio task of the agent itself.
+        reader: the asyncio task that began to read a stream in this context, or None.
     """
 
     __slots__ = ("reader", "task")
@@ -368,9 +373,11 @@ def filter_inherited_headers(headers: Iterable[Any] | None) -> list[Any]:
 def identify_failure_suspects(
     record: RecordEvent, *readers: StreamReader
 ) -> SuspectedFailureRecords:
-    """Return the agent that is processing a record, and the records that were delivered with it.
+    """Return the agent and the offset range to blame for a failure at ``record``.
 
-    ``readers`` are checked in addition to the current readers of the record's cursor.
+    The range covers all records that the agent received together with ``record``, as in a
+    ``take()`` list. The search covers ``readers`` and the current readers of the record's
+    subscription.
     """
     cursor = record.channel.cursor
     culprits = find_delivered_range([*readers, *cursor.readers], record.batch, record.offset)

@@ -46,7 +46,11 @@ def with_savepoints(
 
 
 def _resume_with_savepoints(resume: Callable[[], Any], gate: RecordDeliveryGate) -> Any:
-    """Run an actor until it suspends. If it raises, its last record keeps its savepoints."""
+    """Run an agent instance until it next suspends, taking savepoints before its writes.
+
+    If the agent raises, the savepoints of its last record are kept for a rollback. Otherwise they
+    are discarded.
+    """
     undo = gate.undo = RecordUndoLog()
     try:
         awaited = resume()

@@ -1,12 +1,11 @@
-"""Rolls back a failed record's writes and sends, so that the epoch need not be aborted.
+"""Rolls back a failed record's writes and sends without aborting the whole transaction.
 
-An agent with a bug may fail on every record, and each abort costs all agents the work of an epoch.
-So savepoints are taken for a while after an agent has failed. Before a record of that agent first
-changes a table partition or the producer, the previous state is saved.
+An agent with a bug may fail on every record, and each abort discards the work of all agents. After
+an agent has failed, the engine therefore takes savepoints for a while. A savepoint saves the state
+of a table partition or of the producer before a record first changes it.
 
-Savepoints last only while the agent runs without a pause. As soon as it waits for something, other
-agents may read its entries and send records after its own, so that only an abort can undo its
-effects.
+A savepoint is valid only until the agent suspends at an ``await``. Other agents may then read its
+table entries or send further records, so only an abort can undo its effects.
 """
 
 from __future__ import annotations
@@ -32,12 +31,12 @@ class Savepoint(NamedTuple):
 
 
 class RecordUndoLog:
-    """Holds the savepoints that can undo the writes and sends of one record.
+    """Holds the savepoints that can undo the table writes and sends of one record.
 
-    That record is the last record for which an agent instance (actor) wrote or sent anything.
-
-    While the savepoints are valid, the record's ``has_effects`` is this object. Any effect without
-    a savepoint sets it to True, so that a rollback never misses an effect.
+    The log covers only the latest record for which an agent instance wrote or sent anything. While
+    the savepoints are valid, the record's ``has_effects`` attribute refers to this log. A write or
+    send without a savepoint sets ``has_effects`` to True, so that a rollback never misses an
+    effect.
     """
 
     __slots__ = ("_record", "_savepoints")

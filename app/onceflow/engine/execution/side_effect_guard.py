@@ -1,11 +1,12 @@
-"""The one entry point for the effects of a record: `admit_send_or_write`.
+"""Checks every send and write of a record before it joins the current transaction.
 
-Sends, table writes, timers, aggregates, sink rows, late records and dead letters all call it before
-they change the open epoch. It rejects an effect that would land in another transaction than the
-offset of its record, and it marks the record so that a later failure aborts the epoch.
+Sends, table writes, timers, aggregates, sink rows, late records and dead-letter records all call
+`admit_send_or_write` first. That function rejects an effect that would be committed in a different
+transaction than its record's offset. It also marks the record as having effects, so that a later
+failure of the record aborts the transaction.
 
-`tests/codebase/test_effects.py` lists the code that may change an epoch, so a new kind of effect
-cannot bypass this function.
+`tests/codebase/test_effects.py` lists all code that may add to a transaction, so a new kind of
+effect cannot bypass the check.
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ AGGREGATE_UPDATE: Final = "An update of aggregate"
 SINK_ROWS: Final = "A yield to sink"
 LATE_RECORD: Final = "A late record of table"
 CHANNEL_PUT: Final = "A value for an in-memory channel of"
-"""The kinds of effect, worded as the subject of an error message."""
+"""The start of an error message about a rejected put on an in-memory channel.
+
+The constants above serve the same purpose for the other kinds of send or write.
+"""
 
 
 def admit_send_or_write(
@@ -94,9 +98,9 @@ def _build_rejection_error(
 
 
 def reject_write_outside_transaction(gate: RecordDeliveryGate, effect: str) -> StaleAttempt:
-    """Return the error for a send or write that happened while no transaction was open.
+    """Force a retry, because a send or write happened while no transaction was open.
 
-    The current attempt can no longer commit.
+    Mark the current transaction attempt as unable to commit, and return the error to raise.
     """
     error = StaleAttempt(
         f"{effect} happened while no transaction was open. It was discarded, and the record will "

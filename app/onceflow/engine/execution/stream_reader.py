@@ -1,7 +1,7 @@
-"""Stream readers and their in-flight records.
+"""Tracks which records each stream reader is processing, to attribute failures to them.
 
-A failure is attributed to the records in flight: a single record, or the batch or list that the
-reader took as a whole. The stream already knows them, so the per-record loop stores nothing extra.
+A reader processes a single record, a batch or a ``take()`` list at a time. The stream already knows
+these records, so tracking adds no work per record.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class FailureOffsetRange(NamedTuple):
 
 
 class SuspectedFailureRecords(NamedTuple):
-    """The records suspected of a failure, with their agent and attempt."""
+    """The records that may have caused a failure, with the agent and transaction attempt."""
 
     agent: str
     attempt_id: AttemptId
@@ -117,17 +117,17 @@ class AckMode(Enum):
 
 @dataclass(slots=True, eq=False)
 class StreamReader:
-    """The reader of one stream.
+    """The state of one iteration over a stream.
 
     Fields:
-        last: returns the records that were handed out last; None before that, and between two
-            batches.
-        delivered_range: the records of the last batch or list, if the stream hands out several at
-            once.
-        agent: name of the agent that iterates the stream or one derived from it, for its
-            ``on_error``; "" for streams of tasks.
-        is_restarted: whether the agent starts a new reader after an abort. The reader of a task
-            continues with the reprocessed records.
+        last: a function that returns the most recently delivered records. It returns None before
+            the first delivery and between batches.
+        delivered_range: the offsets of the last batch or list, if the stream delivers several
+            records together.
+        agent: the name of the agent that reads the stream or a stream derived from it. The name
+            selects the ``on_error`` policy, and is "" outside agents.
+        is_restarted: whether an abort replaces this reader with a new reader, as it does in agents.
+            A reader in a background task continues with the reprocessed records instead.
     """
 
     last: Callable[[], DeliveredRecords | None]

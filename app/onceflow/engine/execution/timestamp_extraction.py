@@ -1,8 +1,8 @@
-"""Extracts event times from record values: ``app.topic("rides", time="at")``.
+"""Extracts event times from record values, for ``app.topic("rides", time="at")``.
 
-The event times are extracted as soon as the records arrive. Nothing is extracted for a topic that
-uses Kafka's timestamps as event times. A record without a value has the time that it was sent with,
-and does not advance the watermark.
+The times are extracted as soon as the records are polled. Topics without ``time=`` use Kafka's
+timestamps and need no extraction. A tombstone has no value, so it keeps the time that it was sent
+with and does not advance the watermark.
 """
 
 from __future__ import annotations
@@ -120,7 +120,10 @@ def register_time_source(
 
 
 class _TimeFieldDecoder(NamedTuple):
-    """A decoder of only the time field. ``get_time`` extracts the time from its result."""
+    """Two functions that read a record's time field without decoding the whole value.
+
+    ``decode`` parses the encoded value, and ``get_time`` takes the time from the result.
+    """
 
     decode: Callable[[Any], Any]
     get_time: Callable[[Any], Any]
@@ -277,7 +280,10 @@ class TimestampExtractor:
 
 
 def _is_plain_json_path(model: Any, names: list[str]) -> bool:
-    """Return whether every field of a path can be read directly from the JSON."""
+    """Return whether a nested model field can be read from raw JSON without the model.
+
+    ``names`` is the path to the field, such as ``["source", "ts_ms"]``.
+    """
     for name in names:
         if not is_direct_json_field(model, name):
             return False

@@ -42,10 +42,10 @@ _OVERRIDE: Final = "override"
 
 
 class InheritedEventTime(float):
-    """The event time of an input record in seconds, as the default ``timestamp=`` of a send.
+    """A float that marks a send's timestamp as inherited from the input record.
 
-    The class distinguishes it from a timestamp that the program gave, even after it has passed
-    through Faust's own functions.
+    The value is the input record's event time in seconds. The subclass distinguishes it from an
+    explicit ``timestamp=``, even after the value has passed through Faust's functions.
     """
 
     __slots__ = ()
@@ -57,9 +57,9 @@ class OutputTimestampOrigin(Enum):
     PROGRAM = auto()
     """The program passed the time as ``timestamp=``."""
     KAFKA = auto()
-    """The time is the input record's Kafka timestamp, or the standard timestamp of a result."""
+    """The time is the input record's Kafka timestamp, or the default timestamp of a result."""
     EVENT = auto()
-    """The time is an event time that has never been a Kafka timestamp."""
+    """The time is an event time that was never a Kafka timestamp, such as a field's value."""
 
 
 class OutputTimestampPolicy:
@@ -97,9 +97,10 @@ class OutputTimestampPolicy:
         return age_ms > creator.oldest_ms[topic] and (not is_given or topic in self.read)
 
     def build_result_headers(self, topic: str, at_ms: int) -> Headers | None:
-        """Return an event time header for a result whose time cannot be its Kafka timestamp.
+        """Return headers that carry an output record's event time, or None if none are needed.
 
-        Return None if no header is needed.
+        A header is needed if the topic's retention or timestamp settings rule out ``at_ms`` as the
+        Kafka timestamp. The call may log a warning about the timestamp.
         """
         age_ms = env.time() * 1000 - at_ms
         if not self.needs_event_time_header(topic, age_ms, OutputTimestampOrigin.KAFKA):
@@ -150,18 +151,22 @@ class OutputTimestampPolicy:
 
 
 class EventTimeHeader(NamedTuple):
-    """The event time from a record's header, and whether it overrides the value's time."""
+    """The content of a record's ``onceflow-event-time`` header.
+
+    ``at_ms`` is the event time. If ``is_override`` is true, it takes precedence over the time that
+    ``time=`` extracts from the value.
+    """
 
     at_ms: int
     is_override: bool = False
 
     def to_header(self, topic: str) -> tuple[str, bytes]:
-        """Return the header for a record of a topic."""
+        """Encode this event time as a Kafka header (name, value) for a record sent to ``topic``."""
         return EVENT_TIME, orjson.dumps([topic, self.at_ms, *[_OVERRIDE] * self.is_override])
 
 
 def parse_time_header(topic: str, headers: Headers | None) -> EventTimeHeader | None:
-    """Return the event time that the headers of a record state for its topic."""
+    """Parse a record's event time header. Return None if it has no such header for ``topic``."""
     value = next((value for name, value in reversed(headers or ()) if name == EVENT_TIME), None)
     try:
         found: Any = None if value is None else orjson.loads(value)
@@ -204,9 +209,10 @@ def get_header_or_kafka_times(
 def prepare_resend_time(
     topic: str, timestamp_ms: int | None, headers: Headers, oldest_ms: int | None
 ) -> tuple[int | None, Headers]:
-    """Return the timestamp and headers of a record that is written to its own topic again.
+    """Return the timestamp and headers with which to resend a record to its original topic.
 
-    ``oldest_ms`` is the topic's entry in `TopicCreator.oldest_ms`.
+    ``oldest_ms`` is the maximum timestamp age for the topic, from `TopicCreator.oldest_ms`. An
+    older timestamp is moved into the event time header, and the returned timestamp is None.
     """
     if timestamp_ms is None or timestamp_ms < 0 or oldest_ms is None:
         return timestamp_ms, headers

@@ -1,4 +1,4 @@
-"""The reading side of a topic: its codecs, its cursor, and explanations of decode errors."""
+"""The consuming side of a topic: decoding, the read position, and decode error messages."""
 
 from __future__ import annotations
 
@@ -82,7 +82,10 @@ _values_of: Callable[[RecordRun], list[bytes | None]] = attrgetter("values")
 
 
 class SubscribedTopic(FaustTopic, Generic[K, V]):
-    """A Faust topic whose records arrive in batches. Its streams share one `SubscriptionCursor`."""
+    """A Faust topic that receives its records in batches.
+
+    All streams over this topic object share one read position (`SubscriptionCursor`).
+    """
 
     _cursor: SubscriptionCursor | None = None
 
@@ -110,7 +113,10 @@ class SubscribedTopic(FaustTopic, Generic[K, V]):
         return self._codecs
 
     def reading(self) -> tuple[Callable[[Any], Any], Callable[[RecordRun], Any]]:
-        """Return two decoders: one for a single value, and one for all values of a `RecordRun`."""
+        """Return the two functions ``(decode, values_of)`` that decode this topic's values.
+
+        ``values_of`` returns the undecoded items of a `RecordRun`, and ``decode`` decodes one item.
+        """
         if self.is_stock:
             get_model_reader(self.schema.value_type)  # rejects a type that cannot be decoded
             return self.codecs.decode_value, _values_of
@@ -119,7 +125,7 @@ class SubscribedTopic(FaustTopic, Generic[K, V]):
     def prepare_value(
         self, value: Any, value_serializer: Any, schema: Any = None, headers: Any = None
     ) -> tuple[Any, Any]:
-        """Encode a value on Faust's send path, serializing objects in the same way as `codecs`."""
+        """Encode a value for Faust's send methods, with the same encoding that `codecs` uses."""
         if is_default_faust_schema(schema or self.schema):
             sent = get_schema_for_sends(self.app, schema or self.schema, str(self))
             if needs_topic_value_encoder(sent.value_type):
@@ -158,9 +164,9 @@ class SubscribedTopic(FaustTopic, Generic[K, V]):
         return self._cursor is not None
 
     def use_cursor_outside_epochs(self, cursor: SubscriptionCursor) -> None:
-        """Make this topic read through ``cursor``, a cursor that commits do not wait for.
+        """Read this topic outside transactions, with ``cursor`` as its read position.
 
-        Reply topics are read this way.
+        Commits do not wait for this topic's readers. Reply topics are read this way.
         """
         self._cursor = cursor
 
@@ -176,13 +182,14 @@ class SubscribedTopic(FaustTopic, Generic[K, V]):
         self.cursor.throw(exc)
 
     def forget_cursor(self) -> None:
-        """Discard the cursor, so that the next access creates a new cursor."""
+        """Discard the read position, so that the next access to `cursor` creates a new object."""
         self._cursor = None
 
     def on_stop_iteration(self) -> None:
-        """Unregister the cursor when the stream of an isolated partition ends.
+        """Handle the end of a stream over this topic.
 
-        Commits then no longer wait for the cursor.
+        With Faust's ``isolated_partitions``, also unregister the subscription, so that commits no
+        longer wait for it.
         """
         if self.active_partitions is not None and self._cursor is not None:
             get_delivery_gate(self.app).discard(self._cursor)
@@ -192,7 +199,10 @@ class SubscribedTopic(FaustTopic, Generic[K, V]):
 def explain_decode_error(
     channel: SubscribedTopic, value: bytes | None, error: Exception
 ) -> Exception:
-    """Return the error with its cause and a remedy, if they are known."""
+    """Return an exception that explains why a value could not be decoded, and what to do.
+
+    Return ``error`` unchanged if the cause is unknown.
+    """
     message = (
         f"the record is a tombstone (it has no value), and {channel} does not accept tombstones. "
         "Declare the topic with allow_empty=True; the agent then receives None for a tombstone"

@@ -1,9 +1,11 @@
-"""OpenTelemetry spans for the records that agents and ``ahead=`` functions process.
+"""Creates OpenTelemetry spans for the records that agents and ``ahead=`` functions process.
 
-Faust's sensor creates them. Records that are processed together have one span, with links to their
-traces. A span is ended when its epoch ends, because only then is it known whether the records will
-be reprocessed. The span's end time is still the time at which the processing finished. No error of
-OpenTelemetry leaves this module.
+The spans come from Faust's OpenTelemetry sensor. Records that are processed together share one
+span, which links to their traces.
+
+A span is exported when its transaction commits or aborts, because only then is the outcome known.
+The span's end time is still the time at which processing finished. Exceptions from OpenTelemetry
+are caught in this module.
 """
 
 from __future__ import annotations
@@ -86,7 +88,7 @@ class RecordTraceSpan:
 
 
 class RecordTracer(EpochListener):
-    """Creates the OpenTelemetry spans of one application, and ends them with their epoch."""
+    """Creates an application's OpenTelemetry spans, and ends them at each commit or abort."""
 
     def __init__(self, sensor: Any, gate: RecordDeliveryGate) -> None:
         self._sensor = sensor
@@ -112,7 +114,7 @@ class RecordTracer(EpochListener):
         self._guarded(_inject_trace_headers, headers)
 
     def begin_span(self, stream: Any, events: Sequence[RecordEvent]) -> RecordTraceSpan | None:
-        """Start the span of records that an agent processes together, and make it current."""
+        """Start one span for records that an agent processes together, and make it current."""
         begun = self._guarded(self._start_span, stream, events)
         if begun is not None:
             self._spans[events[0].channel.cursor.owner, events[0].batch.partition].append(begun)
@@ -185,7 +187,7 @@ class RecordTracer(EpochListener):
             self._guarded(begun.end)
 
     def on_commit(self, ended: EpochEnded) -> None:
-        """End the spans of the epoch."""
+        """End and export the tracing spans of the committed transaction."""
         del ended
         for each in self._take_finished_spans():
             self._guarded(each.end)
@@ -241,10 +243,12 @@ def _link_record_traces(span: Any, events: Sequence[RecordEvent]) -> None:
 
 
 class RecordTracerHolder:
-    """Holds the `RecordTracer` of an application, whose sensors are known only once it starts.
+    """Holds an application's `RecordTracer`, which is created only when the app starts.
+
+    The tracer cannot be created earlier, because the app's sensors are not known yet.
 
     Attributes:
-        traces: None before `start`, and if the app has no OpenTelemetry sensor.
+        traces: the tracer. It is None before `start`, and if the app has no OpenTelemetry sensor.
     """
 
     def __init__(self, app: AppT, gate: RecordDeliveryGate) -> None:
@@ -253,6 +257,6 @@ class RecordTracerHolder:
         self._gate = gate
 
     def start(self) -> RecordTracer | None:
-        """Look for the app's OpenTelemetry sensor, and return the new value of ``traces``."""
+        """Create and return the app's tracer, or None if the app has no OpenTelemetry sensor."""
         self.traces = RecordTracer.from_app(self._app, self._gate)
         return self.traces

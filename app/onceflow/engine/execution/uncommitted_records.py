@@ -39,7 +39,7 @@ class UncommittedRecords:
         self._records += len(run)
 
     def truncate(self, offset: int) -> None:
-        """Forget the records from an offset on, because they are read again."""
+        """Drop the records at and after ``offset``, because they will be fetched again."""
         kept = self.get_record_runs(offset)
         self._runs, self._first, self._records = deque(kept), 0, sum(map(len, kept))
 
@@ -89,17 +89,21 @@ class BackfillChunk(NamedTuple):
 
 
 class BackfillRecords(NamedTuple):
-    """Records that were consumed earlier, and the new tables to fill from those records."""
+    """Already consumed records that are read again to fill newly declared tables.
+
+    ``tables`` lists the new tables, and ``pieces`` holds the records.
+    """
 
     tables: list[Any]
     pieces: list[BackfillChunk]
 
 
 class UncommittedEventTimes:
-    """The event times of the delivered records of one partition, kept until their epoch ends.
+    """The event times of one partition's records that are delivered but not yet committed.
 
-    Only applications with event time need them. They are recorded once per run, and read once per
-    epoch. An epoch may end in the middle of a run, so the offsets are kept beside the times.
+    Only applications that use event time need them. Times are added once per delivered batch and
+    read once per transaction. A transaction may end in the middle of a batch, so each time is
+    stored with its offset.
     """
 
     __slots__ = ("runs",)
@@ -139,7 +143,7 @@ class UncommittedEventTimes:
 
 
 class MaxEventTimeScanner:
-    """Finds the largest event time that an epoch has reached, as its read offset advances."""
+    """Tracks the highest event time read so far from one partition in a transaction."""
 
     __slots__ = ("_index", "_limit_ms", "_run", "_runs")
 

@@ -25,10 +25,10 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 START_S_MAX: Final = 10.0
-"""How long a call from another thread waits for the worker's event loop to start it.
+"""How many seconds a call from another thread waits for the worker's loop to start it.
 
-The loop may be blocked by code that waits for the calling thread. The limit is below the default of
-``record_bound_s``.
+Without a timeout, the thread would deadlock if code on the loop is blocking on that thread. The
+timeout is shorter than the default processing timeout (``record_bound_s``).
 """
 
 _EXHAUSTED: Final = object()
@@ -46,10 +46,11 @@ class WrongThreadError(OutsideRecord):
 
 
 def callable_from_any_thread(method: Callable[P, T]) -> Callable[P, T]:
-    """Decorate a method so that it is retried on the worker's loop after `WrongThreadError`. The
-    method must raise that error before it has any effect.
+    """Decorate a method so that other threads can call it.
 
-    Methods that run for every record catch the error themselves, which costs nothing.
+    If the method raises `WrongThreadError`, it is called again on the worker's event loop. The
+    method must raise that error before it has any effect. Methods that run for every record catch
+    the error themselves, to avoid the cost of this wrapper.
     """
 
     @wraps(method)
@@ -147,9 +148,10 @@ class WorkerEventLoop:
             yield cast("T", value)
 
     def relay_future(self, function: Callable[[], asyncio.Future[T]]) -> asyncio.Future[T]:
-        """Call a function on the worker's loop, and return its future for use in this thread.
+        """From another thread, call a function on the worker's loop and return its future.
 
-        If this thread runs an event loop, the result is a copy of the future on that loop.
+        If the calling thread runs an event loop, the result is a future on that loop, which mirrors
+        the original future.
         """
         try:
             asyncio.get_running_loop()
@@ -194,7 +196,10 @@ class WorkerEventLoop:
         return outcome
 
     def _complete_call_future(self, outcome: _CrossThreadFuture) -> None:
-        """Copy a call's result to its thread-safe future. An unfinished call fails the future."""
+        """Pass the result or error of a cross-thread call to the future that the caller awaits.
+
+        If the call is unfinished or was cancelled, the future fails with `ApplicationEnded`.
+        """
         source = outcome.source
         if outcome.done() or not (outcome.running() or outcome.set_running_or_notify_cancel()):
             return
@@ -240,7 +245,7 @@ class _CallerLoopFuture(asyncio.Future[Any]):
         return _CallerLoopFuture(self._engine, self._outcome).__await__()
 
     def cancel(self, msg: Any = None) -> bool:
-        """Cancel the call or withdraw the send, as cancelling on the worker's loop would."""
+        """Cancel this future, and also the call or send on the worker's loop that it mirrors."""
         if not super().cancel(msg):
             return False
         if not self._outcome.cancel():

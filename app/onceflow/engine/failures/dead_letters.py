@@ -1,13 +1,15 @@
-"""Applies the failure action to unprocessable records: dead-letter, skip, or stop the worker.
+"""Dead-letters or skips a record that cannot be processed, or stops the worker.
 
-A dead letter has the key, value and headers of its record. Additional headers name its origin and
-the error. It is sent in the transaction that commits the offset after the record, so that there is
-one dead letter, however often the epoch is reprocessed.
+A dead letter is a copy of the failed record in the dead-letter queue. It has the original key,
+value and headers. Additional headers name its origin and the error. The dead letter is sent in the
+transaction that commits the offset after the failed record. So exactly one dead letter is
+committed, even if the record is reprocessed many times.
 
-`onceflow dlq replay` sends such records back to their topic. It adds the dead letter's header
-`READERS`, as the last one, with the application's id, so that only the agents that failed on the
-record receive it again. Other readers of the topic have processed it long ago.
-`clients.upgrade_version_history` has the rules for an application with several versions.
+`onceflow dlq replay` sends dead letters back to their original topic. The command appends the dead
+letter's `READERS` header as the last header, and adds the application's id to it. So only the
+agents that failed on the record receive it again. The other readers of the topic have already
+processed the record. `clients.upgrade_version_history` has the rules for an application with
+several versions.
 """
 
 from __future__ import annotations
@@ -45,18 +47,23 @@ if TYPE_CHECKING:
 log = EventLogger(__name__)
 
 READERS: Final = "onceflow-readers"
-"""The header that addresses a record to specific agents.
+"""The name of the Kafka header that lists which agents should receive a record.
 
-Its value lists a topic, agent names and optionally an application:
-``["orders", "charge", {"app": "shop"}]``. The header is ignored in other topics, because programs
-may forward headers.
+The value is a JSON list of a topic, agent names and optionally an application. For example,
+``["orders", "charge", {"app": "shop"}]`` addresses the agent ``charge`` of the application
+``shop``. That header counts only in the topic ``orders``, because programs may copy headers to
+other topics.
 
-With ``{"app": "shop-v2", "of": "shop"}``, the agent names refer to the version ``shop``. A dead
-letter that was written in shadow mode has ``{"shadow": true}``.
+``{"app": "shop-v2", "of": "shop"}`` means that the record is for ``shop-v2``, but the agents are
+listed by their names in the version ``shop``. ``{"shadow": true}`` marks a dead letter that was
+written in shadow mode, during a blue/green upgrade.
 """
 
 NOBODY: Final = frozenset({""})
-"""The recipient set of a record that no agent receives."""
+"""A set of agent names that means "deliver this record to no agent".
+
+An empty set cannot express this, because an empty set means "all agents".
+"""
 
 TOPIC = "onceflow-topic"
 PARTITION = "onceflow-partition"
@@ -74,17 +81,22 @@ If the record already has a header of the same name, the added header comes last
 """
 
 _LOGGED_MAX = 10
-"""The maximum number of failed records that are logged per agent and epoch.
+"""The maximum number of failed records that are logged per agent and transaction.
 
-The same limit applies to dead-lettered and skipped records. A log line costs more than processing a
-record.
+The same limit applies to the log lines about dead-lettered and skipped records. The limit exists
+because writing a log line takes longer than processing a record.
 """
 
 _KILLED = ErrorText(*("the process died while processing it",) * 2)
 
 
 def count_leading_same_recipients(run: RecordRun) -> int:
-    """Count the records at the start of ``run`` that are addressed to the same agents."""
+    """Return how many records at the start of a batch can go to the same agents together.
+
+    A record with a `READERS` header names its own recipients, so it is delivered alone. The result
+    is 1 if the first record has that header. Otherwise the count stops before the first record with
+    the header.
+    """
     for index, headers in enumerate(run.headers or ()):
         if headers and headers[-1][0] == READERS:
             return index or 1
@@ -92,7 +104,11 @@ def count_leading_same_recipients(run: RecordRun) -> int:
 
 
 def _parse_last_readers_header(topic: str, headers: Headers | None) -> list[Any]:
-    """Parse a record's last header if it is this topic's `READERS` header, else return []."""
+    """Return the recipients that are listed in a record's `READERS` header.
+
+    Return [] if `READERS` is not the record's last header, or if the header was written for a topic
+    other than ``topic``.
+    """
     if not headers or headers[-1][0] != READERS:
         return []
     return _parse_readers_header_value(topic, headers[-1][1])
@@ -111,13 +127,20 @@ def _parse_readers_header_value(topic: str, readers: bytes | str | None) -> list
 
 
 def _split_agent_names_and_fields(named: list[Any]) -> tuple[list[str], dict[str, Any]]:
-    """Split the items of a `READERS` header into agent names and the remaining fields."""
+    """Split a parsed `READERS` header into the agent names and the dict of other fields.
+
+    For example, ``["charge", {"app": "shop"}]`` gives ``(["charge"], {"app": "shop"})``.
+    """
     fields: list[dict[str, Any]] = [each for each in named if isinstance(each, dict)]
     return [str(each) for each in named if not isinstance(each, dict)], fields[-1] if fields else {}
 
 
 def is_shadow_dead_letter(topic: str, readers: bytes | str | None) -> bool:
-    """Return whether a dead letter's `READERS` header marks it as written in shadow mode."""
+    """Return whether a dead letter was written by an application in shadow mode.
+
+    During a blue/green upgrade, a version in shadow mode processes input but discards its output.
+    ``readers`` is the value of the dead letter's `READERS` header, which records the mode.
+    """
     return bool(
         _split_agent_names_and_fields(_parse_readers_header_value(topic, readers))[1].get("shadow")
     )
@@ -144,7 +167,10 @@ def iter_agent_dead_letters(
 
 
 def get_addressed_agents(run: RecordRun, index: int = 0) -> frozenset[str]:
-    """Return the agents that a record is for; empty for all agents."""
+    """Return the agent names in the `READERS` header of the record at ``index``.
+
+    An empty set means that the record is for all agents.
+    """
     named = [] if run.headers is None else _parse_last_readers_header(run.topic, run.headers[index])
     return frozenset(_split_agent_names_and_fields(named)[0])
 
@@ -152,7 +178,12 @@ def get_addressed_agents(run: RecordRun, index: int = 0) -> frozenset[str]:
 def resolve_recipients(
     run: RecordRun, index: int, subscribers: Collection[str], lineage: VersionLineage
 ) -> frozenset[str]:
-    """Return the subscribed agents that receive a record: an empty set for all, or `NOBODY`."""
+    """Return which agents in ``subscribers`` should receive the record at ``index``.
+
+    An empty set means that all agents receive the record. `NOBODY` means that no agent receives it.
+    The record's `READERS` header may use the agent names of an earlier application version.
+    ``lineage`` translates those names to the current names.
+    """
     if run.headers is None:
         return frozenset()
     agents, fields = _split_agent_names_and_fields(
@@ -164,18 +195,21 @@ def resolve_recipients(
 
 
 def is_for_other_app(app_ids: Collection[str], run: RecordRun, index: int = 0) -> bool:
-    """Return whether another application addressed this record to itself."""
+    """Return whether a record's `READERS` header names an application outside ``app_ids``.
+
+    For example, another application may have replayed its dead letter into a shared topic.
+    """
     named = [] if run.headers is None else _parse_last_readers_header(run.topic, run.headers[index])
     return any(isinstance(each, dict) and each.get("app", "") not in app_ids for each in named)
 
 
 def find_records_with_recipients(app_ids: Collection[str], run: RecordRun) -> list[int]:
-    """Return the indexes of the records that are not meant for all agents of this app.
+    """Return the indexes of the records that some or all agents of this app must skip.
 
-    A header addresses each such record to specific agents, or to another application.
+    The `READERS` header of such a record names specific agents or another application.
 
-    A record that the application merely forwarded to itself is for all agents, and its `READERS`
-    header is removed.
+    A `READERS` header may also name only this application. The application then merely forwarded
+    the record to itself, and all agents receive the record. This function removes such headers.
     """
     found: list[int] = []
     for index, headers in enumerate(run.headers or ()):
@@ -190,10 +224,11 @@ def find_records_with_recipients(app_ids: Collection[str], run: RecordRun) -> li
 def add_readers_header(
     app_id: str, topic: str, headers: Headers, version: str | None = None
 ) -> Headers:
-    """Return the headers of a record that an application sends to itself.
+    """Return ``headers`` with a `READERS` header that addresses the record to ``app_id``.
 
-    If the last header names agents, only they receive the record. ``version`` is the application
-    version that these names refer to.
+    This is used when an application sends a record to its own input topic. An existing `READERS`
+    header in the last position is replaced, but its agent names are kept. Only those agents then
+    receive the record. ``version`` is the application version in which the agents had these names.
     """
     agents, fields = _split_agent_names_and_fields(_parse_last_readers_header(topic, headers))
     version = version or fields.get("of")
@@ -203,10 +238,12 @@ def add_readers_header(
 
 
 def pop_readers_header(run: RecordRun) -> frozenset[str]:
-    """Remove a run's `READERS` header and return the agents that it names; empty for all.
+    """Remove the `READERS` header of a batch's first record, and return its agent names.
 
-    The run must have been cut by `count_leading_same_recipients`. Removing the header keeps
-    programs from forwarding it within the topic.
+    An empty set means that the records are for all agents. The header is removed so that
+    application code cannot copy it to other records of the topic.
+
+    The caller must first split the batch with `count_leading_same_recipients`.
     """
     found, headers = get_addressed_agents(run), None if run.headers is None else run.headers[0]
     if run.headers is not None and headers and headers[-1][0] == READERS:
@@ -217,9 +254,10 @@ def pop_readers_header(run: RecordRun) -> frozenset[str]:
 def build_dead_letter_headers(
     partition: Partition, offset: int, origin_headers: Iterable[tuple[str, str]], error: str
 ) -> list[tuple[str, bytes | None]]:
-    """Return the headers that every dead letter has; ``error`` is the reason.
+    """Return the headers that every dead letter has: the record's origin and the error.
 
-    ``origin_headers`` describe the agent or sink that failed on the record.
+    ``origin_headers`` describe the agent or sink that failed on the record. ``error`` is the reason
+    for the failure.
     """
     named = [
         (TOPIC, partition.topic),
@@ -264,11 +302,13 @@ def _count_failure_and_should_log(counted: Counter[str], agent: str) -> bool:
 
 @dataclass(eq=False)
 class DeadLetterWriter(EpochListener):
-    """Dead-letters or skips records whose retries are exhausted, or stops the worker for them.
+    """Dead-letters or skips a record that has no retries left, or stops the worker.
 
     Fields:
-        errors: text of the last error of each agent, by partition, offset and agent.
-        written: dead letters of the open epoch, with their errors.
+        errors: maps (partition, offset, agent) to the text of the agent's last error for that
+            record.
+        written: the records that were dead-lettered in the current transaction, each with its
+            error.
     """
 
     context: WorkerContext
@@ -283,12 +323,12 @@ class DeadLetterWriter(EpochListener):
         self.written: list[tuple[SuspectedFailureRecords, str]] = []
         self._failed: Counter[str] = Counter()
         self._ended: Counter[str] = Counter()
-        """Per agent, how many records were dead-lettered or skipped in the open epoch."""
+        """Counts each agent's dead-lettered or skipped records in the current transaction."""
 
     def store_error(
         self, partition: Partition, offset: int, agent: str, error: BaseException
     ) -> ErrorText:
-        """Store and return the text of an agent's error, for the record's dead letter."""
+        """Format an agent's error, store the text for a later dead letter, and return it."""
         text = self.errors[partition, offset, agent] = format_error(error, redact_text)
         return text
 
@@ -315,10 +355,12 @@ class DeadLetterWriter(EpochListener):
     def apply_failure_action(
         self, action: OnRetriesExhausted, run: RecordRun, index: int, agent: str, *others: str
     ) -> None:
-        """Dead-letter a failed record, skip it, or stop the worker, within the open epoch.
+        """Dead-letter or skip the failed record at ``index``, or stop the worker.
 
-        ``others`` are further agents that failed on the record. A single dead letter names all the
-        agents.
+        ``action`` selects what happens. A dead letter is sent in the current transaction.
+
+        ``agent`` and ``others`` are the agents that failed on the record. A single dead letter
+        names all these agents.
         """
         partition, offset = run.partition, run.offsets[index]
         errors = {
@@ -354,7 +396,7 @@ class DeadLetterWriter(EpochListener):
             log.error(LogEvent.RECORD_DEAD_LETTERED, agent=agent, error=error.reason, **where)
 
     def on_abort(self, ended: EpochEnded) -> None:
-        """Discard the dead letters and counts of the epoch."""
+        """Forget the dead letters and failure counts of the transaction that has ended."""
         del ended
         self.written.clear()
         self._ended.clear()

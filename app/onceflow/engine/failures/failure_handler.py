@@ -1,9 +1,11 @@
-"""Handles records that cannot be processed: retry alone, dead-letter, skip, or stop the worker.
+"""Handles records that cannot be processed: retry alone, dead-letter, skip, or stop.
 
-`decisions.error_policy` decides. This module reports failures to it, and aborts the epoch
-accordingly. `poison_pill_search` retries a suspect record alone, and `dead_letters` applies the
-failure action. While a record waits for its next attempt, only its partition is held back:
-otherwise it would delay all others by up to 5 s.
+This module reports each failure to `decisions.error_policy`, which decides what to do. This module
+then aborts the transaction if necessary. `poison_pill_search` retries a suspected record alone.
+`dead_letters` dead-letters or skips the record, or stops the worker.
+
+While a record waits for its retry, only its own partition is paused. Otherwise the record would
+delay all partitions by up to 5 s.
 """
 
 from __future__ import annotations
@@ -88,13 +90,17 @@ if TYPE_CHECKING:
 log = EventLogger(__name__)
 
 _FATAL_ERRORS = (ConfigError, DataAtRisk, InvariantViolation)
-"""Errors that no record causes and no retry can fix: the worker stops."""
+"""The errors that stop the worker, because no record causes them and no retry helps."""
 
 _ATTEMPT_ERRORS = (StaleAttempt, TransactionAborted, OutcomeUnknown, Fenced)
-"""Errors that end an attempt; its records are processed again."""
+"""The errors that abort the current transaction, so that its records are reprocessed."""
 
 _UNDO_S = 60.0
-"""How long an agent takes savepoints after it failed on a record with writes or sends."""
+"""For how many seconds an agent keeps an undo log of each record's writes and sends.
+
+The period starts when the agent fails on a record that has already written or sent something. With
+the undo log (savepoints), a later failure can be rolled back without aborting the transaction.
+"""
 
 
 def resolve_failure_options(
@@ -103,7 +109,7 @@ def resolve_failure_options(
     retries_max: int | None = None,
     backoff_ms: int | None = None,
 ) -> FailureOptions:
-    """Return an agent's failure options, taking unspecified ones from the settings."""
+    """Return an agent's error-handling options. Arguments that are None use ``settings``."""
     on_error = policy or settings.on_error
     retries_max = settings.retries_max if retries_max is None else retries_max
     backoff_ms = settings.retry_backoff_ms if backoff_ms is None else backoff_ms
@@ -127,19 +133,23 @@ class _InFlightRecordsSnapshot(NamedTuple):
 
 @dataclass(eq=False)
 class FailureHandler(EpochListener):
-    """Handles the failing records of one worker.
+    """Handles the records that fail in this worker, and aborts transactions when needed.
 
     Fields:
-        watched: per reader the records that it had in flight at the last `check_timeouts`.
-        at_closing: the records that were in flight when the gate last closed.
-        handled, handled_at: the last errors of tasks that agents started, and their attempt. The
-            agent and its task may both report the same error.
-        undo_until_s: per agent, until when its records take savepoints, on the monotonic clock.
-        aborts: how many attempts were aborted.
-        seals_failed: seals that failed in a row; 0 again after a commit.
-        back_off_partition: holds a partition back for a while, after one of its records has cost an
-            attempt.
-        waits_for_kafka: returns whether Kafka may be the reason why a record takes long.
+        watched: the records that each stream reader was processing at the last `check_timeouts`
+            call.
+        at_closing: the records that were being processed when the last commit began.
+        handled: the agent errors that were already handled. An agent and a task that it started may
+            report the same error twice.
+        handled_at: the id of the transaction attempt in which the errors in ``handled`` occurred.
+        undo_until_s: maps an agent to the monotonic time until which it takes savepoints. A
+            savepoint allows one record's writes and sends to be undone.
+        aborts: the number of aborted transactions.
+        seals_failed: how often in a row producing a transaction's results has failed. A commit
+            resets the count to 0.
+        back_off_partition: a function that pauses a partition for a while. It is called after a
+            record of that partition has caused an abort.
+        waits_for_kafka: a function that returns whether slow records may be waiting for Kafka.
     """
 
     context: WorkerContext
@@ -172,7 +182,10 @@ class FailureHandler(EpochListener):
     def on_decode_error(
         self, channel: SubscribedTopic, batch: InFlightBatch, index: int, error: Exception
     ) -> None:
-        """Handle a record whose value cannot be decoded; it has had no effects."""
+        """Handle a record whose value cannot be decoded.
+
+        Nothing has been sent or written for the record yet.
+        """
         if batch.attempt_id is not self.gate.attempt_id:
             return  # a list of an aborted attempt; the record will be reprocessed
         error = explain_decode_error(channel, batch.run.values[index], error)
@@ -201,10 +214,14 @@ class FailureHandler(EpochListener):
     def on_agent_error(
         self, reader: StreamReader, error: BaseException, aborts: int | None = None
     ) -> None:
-        """Attribute an agent's exception to a record, abort the attempt, or stop the worker.
+        """Handle an exception that an agent raised.
 
-        ``aborts`` is the abort count when the actor started. If it has changed, the error is not
-        attributed to a record: the actor is about to be replaced, and its records are read again.
+        Depending on the error, this method blames a record, aborts the transaction, or stops the
+        worker.
+
+        ``aborts`` is the number of aborted transactions at the time when the agent instance (actor)
+        started. If another abort has happened since then, no record is blamed. The actor is about
+        to be replaced in that case, and its records will be read again.
         """
         if isinstance(error, StaleAttempt):
             self._on_stale_attempt_error(reader, error)
@@ -222,9 +239,10 @@ class FailureHandler(EpochListener):
             self._attribute_error_to_record(reader, error)
 
     def try_skip_current_record(self, reader: StreamReader, error: Exception) -> RecordEvent | None:
-        """Try to dead-letter or skip the in-flight record without an abort, and return it.
+        """Try to dead-letter or skip an agent's current record without aborting the transaction.
 
-        If this returns None, the caller must raise the error in the agent.
+        Return the record on success. Otherwise return None; the caller must then raise ``error`` in
+        the agent.
         """
         held = reader.get_in_flight()
         if held is None or isinstance(error, (*_FATAL_ERRORS, *_ATTEMPT_ERRORS, Unreachable)):
@@ -250,23 +268,27 @@ class FailureHandler(EpochListener):
         return can_end
 
     def on_row_rejected(self, suspected: SuspectedFailureRecords, error: RowsRefused) -> None:
-        """Count a failure for the record whose row a sink rejected, and abort to reprocess it."""
+        """Count a failure for an input record, because a sink rejected the record's row.
+
+        The transaction is aborted, so that the record is reprocessed.
+        """
         self._report_and_abort(suspected, error)
 
     def isolate_rejected_row_record(
         self, suspected: SuspectedFailureRecords, error: RowsRefused
     ) -> None:
-        """Retry a record alone after a sink rejected its row.
+        """Schedule an input record to be retried alone, because a sink rejected its row.
 
-        The record is retried because another record may have caused the rejection.
+        No failure is counted for the record, because another record may have caused the rejection.
         """
         self.policy.isolate_possibly_failing_record(build_record_failure(suspected, error))
 
     def _attribute_error_to_record(self, reader: StreamReader, error: BaseException) -> None:
-        """Attribute an agent's exception to the record that it was processing.
+        """Find the record that caused an agent's exception, and handle the failure.
 
-        The task's context identifies the record, unless the agent reads in several tasks. In that
-        case the agent's records of this epoch are bisected until one record is left.
+        The context of the current asyncio task normally identifies the record. That does not work
+        if the agent reads its stream in several tasks. All records that the agent read in this
+        transaction are then bisected, until one record is left.
         """
         record = current_record()
         # An aborted attempt may end before its agent sees the error of a task that it started.
@@ -291,7 +313,11 @@ class FailureHandler(EpochListener):
         error: BaseException,
         kind: FailureKind | None = None,
     ) -> None:
-        """Retry all records that these cursors read in this epoch, in ever smaller groups."""
+        """Blame all records that ``cursors`` have read in this transaction, and abort it.
+
+        A cursor is an agent's read position. The records are then retried in smaller and smaller
+        groups, to find the record that fails.
+        """
         committed = self.inbox.machine.committed_offsets
         for cursor in cursors:
             for partition in cursor.done:
@@ -307,7 +333,10 @@ class FailureHandler(EpochListener):
     def _handle_record_error(
         self, reader: StreamReader, record: RecordEvent, error: BaseException
     ) -> None:
-        """Handle the exception of a known record, without an abort if possible."""
+        """Handle an exception that an agent raised while it processed ``record``.
+
+        The transaction is aborted only if that cannot be avoided.
+        """
         held = identify_failure_suspects(record, reader)
         fault = AgentRecordFailure(narrow_to_failed_record(held, error), record, error)
         was_skipped = record.live is None
@@ -333,9 +362,10 @@ class FailureHandler(EpochListener):
     def _roll_back_effects(
         self, record: RecordEvent, held: SuspectedFailureRecords, *, is_restarted_alone: bool
     ) -> None:
-        """Roll back a failed record's effects, if that avoids an abort.
+        """Undo a failed record's writes and sends, if that avoids aborting the transaction.
 
-        A suspected poison pill is not rolled back: `PoisonPillIsolator` has counted its attempt.
+        Nothing is undone for a suspected poison pill, because `PoisonPillIsolator` has already
+        counted that attempt.
         """
         if record.has_no_sends_or_writes:
             return
@@ -351,7 +381,10 @@ class FailureHandler(EpochListener):
             undo.make_final()
 
     def _retry_without_abort(self, fault: AgentRecordFailure, record: RecordEvent) -> None:
-        """Schedule the retry of a record without effects, while other partitions continue."""
+        """Schedule the retry of a failed record that has not sent or written anything.
+
+        The transaction stays open, and other partitions are processed in the meantime.
+        """
         agent, partition = fault.suspected.agent, record.batch.partition
         at = self.isolation.inputs[partition]
         failed, at.fails_since_ms = at.failed, at.fails_since_ms or wall_ms()
@@ -381,11 +414,12 @@ class FailureHandler(EpochListener):
         self.skipper.restart_actor(record)
 
     def _on_stale_attempt_error(self, reader: StreamReader, error: StaleAttempt) -> None:
-        """Handle a `StaleAttempt` error that an agent raised.
+        """Handle an agent's `StaleAttempt` error, which reports work for an aborted transaction.
 
-        The error is ignored if the agent's record belongs to an aborted attempt. Otherwise the
-        worker stops. If it continued, the record would stay in progress without a reader. The epoch
-        would then time out and be reprocessed forever, and no error policy would apply.
+        The error is ignored if the agent's record does belong to an aborted transaction. Otherwise
+        the worker stops. If the worker continued, the record would stay in progress, and no agent
+        would finish it. The transaction would then time out and be reprocessed forever, and no
+        error policy would apply.
         """
         last = reader.last()
         if last is None or last.batch.attempt_id is not self.gate.attempt_id:
@@ -411,15 +445,15 @@ class FailureHandler(EpochListener):
         acks: AckMode,
         task: asyncio.Task[Any] | None,
     ) -> None:
-        """Acknowledge or abandon the records of a reader whose iteration is ending.
+        """Handle the unfinished records of a loop over a stream, when that loop ends.
 
-        A reader that leaves on purpose (``break``, ``return``) has finished its records. If it
-        failed or was cancelled, the open epoch is aborted and they are processed again. Python
-        closes the generator alike in both cases; the state of the reader's task distinguishes them.
-        An agent that raised reports the failure itself.
+        If the loop ends with ``break`` or ``return``, its records count as finished. If the loop
+        failed or was cancelled, the transaction is aborted and the records are reprocessed. Python
+        closes the stream's generator in the same way in all these cases, so this method checks the
+        state of ``task``. An agent that raised an exception reports that failure itself.
 
-        ``held`` are the records handed out last. ``task`` began this iteration; others may read the
-        same stream.
+        ``held`` lists the records that the loop received last. ``task`` is the asyncio task that
+        started the loop. Other tasks may read the same stream.
         """
         error = sys.exc_info()[1]
         unfinished = [event for event in held if not event.acked]
@@ -446,14 +480,17 @@ class FailureHandler(EpochListener):
         return not task.done() or task.exception() is None
 
     def _abort_for_outage(self, attempt_id: AttemptId, error: Unreachable) -> None:
-        """Abort without counting a record failure, because a service the engine needs is down."""
+        """Abort the transaction because a required service is down. No record is blamed."""
         self.on_client_error(error)
         self.inbox.post(ev.RecordFailed(attempt_id, REFUSED_BACKOFF_S))
 
     def _on_reader_task_failed(
         self, reader: StreamReader, held: list[RecordEvent], error: BaseException
     ) -> None:
-        """Handle a task that an agent started, and that failed while it held records."""
+        """Handle the failure of an asyncio task that an agent started to read its stream.
+
+        ``held`` lists the records that the task had not finished.
+        """
         attempt_id = self.gate.attempt_id
         if self._is_error_handled(error, attempt_id):
             return
@@ -477,7 +514,10 @@ class FailureHandler(EpochListener):
         self.handled, self.handled_at = [*before, error], self.gate.attempt_id
 
     def _is_error_handled(self, error: BaseException, attempt_id: AttemptId | None) -> bool:
-        """Return whether this attempt has handled an error, or a member of an error group."""
+        """Return whether ``error`` was already handled in the transaction attempt ``attempt_id``.
+
+        An exception group counts as handled if any exception in the group was handled.
+        """
         parts = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
         is_known = any(each is known for each in (error, *parts) for known in self.handled)
         return is_known and self.handled_at is attempt_id
@@ -504,7 +544,11 @@ class FailureHandler(EpochListener):
         error: BaseException,
         kind: FailureKind | None = None,
     ) -> str | None:
-        """Report a failure to the policy and abort. Return the stop message, if any."""
+        """Report a failure to the retry policy, and abort the transaction.
+
+        If the policy decides to stop the worker, return the message that explains why. Otherwise
+        return None.
+        """
         suspected = narrow_to_failed_record(suspected, error)
         _, attempt_id, culprits = suspected
         if attempt_id is not self.gate.attempt_id:
@@ -526,7 +570,7 @@ class FailureHandler(EpochListener):
     def _report_failure(
         self, suspected: SuspectedFailureRecords, error: BaseException, kind: FailureKind | None
     ) -> RecordFailure:
-        """Log and count a failure, and return its `RecordFailure` for the policy."""
+        """Log and count a failure, and return a `RecordFailure` to pass to the retry policy."""
         for each in [each for each in self.gate.cursors if each.owner == suspected.agent]:
             prioritize_reader(each)
         text = self.dead_letters.report_failure(suspected, error)
@@ -540,9 +584,12 @@ class FailureHandler(EpochListener):
         kind: FailureKind | None,
         tried: int,
     ) -> ApplyFailureActionNow | AbortAndRetry | None:
-        """Handle a record that failed before it wrote or sent. Return None if the worker ends.
+        """Decide what to do with a record that failed before it wrote or sent anything.
 
-        ``tried`` counts its failed attempts, or its failed async calls.
+        Return the retry policy's decision. If the error is fatal, stop the worker and return None.
+
+        ``tried`` is the number of times that the record, or its async call (``ahead=``), has
+        failed.
         """
         if isinstance(error, _FATAL_ERRORS):
             self.context.fail(error)
@@ -558,7 +605,11 @@ class FailureHandler(EpochListener):
         self.inbox.post(ev.RecordFailed(attempt_id, 0.0, verdict.stop_message))
 
     def on_commit_wait_started(self) -> None:
-        """Record which records are in flight when a commit begins, and again shortly after."""
+        """Note which records the agents are still processing when a commit begins.
+
+        A second sample is taken shortly afterwards. If the commit times out, the samples show which
+        record blocked it.
+        """
         self.at_closing = []
         self._sample_in_flight()
         if self._resample_timer is not None:
@@ -572,12 +623,17 @@ class FailureHandler(EpochListener):
         self.at_closing += [held for _, held in list_in_flight_records(self.gate.cursors)]
 
     def on_commit_wait_timeout(self, commit_epoch: CommitEpoch) -> None:
-        """Handle in-flight records that did not finish in time for a commit.
+        """Abort the transaction, because the agents did not finish their records in time.
 
-        The culprit is a record that was in flight for nearly all of that time, or one that the
-        reader of a ``noack()`` stream never acknowledged. If there is none, a reader was too far
-        behind the others, and the attempt is reprocessed in smaller slices. No record is held
-        responsible while Kafka is unavailable, because it may be waiting for a topic or a query.
+        A commit waits a limited time for the records in progress. A record is blamed if it was in
+        progress for nearly the whole wait. A record from a ``noack()`` stream is blamed if it was
+        never acknowledged.
+
+        If there is no such record, one agent was too far behind the other agents. The records are
+        then reprocessed in smaller batches.
+
+        No record is blamed while Kafka is unavailable, because its agent may be waiting for a topic
+        or a query.
         """
         if self.waits_for_kafka():
             self._log_commit_wait_timeout()
@@ -638,10 +694,10 @@ class FailureHandler(EpochListener):
         )
 
     def _abort_for_exited_reader(self, reader: StreamReader) -> None:
-        """Abort the attempt, because a reader ended before it had finished its records.
+        """Abort the transaction, because a loop over a stream ended with unfinished records.
 
-        The records are reprocessed by the next reader, or after a restart. This method does nothing
-        once the worker has stopped committing.
+        The records are reprocessed by the next loop over the stream, or after a restart. This
+        method does nothing once the worker has stopped committing.
         """
         if not self.inbox.is_running or self.inbox.stopped.is_set():
             return
@@ -661,11 +717,11 @@ class FailureHandler(EpochListener):
         self.inbox.post(ev.RecordFailed(attempt_id, 0.0, None))
 
     def on_epoch_results_failed(self, error: RecordError) -> None:
-        """Handle an error that occurred while the epoch's results were being produced.
+        """Handle an error in computing a transaction's results, such as window aggregates.
 
-        No known record caused the error. For example, a sum exceeded 64 bits, or a window callback
-        raised. Every attempt would fail in the same way, so the worker stops after ``retries_max``
-        retries instead of blocking silently.
+        For example, a sum exceeded 64 bits, or a window callback raised. No specific input record
+        can be blamed. Every retry would fail in the same way, so the worker stops after
+        ``retries_max`` retries instead of blocking silently.
         """
         log.error(
             LogEvent.RECORD_FAILED, commit_epoch=self.inbox.machine.commit_epoch, error=str(error)
@@ -677,7 +733,11 @@ class FailureHandler(EpochListener):
     def bisect_suspect_records(
         self, suspects: list[SuspectedFailureRecords], error: OnceflowError
     ) -> str | None:
-        """Retry the suspects in parts to find the culprit. Return the stop message, if any."""
+        """Abort, and retry the suspected records in smaller groups to find the bad record.
+
+        If the retry policy decides to stop the worker, return the message that explains why.
+        Otherwise return None.
+        """
         by_partition: dict[Partition, list[SuspectedFailureRecords]] = {}
         for each in suspects:
             by_partition.setdefault(each.culprits.partition, []).append(each)
@@ -736,7 +796,7 @@ class FailureHandler(EpochListener):
             self.dead_letters.errors.clear()
 
     def on_client_error(self, error: BaseException) -> None:
-        """Handle an error of the poll thread: a transient one is logged, others end the worker."""
+        """Log a transient error of the Kafka client, or stop the worker for any other error."""
         if isinstance(error, TransactionAborted) or self.context.transient_errors.is_transient(
             error
         ):
@@ -749,7 +809,7 @@ class FailureHandler(EpochListener):
 def list_in_flight_records(
     cursors: Iterable[SubscriptionCursor],
 ) -> list[tuple[StreamReader, DeliveredRecords]]:
-    """Return each reader that has records in flight, with these records."""
+    """Return a (stream reader, records) pair for each reader that is processing records."""
     return [
         (reader, held)
         for cursor in cursors
@@ -762,9 +822,10 @@ def list_in_flight_records(
 
 
 def _has_untracked_records(cursor: SubscriptionCursor) -> bool:
-    """Return whether the cursor has an in-flight record that none of its readers tracks.
+    """Return whether a subscription has more records in progress than its readers report.
 
-    A stream that several tasks read knows only the record that it handed out last.
+    This can happen if several asyncio tasks read one stream, because a stream remembers only the
+    last record that it delivered.
     """
     tracked = dict(list_in_flight_records([cursor])).values()
     return cursor.in_progress > sum(held.culprits.records for held in tracked)

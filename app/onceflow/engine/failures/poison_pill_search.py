@@ -1,15 +1,19 @@
-"""Processes suspected poison pills alone, as planned by `decisions.error_policy`.
+"""Finds poison pills by retrying each suspected record in a transaction of its own.
 
-A *suspect* is a record that may have caused a failure. While there is a suspect, records wait in
-the queues of `RecordIntake`, before they reach any agent. So the same code works for agents that
-read single records, batches or lists. Without a suspect, this module delays no records. Each epoch
-gets the records that its plan allows: first all records below the suspect, then only the suspect.
-So the committed offset metadata (the commit marker) names the suspect, and an attempt that kills
-the process is attributed to that record only.
+A *suspect* is a record that may have caused a failure. `decisions.error_policy` plans which records
+each epoch (the work of one Kafka transaction) may read. One epoch gets all records before the
+suspect, and a later epoch gets only the suspect. The metadata of the committed offset (the commit
+marker) therefore identifies the suspect. If the retry crashes the process, only that record is
+blamed.
 
-Offsets have gaps. Example: of the records 5 and 9, 9 is suspect. While 5 is unread, the epoch ends
-at 6 (`_find_epoch_end`): at 9 it would wait for a reader that has nothing to read in between. The
-next one ends at 9, which the marker then names.
+While there is a suspect, records wait in the queues of `RecordIntake`, before they reach any agent.
+So the same code works for agents that read single records, batches or lists. Without a suspect,
+this module delays no records.
+
+Offsets can have gaps. For example, a partition has records at offsets 5 and 9, and record 9 is the
+suspect. While record 5 is unread, the epoch ends at offset 6 (`_find_epoch_end`). It cannot end at
+9, because it would wait for a reader that has nothing to read between 6 and 9. The next epoch ends
+at 9, and the commit marker then identifies record 9.
 """
 
 from __future__ import annotations
@@ -45,32 +49,35 @@ if TYPE_CHECKING:
 log = EventLogger(__name__)
 
 BACKOFF_FACTOR: Final = 9.0
-"""The back-off after aborted attempts, as a multiple of their duration.
+"""The pause after an aborted transaction, as a multiple of that transaction's duration.
 
-With this factor, aborted attempts take at most a tenth of the worker's time.
+With this factor, aborted transactions take at most a tenth of the worker's time.
 """
 
 _LOST_S_MAX: Final = 0.5
-"""How long the retries of suspected poison pills may block other partitions.
+"""How many seconds the retries of suspected poison pills may block other partitions.
 
-After this time, further retries are postponed. The time is enough for all attempts of one record.
+After this time, further retries are postponed. The limit is long enough for all retries of one
+record.
 """
 
 
 @dataclass(eq=False)
 class PoisonPillIsolator:
-    """Holds records back so that a suspected poison pill is processed in an epoch of its own.
+    """Delays other records so that a suspected poison pill is processed alone.
+
+    The suspected record gets its own epoch (the work of one Kafka transaction).
 
     Fields:
-        inputs: the partitions of this worker.
-        cursors: returns the cursors of a partition.
-        release: delivers the queued records of a partition.
-        plan: how the open epoch is read; None without restriction.
-        performed: whether the planned records of the suspect's partition were handed out.
-        is_lost: whether the epoch makes no progress on other partitions, because it was aborted or
-            isolates a suspect.
-        lost_s: the total duration of such epochs, minus that of the other epochs divided by
-            `BACKOFF_FACTOR`.
+        inputs: the input partitions of this worker.
+        cursors: a function that returns the agents' read positions (cursors) in a partition.
+        release: a function that delivers a partition's queued records to the agents.
+        plan: which records the current epoch may read. None means that there is no restriction.
+        performed: whether the planned records of the suspected record's partition were delivered.
+        is_lost: whether the current epoch is lost time for the other partitions. An epoch is lost
+            time if it was aborted, or if it only serves to isolate a suspected record.
+        lost_s: a running total of the lost time, in seconds. A lost epoch adds its duration. Any
+            other epoch subtracts its duration divided by `BACKOFF_FACTOR`.
     """
 
     inbox: CommitEventInbox
@@ -100,7 +107,11 @@ class PoisonPillIsolator:
     def pause_until_retry(
         self, cursor: SubscriptionCursor, partition: Partition, tried: int, after_s: float
     ) -> None:
-        """Pause a cursor's partition until its failed record is retried, in any epoch."""
+        """Pause one agent's reading of a partition, then let it retry its failed record.
+
+        The pause lasts ``after_s`` seconds, and transactions may commit in the meantime. ``cursor``
+        is the agent's read position. ``tried`` is the number of failed attempts so far.
+        """
         at = self.inputs[partition]
         at.cancel_retry_timer()
         at.retry = asyncio.get_running_loop().call_later(
@@ -131,7 +142,10 @@ class PoisonPillIsolator:
         return self.plan is not None or bool(self.policy.partitions_with_failing_records)
 
     def plan_epoch(self, next_offsets: Mapping[Partition, Offset]) -> None:
-        """Plan the new epoch. ``next_offsets`` has the first queued offset of each partition."""
+        """Decide which records the new transaction may read, to isolate any poison pills.
+
+        ``next_offsets`` maps each partition to the offset of its first queued record.
+        """
         self.gate.targets.clear()
         self._update_isolation_time()
         self.plan = (
@@ -151,10 +165,10 @@ class PoisonPillIsolator:
                 self.gate.restrict_reading(None)
 
     def _update_isolation_time(self) -> None:
-        """Update ``lost_s``, the time that other partitions have lost to failing records.
+        """Update ``lost_s``, the time for which failing records have blocked other partitions.
 
-        The time increases if the last epoch only served suspected poison pills. Otherwise it
-        decreases.
+        The value increases if the last transaction was aborted, or only served to isolate a
+        suspected poison pill. Otherwise the value decreases.
         """
         before_s, self._opened_s = self._opened_s, env.monotonic()
         passed_s = self._opened_s - before_s
@@ -184,7 +198,10 @@ class PoisonPillIsolator:
                 return plan
 
     def count_deliverable(self, at: InputPartition, run: RecordRun) -> int:
-        """Return how many of a partition's next records the isolation plan allows to be read."""
+        """Return how many records at the start of a batch may be delivered to agents now.
+
+        Records may have to wait while a suspected poison pill is being retried alone.
+        """
         if not self.is_needed:
             return len(run) if at.retry is None else 0
         # Records that are processed await replies from these topics.
@@ -211,9 +228,9 @@ class PoisonPillIsolator:
         return len(run) if is_free else 0
 
     def _count_before_suspect(self, run: RecordRun, offset: int) -> int:
-        """Return how many records of ``run`` precede the suspect record.
+        """Return how many records of a batch precede the suspected poison pill at ``offset``.
 
-        If there are none, request the end of the epoch.
+        If there are no such records, request a commit.
         """
         records = bisect_left(run.offsets, offset)
         if not records and not self.performed:
@@ -223,11 +240,12 @@ class PoisonPillIsolator:
         return records
 
     def _find_epoch_end(self, partition: Partition, offset: int) -> int:
-        """Return the offset at which to end the epoch that precedes a suspected poison pill.
+        """Return the offset to commit before a suspected poison pill is retried alone.
 
-        ``offset`` is the offset of the suspected record. Offsets can have gaps. If earlier records
-        are unread, the epoch ends right after the last of those records. The next epoch then
-        advances over the gap to ``offset``.
+        ``offset`` is the offset of the suspected record. If the agents have finished all earlier
+        records, the result is ``offset``. Otherwise the result is the offset right after the last
+        unfinished record. That result can be lower than ``offset``, because offsets can have gaps.
+        The next transaction then advances over the gap.
         """
         cursors = self.cursors(partition)
         unread = [
@@ -243,7 +261,11 @@ class PoisonPillIsolator:
         return offset
 
     def _count_records_to_isolate(self, run: RecordRun, records: int) -> int:
-        """Return how many records at the start of ``run`` this epoch processes in isolation."""
+        """Return how many records at the start of a batch to retry in their own transaction.
+
+        The result is at most ``records``. It is 0 if the transaction has already received its
+        records.
+        """
         if self.performed:
             return 0
         end_offset = self.policy.get_isolation_end_offset(run.partition)
@@ -254,12 +276,12 @@ class PoisonPillIsolator:
     def on_records_delivered(
         self, run: RecordRun, excluded: frozenset[str]
     ) -> list[SubscriptionCursor]:
-        """Request a commit if the delivered records are being processed in isolation.
+        """Request a commit if the delivered records are suspected poison pills, retried alone.
 
-        Return the cursors of the agents that skip the record because they have no retries left.
+        Some agents may have no retries left for the delivered record. Those agents skip the record,
+        and their read positions (cursors) are returned.
 
-        The agents in ``excluded`` do not receive the record, so their failed attempts no longer
-        count.
+        The agents in ``excluded`` do not receive the record, so their failed attempts are ignored.
         """
         match self.plan:
             case ProcessRecordsInOwnEpoch(partition, _) if (
@@ -280,7 +302,11 @@ class PoisonPillIsolator:
     def _apply_failure_actions(
         self, run: RecordRun, excluded: frozenset[str]
     ) -> list[SubscriptionCursor]:
-        """Apply the failure action for agents with no retries left, and return their cursors."""
+        """Dead-letter or skip a record for each agent that has no retries left for it.
+
+        An agent's error policy may stop the worker instead. Return the read positions (cursors) of
+        the agents without retries. The agents in ``excluded`` are ignored.
+        """
         actions: dict[SubscriptionCursor, OnRetriesExhausted] = {}
         for cursor in self.cursors(run.partition):
             action = self.policy.get_failure_action(
@@ -301,7 +327,7 @@ class PoisonPillIsolator:
         return list(actions)
 
     def clear_plan(self) -> None:
-        """Forget the plan of an aborted attempt."""
+        """Discard the plan for isolating poison pills, because its transaction was aborted."""
         self.plan, self.is_lost = None, True
         self.gate.targets.clear()
 

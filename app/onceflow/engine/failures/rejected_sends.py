@@ -1,9 +1,12 @@
 """Traces sends that a broker rejected back to the input records that caused them.
 
-A broker rejects a whole batch, which fails the transaction. Only delivery reports lead back to the
-input records, and they cost too much to request for every send. So the first rejection is not
-attributed to any record; then all sends are tracked during reprocessing and for some epochs after
-it. Dead letters are always tracked. `txn_error_attribution` decides which records are retried.
+A broker rejects a whole batch, and the transaction then fails. Only a delivery report can link a
+rejected send to its input record. Delivery reports are too expensive to request for every send, so
+no record is blamed for the first rejection. After that rejection, reports are requested for all
+sends, during reprocessing and for several more transactions. Reports are always requested for dead
+letters.
+
+`txn_error_attribution` decides which records are retried.
 """
 
 from __future__ import annotations
@@ -30,19 +33,22 @@ if TYPE_CHECKING:
 
 
 class RejectedSend(NamedTuple):
-    """A send that a broker rejected. ``suspected`` is None if no input record caused it."""
+    """A send that a broker rejected, with the error and the input records behind the send.
+
+    ``suspected`` is None if the send did not result from an input record.
+    """
 
     error: OnceflowError
     suspected: SuspectedFailureRecords | None
 
 
 class RejectedSendTracker:
-    """Collects the sends of the open epoch that brokers rejected.
+    """Collects the sends that brokers rejected in the current transaction.
 
     Fields:
-        found: the rejections, appended by whichever thread serves delivery reports.
-        dead_letter_rejections: how often each record's dead letter was rejected.
-        epochs_left: for how many more commits sends are tracked.
+        found: the rejected sends. The thread that runs the delivery callbacks appends them.
+        dead_letter_rejections: counts how often each input record's dead letter was rejected.
+        epochs_left: the number of commits until the tracking of sends stops.
     """
 
     def __init__(self) -> None:
@@ -54,12 +60,16 @@ class RejectedSendTracker:
         self.epochs_left = WATCHED_EPOCHS
 
     def wrap_transaction(self, transaction: TransactionalProducer) -> Any:
-        """Return the producer for the epoch's sends, wrapped while sends are being tracked."""
+        """Return the producer to use for the new transaction's sends.
+
+        While sends are being tracked, the result is a wrapper that requests a delivery report for
+        every send. Otherwise the result is ``transaction`` itself.
+        """
         self.found.clear()
         return _DeliveryReportingProducer(transaction, self) if self.epochs_left else transaction
 
     def on_commit(self) -> None:
-        """Count a commit. Tracking stops after `WATCHED_EPOCHS` commits."""
+        """Count a commit. Rejected sends are tracked for only `WATCHED_EPOCHS` commits."""
         self.epochs_left = max(0, self.epochs_left - 1)
         if not self.epochs_left:
             self.dead_letter_rejections.clear()
@@ -83,7 +93,12 @@ class RejectedSendTracker:
         return on_delivery
 
     def can_send_full_dead_letter(self, topic: str, culprit: SuspectedFailureRecords) -> bool:
-        """Return whether a dead letter may include its record, rather than only its location."""
+        """Return whether a dead letter may contain the failed record's key and value.
+
+        Return False if a broker has already rejected the dead letter. The next dead letter then
+        only identifies the record by topic, partition and offset. Raise `ConfigError` after a
+        second rejection.
+        """
         rejections = self.dead_letter_rejections[culprit.culprits]
         if rejections > 1:
             partition, offset = culprit.culprits.partition, culprit.culprits.offset

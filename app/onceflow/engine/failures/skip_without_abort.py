@@ -1,7 +1,8 @@
-"""Dead-letters or skips failed records without an abort, if they have no effects in the open epoch.
+"""Dead-letters or skips a failed record without aborting the Kafka transaction.
 
-This is done for a record that no retry can help, and for which nothing was sent or written. The
-other records of the epoch are not processed again, and the other agents are not disturbed.
+This is possible under two conditions: a retry cannot help, and the agent has not sent or written
+anything for the record. The other records of the transaction are then not reprocessed, and the
+other agents are not interrupted.
 """
 
 from __future__ import annotations
@@ -40,8 +41,8 @@ if TYPE_CHECKING:
 _SKIPPED_PER_TURN = 4
 """The number of records that an agent skips or dead-letters before other agents run.
 
-Skipping them takes about a millisecond, and each other agent then runs for several. So a failing
-agent uses less than a tenth of the time while others are busy.
+Skipping this many records takes about a millisecond. Each other agent then runs for several
+milliseconds. So a failing agent uses less than a tenth of the time while other agents are busy.
 """
 
 _DATA_ERRORS = (
@@ -54,16 +55,19 @@ _DATA_ERRORS = (
     TypeError,
     ValueError,
 )
-"""Errors that the value of a record usually causes. Other errors may come from a service."""
+"""The exception types that usually mean that a record contains bad data.
+
+Other exception types may be caused by an external service.
+"""
 
 _UNREADABLE = (DecodeError, DeserializationError)
-"""The errors that an agent gets from reading an undecodable key or column."""
+"""The exceptions that an agent gets when a record's key or a column cannot be decoded."""
 
 
 class AgentRecordFailure(NamedTuple):
     """An agent's exception, together with the records that may have caused it.
 
-    ``record`` is the event of one of those records.
+    ``record`` is the `RecordEvent` of one of the suspected records, if it is known.
     """
 
     suspected: SuspectedFailureRecords
@@ -73,9 +77,10 @@ class AgentRecordFailure(NamedTuple):
 
 @dataclass(eq=False)
 class FailedRecordSkipper:
-    """Dead-letters or skips failed records without aborting the open epoch.
+    """Dead-letters or skips failed records without aborting the current transaction.
 
-    It also handles records whose retries were exhausted in an aborted attempt.
+    A record may also have used up its retries in an earlier, aborted transaction. This class
+    dead-letters or skips such a record when the record is read again.
     """
 
     context: WorkerContext
@@ -106,10 +111,13 @@ class FailedRecordSkipper:
         )
 
     def skip_record(self, fault: AgentRecordFailure) -> None:
-        """Report the failure and dead-letter or skip its record. Requires `can_skip_without_abort`.
+        """Log a failure, and dead-letter or skip the failed record.
 
-        An in-flight record stays in progress until its agent requests the next one. Its sends and
-        table writes are rejected until then.
+        Call this only if `can_skip_without_abort` returned True.
+
+        If the agent is still processing the record, the record stays in progress until the agent
+        requests the next record. Until then, sends and table writes for the failed record are
+        rejected.
         """
         suspected, record, error = fault
         failure = build_record_failure(suspected, error)
@@ -119,7 +127,10 @@ class FailedRecordSkipper:
             self.apply_failure_action(record, suspected.agent)
 
     def apply_failure_action(self, record: RecordEvent, agent: str) -> None:
-        """Dead-letter or skip a record, drop its sink rows, and reject its further effects."""
+        """Dead-letter or skip a record, and discard the rows that it produced for sinks.
+
+        Later sends and table writes for the record are rejected.
+        """
         self.gate.excluded_records.add(record)
         self.dead_letters.apply_failure_action(
             self.policy.get_options(agent).action, record.batch.run, record.index, agent
@@ -135,11 +146,14 @@ class FailedRecordSkipper:
     def can_restart_actor(
         self, reader: StreamReader, record: RecordEvent, held: FailureOffsetRange
     ) -> bool:
-        """Return whether an agent that raised can be restarted without aborting the epoch.
+        """Return whether a failed agent can be restarted without aborting the transaction.
 
-        A restart is not possible if the agent has records other than ``held``, because those
-        records would be lost. A restart is also not possible if another instance of the agent has
-        processed later records, because the records in ``held`` may have to be requeued.
+        ``held`` is the range of records that the agent was processing when it raised. A restart is
+        not possible in these cases:
+
+        - The agent also has other unfinished records. The restart would lose those records.
+        - Another instance of the agent has processed later records. The records in ``held`` could
+          then not be put back into the queue.
         """
         cursor = record.channel.cursor
         own = [each for each in self.gate.cursors if each.owner == cursor.owner]
@@ -148,11 +162,14 @@ class FailedRecordSkipper:
         return is_alone and is_last and reader.is_restarted
 
     def can_retry_without_abort(self, fault: AgentRecordFailure) -> bool:
-        """Return whether a record may be tried again without an abort.
+        """Return whether a failed record can be retried without aborting the transaction.
 
-        Nothing may have been sent or written for the record, and its agent must not have received a
-        later record. No other agent may have read it either, because the epoch can end only when
-        all agents are at the same offset.
+        All of these conditions must be true:
+
+        - Nothing was sent or written for the record.
+        - The failed agent has not received a later record.
+        - No other agent has read the record. A transaction can commit only when all agents are at
+          the same offset.
         """
         suspected, record, _ = fault
         partition = suspected.culprits.partition
@@ -172,10 +189,10 @@ class FailedRecordSkipper:
     def requeue_batch_skipping_failed_record(
         self, fault: AgentRecordFailure, held: FailureOffsetRange
     ) -> None:
-        """Requeue an agent's in-flight batch, with the failed record marked to be skipped.
+        """Put an agent's current batch back into its queue, and mark the record that failed.
 
-        The failure action is applied when the agent reaches that record, which may be in a later
-        epoch.
+        The marked record is dead-lettered or skipped when the agent reaches it. That may happen in
+        a later transaction.
         """
         suspected, record, error = fault
         failure = build_record_failure(suspected, error)
@@ -200,7 +217,7 @@ class FailedRecordSkipper:
         cast("RecordEvent", record).channel.cursor.requeue_unprocessed(parts)
 
     def restart_actor(self, record: RecordEvent) -> None:
-        """Acknowledge the failed record, and restart its actor for the following records."""
+        """Acknowledge a failed record, and restart the agent instance (actor) that raised."""
         self.gate.excluded_records.add(record)
         record.ack()
         agents = self.context.app.agents
@@ -210,7 +227,10 @@ class FailedRecordSkipper:
 def narrow_to_failed_record(
     suspected: SuspectedFailureRecords, error: BaseException
 ) -> SuspectedFailureRecords:
-    """Narrow a failure from a whole batch to one record, if the error names that record."""
+    """Reduce the suspected records to a single record, if the error gives its offset.
+
+    Otherwise, return ``suspected`` unchanged.
+    """
     culprits = suspected.culprits
     if (
         isinstance(error, ColumnDecodeError)
@@ -229,9 +249,10 @@ def build_record_failure(
     kind: FailureKind | None = None,
     reason: str = "",
 ) -> RecordFailure:
-    """Build a `RecordFailure` for the policy. By default ``kind`` is derived from the error.
+    """Build the `RecordFailure` that describes an error to the retry policy.
 
-    ``reason`` is the text of the error. Only a worker that stops because of it needs the text.
+    If ``kind`` is None, the kind is derived from ``error``. ``reason`` is the text of the error.
+    The text is needed only if this failure stops the worker.
     """
     agent, _, culprits = suspected
     is_permanent = isinstance(error, _UNREADABLE) or (

@@ -1,9 +1,12 @@
-"""Finds the responsible records when a broker rejects part of a transaction.
+"""Finds the input records that caused a broker to reject part of a transaction.
 
-The first rejection costs an attempt and is not attributed to any record. If sends are rejected
-again during reprocessing (`rejected_sends`), their records are retried in parts, like those whose
-rows a sink rejects. If no send explains the rejection (a changelog entry, an aggregate's result),
-all records of the epoch are suspects. Missing ACLs stop the worker.
+The first rejection only aborts the transaction, and no record is blamed. During reprocessing,
+`rejected_sends` tracks which input record caused each send. If sends are rejected again, their
+input records are retried in smaller groups. Rows that a sink rejects are handled in the same way.
+
+Some rejected writes cannot be traced to a send, such as a changelog entry or an aggregate's result.
+All input records of the transaction are then suspected. A rejection for missing ACLs stops the
+worker.
 """
 
 from __future__ import annotations
@@ -38,11 +41,11 @@ log = EventLogger(__name__)
 
 @dataclass(eq=False)
 class TransactionErrorHandler(EpochListener):
-    """Diagnoses rejected sends and transactions, and attributes them to input records.
+    """Finds out why Kafka rejected a send or a transaction, and which input caused it.
 
     Fields:
-        is_fenced: whether the open transaction was fenced.
-        changelogs: the changelog topics to which this epoch's state changes were written.
+        is_fenced: whether the producer of the current transaction was fenced.
+        changelogs: the changelog topics that the current transaction has written to.
     """
 
     context: WorkerContext
@@ -69,7 +72,10 @@ class TransactionErrorHandler(EpochListener):
         self.changelogs = ()
 
     async def diagnose_failure(self, commit_epoch: CommitEpoch) -> None:
-        """Find out why the open transaction fails, and post ``SendFailed``, once per epoch."""
+        """Find out why the current transaction failed, and post a ``SendFailed`` event.
+
+        Repeated calls with the same ``commit_epoch`` do nothing.
+        """
         if self._explained != commit_epoch:
             self._explained = commit_epoch
             try:
@@ -81,9 +87,10 @@ class TransactionErrorHandler(EpochListener):
             self.inbox.post(await self.attribute_failure_to_records(commit_epoch, error))
 
     def report_fenced(self, commit_epoch: CommitEpoch, error: BaseException) -> None:
-        """Record and log that the open transaction was fenced.
+        """Set ``is_fenced``, and log that Kafka has fenced this worker's producer.
 
-        A later read of the commit markers shows whether another worker owns the partitions.
+        The worker later reads the metadata of the committed offsets. That metadata shows whether
+        another worker now owns the partitions.
         """
         self.is_fenced = True
         log.warning(
@@ -140,9 +147,9 @@ class TransactionErrorHandler(EpochListener):
     def _find_suspects(
         self, found: list[RejectedSend], error: OnceflowError
     ) -> list[SuspectedFailureRecords]:
-        """Return the input records that may have caused the broker's rejection.
+        """Return the input records that may have caused a broker to reject the transaction.
 
-        Return [] if a send without an input record may be the cause.
+        Some sends do not result from any input record. Return [] if such a send may be the cause.
         """
         is_entry = self.sender.check_for_rejected_pending_sends(is_alone=not found)
         if is_entry and not (found and self._is_spared):
@@ -163,7 +170,7 @@ class TransactionErrorHandler(EpochListener):
         return [each for each in read if each.agent in writers] or read
 
     def _list_records_read(self) -> list[SuspectedFailureRecords]:
-        """Return all records read in this epoch, by reader and partition."""
+        """Return the offset ranges read in this transaction, one per agent and partition."""
         gate, isolation = self.sender.gate, self.failures.isolation
         match isolation.plan:
             case ProcessRecordsInOwnEpoch(partition, 1) if partition in gate.targets:

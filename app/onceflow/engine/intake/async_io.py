@@ -1,12 +1,13 @@
-"""Async I/O: calls a function for each record before its agent receives it (``ahead=``).
+"""Async I/O: calls an agent's ``ahead=`` function before the agent receives each record.
 
-The records wait in the queues of `RecordIntake`, and `decisions.async_io_scheduling` decides which
-calls start and which records are delivered. So no epoch waits for a call. Results are kept until
-their records are committed: after an abort the agent gets them again, unmodified
-(`async_io_results`). Event loop only.
+The records wait in the queues of `RecordIntake` until their calls complete, so a commit never waits
+for a call. `decisions.async_io_scheduling` decides which calls start and which records are
+delivered. This module runs only on the event loop.
 
-Writing results to a topic would preserve them across a crash, at the price of one more transaction
-before each record. An application that needs this can write such a topic itself.
+Results stay in memory until their records are committed. After an abort, the agent gets the same
+results again, unmodified (see `async_io_results`). Results do not survive a crash. Storing them in
+a topic would cost an extra transaction before each record, so applications that need this must
+write such a topic themselves.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ if TYPE_CHECKING:
     from onceflow.engine.failures.failure_handler import FailureHandler
 
 _CANCEL_S = 0.5
-"""How long cancelled calls may take to end when the worker stops."""
+"""How many seconds a stopping worker waits for cancelled async I/O calls to end."""
 
 
 class AsyncCallSpec(NamedTuple):
@@ -140,7 +141,10 @@ class AgentAsyncCallRunner:
         self._running: dict[asyncio.Task[None], Partition] = {}
         self._variables: Variables = copy_context()
         self._last_result: Any = None
-        """The previous result. Some functions return the same object each time."""
+        """The result object of the previous call, kept so that its size is not counted twice.
+
+        An ``ahead=`` function may return the same object every time.
+        """
 
     def get_partition_calls(self, partition: Partition) -> PartitionAsyncCalls:
         calls = self._manager.inputs[partition].calls
@@ -216,7 +220,11 @@ class AgentAsyncCallRunner:
         self._manager.schedule_delivery(partition)
 
     async def _invoke_function(self, records: dict[int, PendingAsyncCall]) -> dict[int, Any]:
-        """Call the function for the records that the agent receives; return results by offset."""
+        """Call the agent's ``ahead=`` function, and return a dict of the results by offset.
+
+        Records that the agent will not receive, or that cannot be decoded, are left out of the
+        call.
+        """
         values: dict[int, Any] = {}
         for offset, each in records.items():
             if offset in each.run.untimed:
@@ -329,13 +337,20 @@ class AgentAsyncCallRunner:
         self.start_ready_calls()
 
     def _stop_if_failed_record_is_next(self, partition: Partition, stop: tuple[int, str]) -> None:
-        """Stop the worker for a failed record (``on_error="stop"``) once it is next to commit."""
+        """Stop the worker if all records before a failed record are committed.
+
+        This implements ``on_error="stop"``. ``stop`` holds the failed record's offset and the error
+        message.
+        """
         offset, why = stop
         if self.scheduler.get_first_uncommitted_offset(partition) == offset:
             self._manager.context.fail(ProcessingError(why))
 
     def on_commit(self, ended: EpochEnded) -> None:
-        """Forget the results of committed records."""
+        """Drop the results of committed records, and start calls that waited for memory.
+
+        Also stop the worker if the next record has failed under ``on_error="stop"``.
+        """
         for at in ended.inputs:
             state = at.calls.get(self.name)
             if state is not None:
@@ -348,12 +363,12 @@ class AgentAsyncCallRunner:
 
     @property
     def is_busy(self) -> bool:
-        """Whether records wait for their calls."""
+        """Whether any record of this agent has an async I/O call that has not completed."""
         busy = self._manager.inputs.busy
         return any(at.calls[self.name].pending for at in busy if self.name in at.calls)
 
     def cancel(self, partitions: frozenset[Partition]) -> None:
-        """Cancel the calls of these partitions. Results are retained for records in flight."""
+        """Cancel the queued and running calls for these partitions. Completed results are kept."""
         self.scheduler.cancel_queued_calls(partitions)
         for task in [task for task, each in self._running.items() if each in partitions]:
             del self._running[task]
@@ -369,16 +384,16 @@ class AgentAsyncCallRunner:
 
 
 class AsyncCallManager(EpochListener):
-    """Manages the async calls of all agents of one worker.
+    """Manages the async I/O calls (``ahead=``) of all agents of one worker.
 
     Fields:
-        inputs: the partitions of this worker.
-        on_progress: called with a partition when calls have completed, so that its records can be
-            delivered.
-        unwrap: takes a value out of the envelope of a request (``agent.ask``).
-        agents: the calls by agent.
-        by_topic: the calls of the agents that read each topic.
-        delivered_bytes: size of the results that agents got in the open epoch.
+        inputs: the input partitions of this worker.
+        on_progress: is called with a partition whose calls have completed, to deliver its records.
+        unwrap: a function that extracts the value from the envelope of an ``agent.ask`` request.
+        agents: maps each agent's name to its call runner.
+        by_topic: maps each topic to the call runners of the agents that read it.
+        delivered_bytes: the total size of the results that agents received in the current
+            transaction.
     """
 
     def __init__(
@@ -404,9 +419,10 @@ class AsyncCallManager(EpochListener):
         self._tasks: set[asyncio.Task[None]] = set()
         self._moved: dict[InputPartition, None] = {}
         self._deferred: dict[Partition, int] = {}
-        """Per partition, the offset from which async calls have not been started.
+        """Maps each partition to the first offset whose async I/O calls are postponed.
 
-        Those records may belong to the other version of a blue/green upgrade.
+        During a blue/green upgrade, calls are postponed for records that the other application
+        version may process.
         """
 
     @cached_property
@@ -433,9 +449,10 @@ class AsyncCallManager(EpochListener):
             self._deferred[run.partition] = min(deferred, run.offsets[0])
 
     def _start_calls_for_own_records(self, run: RecordRun) -> bool:
-        """Start the calls for the records that this version may process during an upgrade.
+        """Start async I/O calls for the records that this application version may process.
 
-        Return whether it may process all records of ``run``.
+        During a blue/green upgrade, later records may belong to the other version, so their calls
+        are postponed. Return True if no calls were postponed.
         """
         count = self.context.upgrade.count_processable_records(run)
         if count < len(run):
@@ -458,7 +475,7 @@ class AsyncCallManager(EpochListener):
     def _get_receiving_agents(self, topic: str) -> list[AgentAsyncCallRunner]:
         """Return the async call runners of the agents that receive a topic's records.
 
-        Agents that are idle in shadow mode are left out.
+        In shadow mode, agents that receive no records are left out.
         """
         upgrade, calls = self.context.upgrade, self.by_topic.get(topic, [])
         if not upgrade.is_shadow:
@@ -478,7 +495,11 @@ class AsyncCallManager(EpochListener):
                 self._deferred[partition] = 0
 
     def is_record_for_other_agents(self, agent: str, run: RecordRun, index: int) -> bool:
-        """Return whether a record is addressed to other agents, or excluded for this agent."""
+        """Return whether ``agent`` must not receive the record at ``index``.
+
+        This is the case if the record's headers address it to other agents or to another
+        application. It is also the case if a blue/green upgrade excludes the record for this agent.
+        """
         left_out = self.context.upgrade.left_out.get(run.partition)
         if left_out and agent in left_out.get(run.offsets[index], ()):
             return True
@@ -491,7 +512,10 @@ class AsyncCallManager(EpochListener):
         return bool(named) and agent not in named
 
     def count_deliverable(self, run: RecordRun) -> int:
-        """Count the records at the start of ``run`` that need not wait for an async call."""
+        """Return how many records at the start of ``run`` are not waiting for an async I/O call.
+
+        This method may also start calls that were postponed by an upgrade or by the memory budget.
+        """
         count = len(run)
         if run.partition in self._deferred:
             if not self.context.upgrade.count_processable_records(run):
@@ -528,7 +552,7 @@ class AsyncCallManager(EpochListener):
                 self.schedule_delivery(partition)
 
     def get_result(self, agent: str, record: RecordEvent) -> Any:
-        """Return the async result of an agent's in-flight record."""
+        """Return the result of an agent's ``ahead=`` call for the record that it is processing."""
         result = (
             self.agents[agent].get_partition_calls(record.batch.partition).results[record.offset]
         )
@@ -542,7 +566,7 @@ class AsyncCallManager(EpochListener):
             each.on_commit(ended)
 
     def on_abort(self, ended: EpochEnded) -> None:
-        """Keep the results, because the agents receive them again during reprocessing."""
+        """Reset ``delivered_bytes`` after an abort. The call results are kept for the retry."""
         del ended
         self.delivered_bytes = 0
 
@@ -554,7 +578,7 @@ class AsyncCallManager(EpochListener):
 
     @property
     def is_busy(self) -> bool:
-        """Whether records wait for their calls."""
+        """Whether any record has an async I/O call that has not completed."""
         return any(each.is_busy for each in self.agents.values())
 
     def schedule_delivery(self, partition: Partition) -> None:
@@ -572,7 +596,7 @@ class AsyncCallManager(EpochListener):
             self.on_progress(at)
 
     def track_task(self, task: asyncio.Task[None]) -> None:
-        """Keep the task of a call until it has ended."""
+        """Keep a reference to a call's asyncio task until it ends. Its error stops the worker."""
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)
 

@@ -1,11 +1,15 @@
-"""Detects records that are not meant for this partition's agents, and forwards misrouted ones.
+"""Detects input records that this partition's agents must not process.
 
-Some records were replayed from the DLQ of another application that reads the topic. Others were
-produced with the partition count from before a rescale, because a producer learns of new partitions
-only minutes later. `onceflow rescale` waits for that, but a producer may have been suspended, or
-cache metadata for longer. The state of such a record's key has moved to another partition. So the
-record is forwarded in the transaction that commits its offset, and takes effect once, whenever a
-worker is killed. Other applications forward their own copies.
+There are two kinds. A record that another application replayed from its DLQ is meant only for that
+application, and is skipped.
+
+A *misrouted* record was produced with the partition count from before a rescale, so the state for
+its key is now in another partition. Producers learn of new partitions only after minutes. `onceflow
+rescale` waits for that, but a producer may have been suspended or may cache metadata for longer.
+
+A misrouted record is forwarded to the correct partition in the transaction that commits its offset.
+It therefore takes effect exactly once, even if a worker is killed. Each application that reads the
+topic forwards a separate copy.
 """
 
 from __future__ import annotations
@@ -37,15 +41,15 @@ if TYPE_CHECKING:
 log = EventLogger(__name__)
 
 _FORWARDED = -1
-"""A placeholder partition number for a record that must be skipped but not forwarded.
+"""A special target partition number that means "skip this record, do not forward it".
 
-Such a record was already forwarded, or is meant for another application.
+It marks a record that was already forwarded, or that is meant for another application.
 """
 
 
 @dataclass(eq=False)
 class MisroutedRecordHandler:
-    """Detects misrouted records and forwards them to the partition of their key."""
+    """Forwards records that are in the wrong partition for their key after a rescale."""
 
     context: WorkerContext
     inbox: CommitEventInbox
@@ -56,9 +60,10 @@ class MisroutedRecordHandler:
         self._app_id = str(self.context.app.conf.id)
 
     def _get_rescale(self, run: RecordRun) -> RescaledTopic | None:
-        """Return how the topic's partition count was increased.
+        """Return the old and new partition count of the topic of these records.
 
-        Return None if the partition of ``run`` cannot contain misrouted records.
+        Return None if the topic was not rescaled, or if the rescale added this partition. Such a
+        partition cannot contain misrouted records.
         """
         rescale = self.context.rescale
         at = None if rescale is None else rescale.completed_topics.get(run.topic)
@@ -92,9 +97,10 @@ class MisroutedRecordHandler:
         return found
 
     def find_target_partition(self, run: RecordRun) -> int | None:
-        """Return the partition to which a misrouted record belongs.
+        """Return the correct partition number if ``run`` is a single record in the wrong partition.
 
-        Return None unless ``run`` consists of a single misrouted record.
+        Return `_FORWARDED` for a single record that is meant for another application. Otherwise
+        return None.
         """
         if len(run) != 1:
             return None
@@ -107,8 +113,9 @@ class MisroutedRecordHandler:
         return None if target == run.number else target
 
     def forward_record(self, batch: InFlightBatch) -> None:
-        """Forward a misrouted record to its partition in the open epoch. Every reader calls this,
-        but only the first call has an effect.
+        """Send a misrouted record to its key's partition, in the current transaction.
+
+        Every reader of the record calls this method, but only the first call sends the record.
         """
         number, batch.belongs_to = batch.belongs_to, _FORWARDED
         if number is None or number == _FORWARDED:

@@ -1,12 +1,12 @@
-"""Intake of records: from the poll thread, through a queue per partition, to the agents.
+"""Passes records from the poll thread to the agents, through one queue per partition.
 
-Polled records are delivered immediately unless there is a reason to wait. Otherwise they wait in
-the queue of their partition, and so do all later records. `DeliveryWaitReason` has the reasons.
-Queued records are unread: no epoch waits for them, and after a crash they are read again.
+A polled record is delivered immediately, unless a `DeliveryWaitReason` applies. The record then
+waits in its partition's queue, and all later records wait behind it. Commits do not wait for queued
+records, and after a crash these records are read again.
 
-Queued records count as in flight. Records that wait for tables or async calls may use only a share
-of the in-flight limits. The rest is reserved for the changes that they wait for. A partition that
-exceeds the share is paused, and is resumed later.
+Queued records count towards the in-flight limits. Records that wait for tables or async I/O calls
+may use only a share of these limits. The rest is reserved for the table updates that they wait for.
+A partition that exceeds the share is paused, and is resumed later.
 """
 
 from __future__ import annotations
@@ -58,11 +58,15 @@ if TYPE_CHECKING:
 
 
 _TABLE_CHECK_S: Final = 0.02
-"""How often the Kafka client's statistics are checked to see if a table has caught up."""
+"""How often, in seconds, waiting records check whether their tables have caught up.
+
+The check uses the Kafka client's statistics. It applies to the tables in an agent's ``after=``.
+"""
 
 _HELD_SHARE: Final = 1 / 4
-"""The fraction of the in-flight limits that records may use while they wait for tables or async
-calls.
+"""The fraction of the in-flight limits that long-waiting records may use.
+
+Such records wait, for example, for a table to catch up or for an async I/O call.
 """
 
 
@@ -154,8 +158,9 @@ class RecordIntake(EpochListener):
                 at.queue[0].run
             ),
         }
-        """Maps each reason to wait to a function. The function counts the queued records that the
-        reason does not block.
+        """Maps each `DeliveryWaitReason` to the function that checks it for a partition.
+
+        The function returns how many records at the head of the queue may be delivered.
         """
         self.paused = frozenset[str]()
         self.suspended: set[Partition] = set()
@@ -163,7 +168,10 @@ class RecordIntake(EpochListener):
         self.poll: PollThread | None = None
         self._began_s: dict[int, float] = {}
         self._read_s: dict[str, float] = {}
-        """Per topic, when its readers last finished a slice of records; see `reader_lockstep`."""
+        """Maps each topic to the monotonic time at which its agents last finished a slice.
+
+        A slice is a group of records that several agents read in lockstep; see `reader_lockstep`.
+        """
         self._timer: asyncio.TimerHandle | None = None
 
     def get_cursors(self, partition: Partition) -> list[SubscriptionCursor]:
@@ -209,8 +217,9 @@ class RecordIntake(EpochListener):
         self.deliver_queued(at)
 
     def _find_paused_agents(self, at: InputPartition) -> set[bytes]:
-        """Return the paused agents that read the partition, as entries of
-        `QueuedRecordRun.lacking`.
+        """Return a token for each paused agent that reads this partition.
+
+        Queued records keep these tokens in `QueuedRecordRun.lacking` until the agents are resumed.
         """
         if not self.paused:
             return set()
@@ -233,11 +242,11 @@ class RecordIntake(EpochListener):
         self.calls.add_run(run)
 
     def _needs_backpressure(self, at: InputPartition, poll: PollThread) -> bool:
-        """Return whether fetching must pause for a partition whose records have to wait.
+        """Return whether to pause fetching a partition, because too many records are waiting.
 
-        That is the case if two conditions hold. The partition waits for one of the `_LONG_HOLDS`.
-        And all waiting records exceeded their share of the in-flight limits even before its latest
-        records arrived.
+        Two conditions must hold. First, the partition's records wait for a reason in `_LONG_HOLDS`.
+        Second, the long-waiting records of all partitions exceed their share of the in-flight
+        limits. The partition's newest batch does not count towards that total.
         """
         flight = poll.flight
         if (
@@ -251,9 +260,10 @@ class RecordIntake(EpochListener):
         )
 
     def _compute_queue_usage(self, records: int, size_bytes: int) -> float:
-        """Return the fraction of the limit for waiting records that this amount would use.
+        """Express a record count and a byte size as a fraction of the limits for waiting records.
 
-        A result above 1 means that the limit is exceeded.
+        The larger of the two fractions is returned. A result above 1 means that a limit is
+        exceeded.
         """
         settings = self.context.settings
         records_share = records / settings.in_flight_records
@@ -273,10 +283,11 @@ class RecordIntake(EpochListener):
         )
 
     def _pause_fetching(self, at: InputPartition, poll: PollThread) -> None:
-        """Pause fetching of a partition, and drop its newest records beyond its fair share.
+        """Pause fetching a partition, and drop the queued records that exceed its fair share.
 
-        A partition that waits for long then cannot starve the others. The first record always
-        stays, because its event time decides when the partition may continue.
+        The dropped records are fetched again later. This keeps a long-waiting partition from
+        starving other partitions. The first record of the newest batch is always kept, because its
+        event time decides when the partition may continue.
         """
         last = at.queue[-1]
         part = 1 / len(self.inbox.machine.committed_offsets) - self._compute_queue_usage_of_records(
@@ -299,7 +310,10 @@ class RecordIntake(EpochListener):
         return [at for at in self.inputs.busy if at.held_by in reasons]
 
     def on_epoch_opened(self) -> None:
-        """Reset the epoch's counters, and plan how the new epoch isolates suspect records."""
+        """Reset the record and byte counters at the start of a transaction.
+
+        Also plan which possible poison pills the transaction processes in isolation.
+        """
         self.records = self.size_bytes = 0
         held = self.get_waiting_partitions(DeliveryWaitReason.SUSPECTS, DeliveryWaitReason.READERS)
         self.isolation.plan_epoch({at.partition: Offset(at.queue[0].run.offsets[0]) for at in held})
@@ -310,7 +324,10 @@ class RecordIntake(EpochListener):
             self.deliver_queued(at)
 
     def deliver_queued(self, at: InputPartition) -> None:
-        """Deliver a partition's queued records to its agents, until one has to wait."""
+        """Deliver a partition's queued records to its agents, up to the first that must wait.
+
+        Also resume fetching the partition if backpressure paused it and there is room again.
+        """
         while at.queue and self._split_off_deliverable_records(at):
             run = at.queue.popleft().run
             skipping = self.isolation.on_records_delivered(run, self._get_excluded_agents(run))
@@ -351,14 +368,21 @@ class RecordIntake(EpochListener):
         return True
 
     def _count_ready_for_tables(self, at: InputPartition) -> int:
-        """Count the records of a partition's first queue entry that need not wait for a table."""
+        """Return how many records at the head of a partition's queue need not wait for a table.
+
+        Records wait until the tables in their agent's ``after=`` have caught up.
+        """
         first, topic = at.queue[0], at.partition.topic
         if first.lacking and topic in self._times and topic in self.waits.waits:
             return 0  # their times are not known yet
         return self.waits.count_deliverable(first.run, first.arrival)
 
     def _count_ready_for_lockstep(self, at: InputPartition) -> int:
-        """Return how many records all readers of a partition may get now."""
+        """Return how many queued records may be delivered without one agent getting far ahead.
+
+        Several agents that read one partition get its records in slices. The result is 0 until all
+        agents have finished the previous slice.
+        """
         run, is_alone = at.queue[0].run, len(self.get_cursors(at.partition)) <= 1
         if self.isolation.is_needed or (is_alone and at.piece is None):
             return len(run)
@@ -396,7 +420,7 @@ class RecordIntake(EpochListener):
     def _push_to_cursors(
         self, at: InputPartition, run: RecordRun, skipping: Sequence[SubscriptionCursor] = ()
     ) -> None:
-        """Push records to the cursors of their agents, except those in ``skipping``."""
+        """Deliver records to every subscription of their partition that is not in ``skipping``."""
         readers, policy = self.get_cursors(run.partition), self.isolation.policy
         cursors = [each for each in readers if each not in skipping] if skipping else readers
         rest: RecordRun | None = run
@@ -512,7 +536,7 @@ class RecordIntake(EpochListener):
             self.inbox.spawn(self._wait_for_seek(cast("PollThread", poll).start_at(offsets)))
 
     def suspend_fetching(self, offsets: Mapping[Partition, Offset]) -> None:
-        """Stop fetching partitions, and forget their records from these offsets on."""
+        """Stop fetching these partitions, and drop their polled records from the given offsets."""
         if not offsets:
             return
         if self.poll is not None:
@@ -524,7 +548,7 @@ class RecordIntake(EpochListener):
         self.suspended.update(offsets)
 
     def start_fetching(self, offsets: Mapping[Partition, Offset]) -> None:
-        """Start fetching, at these offsets, the partitions that are not being read yet."""
+        """Start fetching partitions at the given offsets. Skip partitions that are being read."""
         paused = {each for each, at in self.inputs.items() if at.paused_at is not None}
         read = self.progress.fetched_partitions | paused
         self.resume_fetching({each: at for each, at in offsets.items() if each not in read})
@@ -546,11 +570,11 @@ class RecordIntake(EpochListener):
             self._clear_queue(at)
 
     def requeue_uncommitted(self) -> None:
-        """Queue all uncommitted records again, after the readers have dropped them.
+        """After an abort, queue all uncommitted records again for reprocessing.
 
-        To save memory, records that may wait a long time are dropped and fetched again later. This
-        applies to a partition that a sink blocks, that has a suspected poison pill, or whose agent
-        is paused.
+        To save memory, records that may wait a long time are instead fetched again later. This
+        applies to a partition that is blocked by a sink, has a suspected poison pill, or is read by
+        a paused agent.
         """
         poll = self.poll
         if poll is None:
@@ -579,7 +603,10 @@ class RecordIntake(EpochListener):
             self.on_records_finished(queued.run)
 
     def drop_partitions(self, partitions: frozenset[Partition]) -> None:
-        """Stop reading partitions that this worker lost. `TaskManager.close` forgets them."""
+        """Stop reading partitions that this worker lost, and drop their queues and async calls.
+
+        `TaskManager.close` removes the rest of their state.
+        """
         if self.poll is not None:
             self.poll.pause(partitions)
         self.drop_queues(partitions)

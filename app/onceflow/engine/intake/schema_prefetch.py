@@ -1,7 +1,8 @@
-"""Fetches schemas from the Schema Registry while their records wait in `RecordIntake`.
+"""Fetches schemas from the Schema Registry before agents receive the records.
 
-Agents therefore never wait for the registry, and no record fails if it is unavailable: records that
-need a schema wait in order, and all others continue. Event loop only.
+A record with an unknown schema waits in `RecordIntake`, and later records of its partition wait
+behind it. Other partitions continue. Agents therefore never block on the registry, and no record
+fails if the registry is unavailable. This module runs only on the event loop.
 """
 
 from __future__ import annotations
@@ -38,7 +39,10 @@ from onceflow.schemas.registry import RETRY_S
 log = EventLogger(__name__)
 
 _CONCURRENT_REQUESTS: Final = 4
-"""The number of concurrent registry requests, so that one slow request blocks no others."""
+"""The maximum number of concurrent Schema Registry requests.
+
+With several requests, one slow schema does not delay the other schemas.
+"""
 
 
 class RegistryCodecs(NamedTuple):
@@ -47,7 +51,7 @@ class RegistryCodecs(NamedTuple):
     A codec is None if the keys or values do not use the Schema Registry.
 
     Fields:
-        described: the topic's types and serializers, by its first declaration.
+        described: the Faust schema (types and serializers) from the topic's first declaration.
     """
 
     keys: SchemaAwareCodec | None
@@ -72,7 +76,7 @@ def register_registry_codecs(
 def iter_schema_uses(
     app: AppT, graph: DataflowGraph, codecs: Mapping[str, RegistryCodecs]
 ) -> Iterator[tuple[SchemaSerde, frozenset[SchemaAccessMode]]]:
-    """Yield each key and value serde that uses the Schema Registry, with its usage.
+    """Yield each Schema Registry serde of the app's topics, with its modes (read or write).
 
     A topic counts as read-only unless an agent is known to write to it. The first send to such a
     topic checks its schemas again.
@@ -127,7 +131,7 @@ class SchemaPrefetcher:
 
     @property
     def wait_reason(self) -> str:
-        """The reason why records wait, for health checks; empty while the registry responds."""
+        """A health check message about a failed schema fetch, or "" if no fetch is failing."""
         error = next(iter(self._errors.values()), "")
         return error and f"records are waiting for their schemas: {error}"
 

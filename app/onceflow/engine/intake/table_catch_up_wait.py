@@ -1,8 +1,8 @@
-"""Decides how long records wait for the tables that their agents read: ``after=[prices]``.
+"""Delays an agent's records until the tables in its ``after=`` option have caught up.
 
 The records wait in the queues of `RecordIntake`, and `decisions.table_catch_up_wait` decides when
-they are delivered. The agent itself cannot wait: its epoch would stay open, and the table changes
-that it needs could not arrive.
+they are delivered. The agent cannot do the waiting itself. It would keep the transaction open, and
+the table updates that it needs could not arrive.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ def _monotonic_ms() -> int:
 
 
 class TableWaitRule(NamedTuple):
-    """The tables that the records of a topic wait for.
+    """Specifies which tables must catch up before a topic's records are delivered.
 
     Fields:
-        materializers: per source topic, the agents that materialize it into tables.
-        wait_ms: how long a record waits at most; may be infinite.
+        materializers: maps each source topic of the tables to the agents that materialize it.
+        wait_ms: the maximum time that a record waits. It may be infinite.
     """
 
     materializers: Mapping[str, frozenset[str]]
@@ -84,9 +84,10 @@ class TableWaitTracker:
     def add_wait_rule(
         self, topic: str, materializers: Mapping[str, frozenset[str]], wait_ms: float
     ) -> None:
-        """Make a topic's records wait for these tables.
+        """Make a topic's records wait until the given tables have caught up.
 
-        The rule is merged with those of the topic's other agents.
+        ``materializers`` maps each source topic of the tables to the agents that materialize it. If
+        the topic already has a rule, the two rules are merged, and the longer ``wait_ms`` applies.
         """
         known = self.waits.get(topic)
         if known is not None:
@@ -134,7 +135,7 @@ class TableWaitTracker:
         return [Partition(topic, partition.number) for topic in topics]
 
     def on_abort(self) -> None:
-        """Forget how far the tables have read: they lost the changes of the aborted attempt."""
+        """Forget how far the tables have read, because an abort has undone their latest updates."""
         for at in self._inputs.values():
             at.materialized_ms = None
 

@@ -1,4 +1,4 @@
-"""Holds the per-topic options that the intake applies to fetched records."""
+"""Holds each topic's Schema Registry codecs and timestamp extractor."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Joins at run time: buffers records and table entries, and matches them with the other side."""
+"""The runtime parts of joins: stream-stream join buffers and table-table joins."""

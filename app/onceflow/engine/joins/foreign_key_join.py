@@ -86,31 +86,34 @@ if TYPE_CHECKING:
     from onceflow.engine.event_time.task_watermarks import TaskWatermarks
 
 RESPONSE_BYTES_MAX: Final = 4_000_000
-"""The maximum size of the change notifications that one partition sends per epoch.
+"""The maximum bytes of foreign-key join responses per partition and transaction.
 
-This is about 10,000 notifications, or 50 ms of work. No record is processed during that time.
+The limit applies to responses that notify left-table entries of a changed right-table entry. It
+allows about 10,000 responses, or 50 ms of work. No record is processed during that time.
 """
 
 _RESPONSE_OVERHEAD_BYTES: Final = 200
-"""The size of a response without its value."""
+"""The estimated size of a foreign-key join response, excluding the right table's value."""
 
 _CACHED_LOCATIONS_MAX: Final = 10_000
 """The number of foreign keys whose partitions are cached."""
 
 _ROWS_CHECKED: Final = 100
-"""The number of entries per partition that are checked for being in the wrong partition.
+"""How many entries of each right-table partition are sampled to verify the partitioning.
 
-A few entries are enough, because a different partitioner misplaces most keys.
+A small sample is enough, because a different partitioner puts most keys in the wrong partition.
 """
 
 _PENDING_KEYS_MAX: Final = 1_000
-"""The maximum number of right-table keys for which one epoch sends notifications that earlier
-epochs left pending.
+"""The maximum number of right-table keys whose backlog one transaction works on.
+
+A key has a backlog if earlier transactions could not send its change to all left-table entries that
+reference it.
 """
 
 
 class ForeignKeyLeftTablePartition(TablePartition):
-    """A left table's partition, which tracks the foreign keys written in this epoch."""
+    """A partition of a foreign-key join's left table. It notes the foreign key of each write."""
 
     __slots__ = ("subscriptions",)
 
@@ -133,7 +136,7 @@ class ForeignKeyLeftTablePartition(TablePartition):
             subscriptions[cell.store_key] = subscription
 
     def clear_epoch_state(self) -> None:
-        """Clear the subscriptions recorded in the epoch that ended."""
+        """Forget the foreign keys that were noted during the transaction that just ended."""
         for subscriptions in self.subscriptions.values():
             subscriptions.clear()
 
@@ -141,12 +144,15 @@ class ForeignKeyLeftTablePartition(TablePartition):
 class ForeignKeySubscriberPartition(BackfillingPartition):
     """Stores which left-table entries reference each entry of a right-table partition.
 
-    These left-table entries are called subscribers.
+    These left-table entries are called subscribers. They are notified when the right-table entry
+    changes.
 
     Fields:
-        is_behind: whether notifications from earlier epochs may still be pending.
-        resume_key: the store key at which the next epoch resumes sending them.
-        is_checked: whether the right entries that predate the join were checked for placement.
+        is_behind: whether notifications from earlier transactions may still be unsent.
+        resume_key: the store key at which the next transaction continues with the unsent
+            notifications.
+        is_checked: whether the partitioning of the right table's existing entries has been
+            verified.
     """
 
     __slots__ = ("is_behind", "is_checked", "resume_key")
@@ -163,10 +169,11 @@ class ForeignKeySubscriberPartition(BackfillingPartition):
         return self.is_behind or super().is_dirty
 
     def next_backfill_subscribers(self) -> list[tuple[bytes, bytes]]:
-        """Return the next batch of subscribers that the backfill must notify.
+        """Return the next batch of left-table entries that must get their right value again.
 
-        They are notified although this epoch did not change the right-table entry. This is needed
-        because a version of the app without the join may have changed the entry.
+        An application version without the join may have changed the right table. The join then
+        resends the current value to every subscribed left-table entry, one batch per transaction.
+        Each call advances the backfill position.
         """
         if self.backfill_position is None:
             return []
@@ -177,9 +184,10 @@ class ForeignKeySubscriberPartition(BackfillingPartition):
         return [(key, row) for key, row in self.take_backfill_batch(rows) if key not in changed]
 
     def read_pending_subscriber_ranges(self) -> dict[bytes, tuple[KeyRange, ...]]:
-        """Return the key ranges of the subscribers that still have to be notified.
+        """Return the left-table entries that have not been notified of a right-table change yet.
 
-        The result is keyed by right-table key, and has at most `_PENDING_KEYS_MAX` keys.
+        The result maps each changed right-table key to ranges of subscriber keys. It has at most
+        `_PENDING_KEYS_MAX` keys.
         """
         if not self.is_behind:
             return {}
@@ -195,14 +203,17 @@ class ForeignKeySubscriberPartition(BackfillingPartition):
         return {}
 
     def get_pending_subscriber_ranges(self, right_key: bytes) -> tuple[KeyRange, ...]:
-        """Return the subscriber ranges with pending notifications for one right key."""
+        """Return the key ranges of the subscribers that still await the change of ``right_key``.
+
+        A subscriber is a left-table entry that references this right-table key.
+        """
         if not self.is_behind:
             return ()
         row = self.store.get(self.codec.name, pack_pending_notification_key(right_key))
         return () if row is None else unpack_key_ranges(row)
 
     def has_subscribers(self, right_key: bytes) -> bool:
-        """Return whether a right key had subscribers before this epoch."""
+        """Return whether any left-table entry referenced ``right_key`` at the last commit."""
         return (
             next(self.store.scan_keys(self.codec.name, *subscriber_key_range(right_key)), None)
             is not None
@@ -210,7 +221,10 @@ class ForeignKeySubscriberPartition(BackfillingPartition):
 
 
 class _SubscriptionResponseBatch:
-    """The responses that one partition sends in an epoch."""
+    """The foreign-key join responses that a right-table partition sends in one transaction.
+
+    Each response carries a right-table value to a left-table entry that references it.
+    """
 
     def __init__(self, number: int) -> None:
         self.by_partition: dict[int, dict[bytes, bytes | None]] = defaultdict(dict)
@@ -236,9 +250,10 @@ class _SubscriptionResponseBatch:
         key_ranges: tuple[KeyRange, ...],
         right: bytes | None,
     ) -> tuple[KeyRange, ...]:
-        """Add a response for each existing subscriber of a changed right entry.
+        """Add a response for each left-table entry that references a changed right-table entry.
 
-        Return the key ranges of the subscribers that did not fit into this epoch.
+        Stop at the size limit of one transaction, and return the key ranges of the remaining
+        subscribers.
         """
         for place, (start, stop) in enumerate(key_ranges, 1):
             for row_key, version in subscribers.store.scan(subscribers.codec.name, start, stop):
@@ -253,7 +268,11 @@ class _SubscriptionResponseBatch:
 def _find_changed_subscribed_keys(
     right: TablePartition, subscribers: ForeignKeySubscriberPartition
 ) -> list[bytes]:
-    """Return the right-table keys that changed in this epoch and already had subscribers."""
+    """Return the right-table keys that changed in this transaction and have subscribers.
+
+    A subscriber is a left-table entry that references the key. Only subscribers from before this
+    transaction count.
+    """
     if subscribers.store.first_key(subscribers.codec.name) is None:
         return []
     keys = [cell.store_key for cell in right.dirty]
@@ -264,7 +283,7 @@ def _find_changed_subscribed_keys(
 def _decode_subscription_states(
     row: TableValueChange,
 ) -> tuple[SubscriptionState | None, SubscriptionState | None]:
-    """Decode a left entry's subscription state as of the last commit and as of now."""
+    """Decode a left-table entry's subscription state into (last committed, current)."""
     before = None if row.before is None else unpack_subscription_state(row.before)
     if row.now is row.before:
         return before, before
@@ -274,12 +293,17 @@ def _decode_subscription_states(
 class ForeignKeyJoin(TableJoin):
     """A table-table join on a foreign key in the left table's values.
 
+    Each left entry subscribes to the right entry that it references, and receives that entry's
+    value in a response.
+
     Args:
-        extract_foreign_key: returns the foreign key of a left value, or None if it has none.
+        extract_foreign_key: returns the foreign key of a left value, or None if the value has no
+            foreign key.
 
     Fields:
-        state: also stores each left entry's subscription and last response.
-        subscribers: the table of the subscribers of each right entry.
+        state: the join's internal table, which also stores each left entry's subscription and last
+            response.
+        subscribers: an internal table that lists the left entries subscribed to each right entry.
     """
 
     def __init__(
@@ -375,10 +399,12 @@ class ForeignKeyJoin(TableJoin):
         return super().has_pending_output() or self.subscribers.is_dirty()
 
     def build_subscription(self, value: Any) -> ForeignKeySubscription | None:
-        """Return the subscription for a left value, or None if it has no foreign key.
+        """Return a subscription to the right-table entry that a left-table value references.
+
+        Return None if the value has no foreign key.
 
         Raises:
-            SerializationError: the foreign key cannot be a key of the right table.
+            SerializationError: the foreign key is not a valid key for the right table.
         """
         key = self._extract_foreign_key(value)
         if key is None:
@@ -424,7 +450,10 @@ class ForeignKeyJoin(TableJoin):
     def _get_stored_subscription(
         self, row: bytes, state: SubscriptionState | None
     ) -> ForeignKeySubscription | None:
-        """Return the subscription of a left entry that this epoch has not changed."""
+        """Return the subscription to the right table for an unchanged left-table entry.
+
+        If ``state`` is None, the subscription is built from the foreign key in the stored ``row``.
+        """
         if state is not None:
             return state.subscription
         try:
@@ -449,7 +478,11 @@ class ForeignKeyJoin(TableJoin):
         return self.right.create_codec()
 
     async def emit_changes(self, out: JoinResultProducer, watermarks: TaskWatermarks) -> None:
-        """Emit the subscriptions, responses and results for this epoch's changes on both sides."""
+        """Send the join's records for the table changes of the current transaction.
+
+        Left-table partitions send subscriptions and join results. Right-table partitions send
+        responses to subscriptions.
+        """
         for number in self.left.parts.keys() & self.state.parts.keys():
             task = TaskId(self.left.partition_count, number)
             await self._emit_left_changes(out, number, self.result_timestamp_ms(watermarks, task))
@@ -509,7 +542,11 @@ class ForeignKeyJoin(TableJoin):
             await self.send_joined_pairs(out, number, results, at_ms)
 
     def _collect_responses(self, number: int) -> _SubscriptionResponseBatch:
-        """Return the responses to new subscriptions, and the notifications for changed entries."""
+        """Return the responses that the right-table partition ``number`` must send now.
+
+        They answer new subscriptions, and notify existing subscribers of changed entries.
+        Notifications that exceed the size limit are stored for later transactions.
+        """
         right = self.right.parts[number]
         subscribers = cast("ForeignKeySubscriberPartition", self.subscribers.parts[number])
         is_first = not subscribers.is_checked
@@ -552,7 +589,7 @@ class ForeignKeyJoin(TableJoin):
 
 
 class JoinOptions(NamedTuple):
-    """The arguments of ``table.join`` besides the tables, as the user gave them."""
+    """The unvalidated ``by``, ``how`` and ``name`` arguments of ``table.join``."""
 
     by: Any
     how: str

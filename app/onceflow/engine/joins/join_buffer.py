@@ -1,13 +1,15 @@
-"""One partition of a stream-stream join's buffer, organized by side and block of time.
+"""Buffers the records of a stream-stream join until they can no longer find a match.
 
-`decisions.joins.stream_join` decides which records match, and in which time blocks they are
-buffered. Records with the same key, side and block are stored in one row. If there are many such
-records, they are split over several rows, so that adding a record rewrites only a small row. All
-rows of one side and block form a *time segment*. Records that are close in time use the same
-segments, so the rows of all their keys are read from the store together. With one row per record,
+Time is divided into fixed intervals, called *blocks*. `decisions.joins.stream_join` decides which
+records match, and in which blocks they are buffered.
+
+Records with the same key, join side and block share one row in the state store. A full row
+continues in further rows, so that adding a record rewrites little data. With one row per record,
 each lookup would be a range scan, which costs five times as much.
 
-Expired blocks are deleted as a whole, without a callback.
+All rows of one side and block form a *time segment*. Records that are close in time use the same
+segments, so their rows are read from the store together. An expired block is deleted as a whole,
+without a callback.
 """
 
 from __future__ import annotations
@@ -51,34 +53,43 @@ from onceflow.state.task_store import TaskStore
 
 _ROWS_MAX: Final = 64
 _ROWS_BYTES_MAX: Final = 64_000
-"""A row is full at this many records or bytes. Longer rows are slower to write; shorter rows are
+"""The size at which a row of buffered join records is full, so that a new row starts.
+
+A row is also full at `_ROWS_MAX` records. Longer rows are slower to write, and shorter rows are
 slower to look up.
 """
 
 JOINED_ROWS_PER_EPOCH: Final = 20_000
-"""Maximum number of expired rows that an epoch deletes (about 40 ms). Each buffered record may have
-its own row.
+"""The maximum number of expired join buffer rows that one transaction deletes.
+
+Deleting that many rows takes about 40 ms. In the worst case, each buffered record has a separate
+row.
 """
 
 _CACHE_BYTES_MAX: Final = 8_000_000
-"""Memory for a partition's cached rows between epochs. `trim_partition_caches` limits the total
-over all partitions.
+"""The maximum size of one join buffer partition's row cache after a commit.
+
+`trim_partition_caches` limits the total over all partitions.
 """
 
 _RECORD_BYTES: Final = 300
 """Python's memory overhead per buffered record, excluding its value."""
 
 _CACHED_SEGMENTS_MAX: Final = 64
-"""The number of most recent time segments that stay cached when memory is freed."""
+"""How many recent `JoinBufferTimeSegment` objects are kept when the cache is evicted."""
 
 _CACHED_PLANS_MAX: Final = 1_024
-"""The maximum number of cached lookup plans, one per time range. Records usually alternate between
-only a few time ranges.
+"""The maximum number of cached `JoinLookupPlan` objects.
+
+Each plan covers one time range, and records usually fall into only a few time ranges.
 """
 
 _BLOOM_BYTES: Final = 1 << 18
 _BLOOM_MASK: Final = _BLOOM_BYTES * 8 - 1
-"""The bit mask of a segment's Bloom filter: about 10 % false positives at 200,000 keys."""
+"""The mask that reduces a key's hash to a bit index in the join buffer's Bloom filter.
+
+At this filter size, 200,000 keys give about 10 % false positives.
+"""
 
 _AFTER: Final = b"\xff"
 """A suffix for the upper bound of a prefix scan.
@@ -88,15 +99,15 @@ Keys are JSON, so this suffix sorts after anything that can follow a key prefix.
 
 
 class JoinSideSpec(NamedTuple):
-    """Describes how the records of a topic take part in one side of a stream-stream join.
+    """Describes one side (left or right) of a stream-stream join.
 
-    In a self-join, the topic takes part in both sides.
+    In a self-join, one topic has a spec for each side.
 
     Fields:
-        side: the side of the records.
-        emits_unmatched: whether unmatched records are emitted, as in an outer join.
-        first_ms, last_ms: the time offsets from a record to its earliest and latest possible
-            matches.
+        side: the side that this spec describes.
+        emits_unmatched: whether records without a match are emitted, as in an outer join.
+        first_ms, last_ms: the earliest and latest timestamp of a match, relative to the record's
+            timestamp.
     """
 
     side: JoinSide
@@ -110,13 +121,16 @@ def build_join_side_spec(side: JoinSide, kind: JoinKind, interval: JoinInterval)
 
 
 class JoinBufferTimeSegment:
-    """The buffered records of one side in one block of time.
+    """The records that one side of a stream-stream join has buffered for one time interval.
+
+    The records of each key are stored in one or more rows. A row's store key is ``prefix + key +
+    b"]"``. Further rows of the key have ``,1``, ``,2`` and so on before the bracket.
 
     Fields:
-        prefix: the common prefix of its store keys. The encoded key follows; then, from a key's
-            second row on, a comma and a number; then a bracket.
-        rows: the cached rows, by the part of their store key between ``prefix`` and the bracket.
-        changed: the rows that this epoch changed.
+        prefix: the common prefix of this segment's store keys.
+        rows: the cached rows, keyed by the part of the store key between ``prefix`` and the
+            bracket.
+        changed: the keys of the rows that the current transaction changed.
     """
 
     __slots__ = ("_bloom", "_last_row_numbers", "changed", "prefix", "rows")
@@ -128,12 +142,16 @@ class JoinBufferTimeSegment:
         self._last_row_numbers: dict[bytes, int] = {}
         """For each key with several rows, the highest row number known so far."""
         self._bloom: bytearray | None = bytearray() if is_new else None
-        """A Bloom filter of the keys that may be in the store but not in ``rows``. None means that
-        any key may be.
+        """A Bloom filter of the keys that were evicted from the cache and may be in the store.
+
+        None means that there is no filter, so any key may be in the store.
         """
 
     def find_uncached_keys(self, texts: set[bytes]) -> list[bytes]:
-        """Return the keys whose first row is not cached but may be in the store."""
+        """Return the encoded keys in ``texts`` that must be looked up in the state store.
+
+        A key needs no lookup if it is cached or if the Bloom filter rules it out.
+        """
         unread, bloom = texts.difference(self.rows), self._bloom
         if bloom is None:
             return list(unread)
@@ -205,15 +223,15 @@ class JoinBufferTimeSegment:
 
 
 def is_row_full(block: BufferedRecordBlock) -> bool:
-    """Return whether the key's next record must start a new row."""
+    """Return whether a row of buffered records has reached its count or size limit."""
     return len(block) >= _ROWS_MAX or block.size_bytes >= _ROWS_BYTES_MAX
 
 
 class JoinSideLookupPlan(NamedTuple):
-    """Specifies where one side of a join stores its records and looks for their matches.
+    """Specifies where one side of a join buffers new records and searches for their matches.
 
-    The records are stored in the time segment ``own``. Their matches are looked up in the time
-    segments ``others``.
+    ``own`` is the time segment of the join buffer that stores the new records. ``others`` are the
+    opposite side's time segments that may contain matches.
     """
 
     role: JoinSideSpec
@@ -222,7 +240,10 @@ class JoinSideLookupPlan(NamedTuple):
 
 
 class JoinLookupPlan(NamedTuple):
-    """Specifies where the records of one time range are buffered and matched in a join."""
+    """Specifies which parts of a join buffer the records of one time range use.
+
+    ``searches`` has one entry for each join side that the records belong to.
+    """
 
     time_range: BlockAlignedRange
     searches: tuple[JoinSideLookupPlan, ...]
@@ -276,10 +297,10 @@ class JoinBufferPartition(GraceWindowPartition):
     def plan_lookups(
         self, roles: tuple[JoinSideSpec, ...], times_ms: list[int]
     ) -> list[tuple[JoinLookupPlan, int]]:
-        """Determine which parts of the buffer the records with these timestamps use. Return (plan,
-        count) pairs, where ``count`` consecutive records share the plan.
+        """Return the parts of the join buffer that records with these timestamps will use.
 
-        Call `prefetch_rows` next, to read the stored rows of these records' keys.
+        The result is a list of (plan, count) pairs. Each plan applies to the next ``count``
+        records. Call `prefetch_rows` next, to load the stored rows for the records' keys.
         """
         found: list[tuple[JoinLookupPlan, int]] = []
         since_ms = until_ms = start = 0
@@ -365,7 +386,7 @@ class JoinBufferPartition(GraceWindowPartition):
 
     @property
     def is_dirty(self) -> bool:
-        """Whether the epoch changed anything, or expired blocks have yet to be deleted."""
+        """Whether the current transaction changed the buffer, or expired records await deletion."""
         return bool(self.changed_bytes or self.expired.keys or self.expiry.backlog)
 
     def changed_rows(self) -> PartitionRowChanges:
@@ -378,7 +399,10 @@ class JoinBufferPartition(GraceWindowPartition):
         return rows
 
     def seal(self) -> PartitionRowChanges:
-        """Return the rows that this epoch changed or expired, for the changelog."""
+        """Return the changelog rows for the current transaction's additions and deletions.
+
+        If needed, the result includes a row that stores which topic is on which side of the join.
+        """
         rows = super().seal()
         if len(rows) and self.store.get(self.codec.name, SIDES_KEY) != self._sides:
             rows.add(SIDES_KEY, to_changelog_key(SIDES_KEY), self._sides)
@@ -417,7 +441,7 @@ class JoinBufferPartition(GraceWindowPartition):
     # -- expired blocks --
 
     def find_expired_blocks(self, watermark_ms: int) -> set[bytes]:
-        """Return the bounds of the blocks that have expired at a watermark."""
+        """Return the encoded (start, end) of each buffered time interval that has expired."""
         name, horizon = self.codec.name, self.horizon_key(watermark_ms)
         found = {begin[:BOUNDS_BYTES] for begin in self.segments if begin < horizon}
         first: bytes | None = self.expiry.floor
@@ -429,7 +453,7 @@ class JoinBufferPartition(GraceWindowPartition):
         return found
 
     def delete_block(self, bounds: bytes, rows_max: int) -> int:
-        """Delete up to ``rows_max`` stored rows of a block, and return the number deleted."""
+        """Delete up to ``rows_max`` rows of the time interval ``bounds``, and return the count."""
         for side in JoinSide:
             self.segments.pop(b'%b["%b",' % (bounds, side.encode()), None)
         self._plans.clear()
@@ -443,7 +467,10 @@ class JoinBufferPartition(GraceWindowPartition):
 
 
 class ExpiredJoinBufferBlocks(ClosedWindowCollector):
-    """The expired blocks of one join partition. They are deleted without a callback."""
+    """Finds and deletes the expired time intervals (blocks) of one join buffer partition.
+
+    No callback runs for them.
+    """
 
     part: JoinBufferPartition
 
@@ -452,12 +479,15 @@ class ExpiredJoinBufferBlocks(ClosedWindowCollector):
         return dict.fromkeys(self.part.find_expired_blocks(self.watermark_ms), b"")
 
     def pop_due(self, row_key: bytes) -> None:
-        """Delete a block, up to the per-epoch row limit."""
+        """Delete the records of one expired time interval, up to the transaction's row limit."""
         del self.stored[row_key]
         self.closed_count += self.part.delete_block(row_key, self._rows_max - self.closed_count)
 
     def finish(self, *, is_left: bool) -> None:
-        """Report a backlog if this epoch ran out of time or reached the row limit."""
+        """Set the partition's backlog flag if expired records may remain to be deleted.
+
+        Records remain if the transaction ran out of time or reached its row limit.
+        """
         del is_left
         self.part.expiry.backlog = bool(self.stored) or self.closed_count >= self._rows_max
 
@@ -482,8 +512,10 @@ def _check_join_sides_unchanged(
 
 
 def list_stored_blocks(store: TaskStore, table: str) -> dict[int, list[int]]:
-    """Return the start times of a join's stored time blocks, keyed by block length. All values are
-    in ms. The function seeks once per block.
+    """Return the time intervals (blocks) for which a join buffer has stored records.
+
+    The result maps each block length to the start times of the blocks with that length, all in ms.
+    The function needs one store seek per block.
     """
     starts_ms: dict[int, list[int]] = {}
     key = store.first_key(table)

@@ -1,12 +1,13 @@
-"""The base class of table-table joins, and the join on equal keys.
+"""The base class of table-table joins, and the primary-key join.
 
-Join results are computed just before a commit, when all changes of the epoch are known. So each
-commit sends at most one result per key. The results go to a topic of the application, in the same
-transaction. Agents read the join from that topic. If a result stays as it was, nothing is sent.
+Join results are computed just before a commit, so each transaction sends at most one result per
+key. An unchanged result is not sent. The results go to an internal topic in the same transaction,
+and agents read the join from that topic.
 
-A join may be added to tables that already have entries, or be re-added after a version without it
-has changed them. It then backfills all entries in key order, a limited number per epoch. It keeps a
-digest of each result, so that it sends only results that have changed.
+A join may be added to tables that already have entries. It may also be added again after an
+application version without the join has changed the tables. In these cases the join *backfills*: it
+recomputes all results in key order, a limited number per transaction. It stores a digest of each
+result, so that it sends only the results that changed.
 """
 
 from __future__ import annotations
@@ -51,8 +52,9 @@ if TYPE_CHECKING:
 
 
 class _TableBackedCodec(Codec):
-    """A codec that decodes join results from the stored format of the joined tables. It cannot
-    encode, because only the join itself sends these records.
+    """The base class of codecs that decode join results with the joined tables' codecs.
+
+    These codecs cannot encode, because only the join itself produces the results.
     """
 
     def __init__(self, children: Any = None, *, tables: tuple[StoredTable, ...]) -> None:
@@ -65,7 +67,10 @@ class _TableBackedCodec(Codec):
 
 
 class JoinKeyCodec(_TableBackedCodec):
-    """Decodes the keys of join results: the left table's keys, prefixed with their type hints."""
+    """Decodes the key of a table-table join result, which is a key of the left table.
+
+    The encoded key may begin with a hint that records its Python type.
+    """
 
     def _loads(self, s: bytes) -> Any:
         of_left = self._codecs[0]
@@ -84,7 +89,7 @@ class JoinPairCodec(_TableBackedCodec):
 
 
 PLAIN_KEYS: Final = frozenset({str, int, bytes})
-"""The usual key types of topics. Strings are stored in quotes; the others are not."""
+"""The simple key types of topics. Tables store ``str`` keys in quotes, unlike the others."""
 
 
 class JoinResultProducer:
@@ -150,15 +155,16 @@ def restart_stale_backfills(
     counts: Mapping[str, int],
     starts: Mapping[Partition, PartitionStartPosition],
 ) -> None:
-    """Restart a join's backfill if its tables may have changed while the join was absent.
+    """Make a join recompute its results if an app version without the join has run meanwhile.
 
-    A version of the app that has the join commits all topics of a task together. All those topics
-    then name the same last owner. If the join's topic names a different last owner, a version
-    without the join has run in between.
+    Such a version may have changed the joined tables. It is detected from the last owner (worker
+    instance) recorded with each committed offset. A version with the join commits all topics of a
+    task together, so they all have the same last owner. A different last owner on the join's topic
+    shows that a version without the join has run.
 
-    The takeover's first transaction makes the owners equal again, which erases that evidence. So
-    the same transaction also writes a record to the join's changelog that restarts the backfill.
-    The first epoch writes the same entry, so that the state store gets it too.
+    The first transaction after a partition takeover sets the same owner on all topics, which erases
+    this evidence. That transaction therefore also writes a restart record to the join's changelog.
+    The first regular transaction then writes the same entry to the state store.
     """
     of_joins = {str(topic) for join in joins for topic in join.topics}
     owners: dict[TaskId, set[Incarnation | None]] = defaultdict(set)
@@ -182,20 +188,22 @@ def restart_stale_backfills(
 
 
 class TableJoin(ABC):
-    """A join of two tables.
+    """The base class of table-table joins.
 
     Fields:
         name: the join's name.
-        left, right: the tables.
-        kind: the join type.
-        pairs: the topic that the results go through.
-        topics: ``pairs``, and the other topics of the join.
+        left, right: the joined tables.
+        kind: the join type, such as inner or left.
+        pairs: the internal topic that carries the join results.
+        topics: all internal topics of the join, including ``pairs``.
         state: the internal table that holds the join's state for each left entry.
-        parts: agents and tables of the join, as ``agent:name`` and ``table:name``.
-        witnesses: (topic, table) pairs: each join topic with the table whose tasks read it.
-        backfill_records: the backfill records that the next claim must commit, see
+        parts: the names of the join's internal agents and tables, as ``agent:name`` and
+            ``table:name``.
+        witnesses: (topic, table) pairs. Each pairs a topic of the join with the internal table
+            whose tasks read that topic.
+        backfill_records: the changelog records that the next partition takeover must commit; see
             `restart_stale_backfills`.
-        sources: the topics whose records change the tables, as far as they are known.
+        sources: the known input topics whose records change the joined tables.
     """
 
     def __init__(self, left: StoredTable, right: StoredTable, kind: JoinKind, name: str) -> None:
@@ -262,7 +270,11 @@ class TableJoin(ABC):
         return table
 
     async def create_topics(self, sources: Mapping[str, Collection[str]]) -> None:
-        """Create the join's topics, and derive their watermarks from the tables' sources."""
+        """Create the join's internal topics.
+
+        ``sources`` maps each table name to its input topics. The watermarks of the join's topics
+        are derived from these input topics.
+        """
         check_tables_joinable(
             self.name, self.left, self.right
         )  # they may have become windowed since
@@ -292,7 +304,7 @@ class TableJoin(ABC):
         return self.state.is_dirty()
 
     def settle(self) -> None:
-        """Update the metrics for the records that the committed epoch emitted."""
+        """After a commit, add the join results of that transaction to the metrics."""
         if self._sent is not None:
             self.context.metrics.update(
                 metric_definitions.PAIRS_JOINED, self._sent.pairs, self.name
@@ -309,7 +321,11 @@ class TableJoin(ABC):
         results: Mapping[bytes, JoinedPair | None],
         at_ms: int | None,
     ) -> None:
-        """Send a partition's results by key. None retracts the previous result."""
+        """Send join results to the partition ``number`` of the result topic.
+
+        ``results`` maps each key to its (left, right) pair. None sends a tombstone, which retracts
+        the key's previous result.
+        """
         records = {key: pair and pack_joined_values(*pair) for key, pair in results.items()}
         alone = sum([None in pair for pair in results.values() if pair is not None])
         out.unmatched += alone
@@ -338,11 +354,11 @@ class TableJoin(ABC):
 
 
 class JoinRegistry(list[TableJoin]):
-    """The table-table joins of one application; each adds itself when it is declared."""
+    """The list of an application's table-table joins. Each `TableJoin` adds itself."""
 
 
 class PrimaryKeyJoin(TableJoin):
-    """A join of two co-partitioned tables on their own keys."""
+    """A join of two co-partitioned tables that matches the entries with equal keys."""
 
     async def create_topics(self, sources: Mapping[str, Collection[str]]) -> None:
         """Validate the key types and partition counts, and create the join's topic."""
@@ -378,15 +394,16 @@ class PrimaryKeyJoin(TableJoin):
 
 
 BACKFILL_KEY: Final = b"\x00begun"
-"""The key of the entry that stores a join's backfill position. It cannot collide with a table key,
-because JSON has no zero byte.
+"""The store key that records how far a join has got in joining the existing entries.
+
+It cannot collide with a table key, because table keys are JSON, which has no zero byte.
 """
 
 BACKFILL_PREFIX: Final = b"to "
 _BACKFILL_DONE: Final = b"all"
 
 _DEFINITION_KEY: Final = b"\x00terms"
-"""The key of the entry that stores the join's type and join key."""
+"""The store key under which a join saves its ``how=`` and ``by=``, to detect changes."""
 
 _SENT: Final = b"\x00sent "
 _SENT_STOP: Final = b"\x00sent!"
@@ -396,11 +413,19 @@ A digest's key is ``_SENT`` followed by the key of the result.
 """
 
 BACKFILL_ROWS_MAX: Final = 2_000
-"""The maximum number of entries per table that a join backfills in one epoch (about 50 ms)."""
+"""The maximum number of existing entries per table that a join processes per transaction.
+
+The limit applies while a newly added join catches up (backfill). That many entries take about 50
+ms.
+"""
 
 
 def prefix_key_with_type_hint(key: bytes, *rows: bytes | None) -> bytes:
-    """Prefix a key with the type hint of its rows, which `JoinKeyCodec` needs to decode it."""
+    """Prefix an encoded key with the hint that records its Python type, if it has a hint.
+
+    The hint is copied from the start of the first stored row that is not None. `JoinKeyCodec` needs
+    the hint to decode the key.
+    """
     row = next((row for row in rows if row is not None), b"")
     return key if read_leading_hint(row) is None else row[: len(row) - len(row.lstrip())] + key
 
@@ -426,14 +451,15 @@ class RawRowPartition(TablePartition):
 
 
 class BackfillingPartition(RawRowPartition):
-    """A partition of a join's state that processes existing entries in batches. Each epoch
-    backfills a limited number of entries.
+    """A partition of a join's state that tracks the progress of a backfill.
+
+    A backfill joins the table entries that already exist, a limited number per transaction.
 
     Args:
-        first: the initial ``backfill_position`` if the store has none.
+        first: the initial ``backfill_position``, used if the store has no position.
 
     Fields:
-        backfill_position: the key below which all rows are backfilled; None if the backfill is
+        backfill_position: the store key at which the backfill continues; None if the backfill is
             complete.
     """
 
@@ -483,7 +509,7 @@ class BackfillingPartition(RawRowPartition):
 
 
 class JoinStatePartition(BackfillingPartition):
-    """One partition of a table-table join's own state."""
+    """One partition of a table-table join's internal state, such as digests of its results."""
 
     __slots__ = ("_terms",)
 
@@ -502,11 +528,15 @@ class JoinStatePartition(BackfillingPartition):
     def find_affected_keys(
         self, changed: set[bytes], tables: Iterable[TablePartition]
     ) -> tuple[Iterable[bytes], Mapping[bytes, bytes | None]]:
-        """Return the keys whose join result may have changed in this epoch.
+        """Return the keys whose join result must be recomputed, and advance the backfill.
+
+        These are the keys in ``changed``, plus the next batch of existing keys if a backfill is
+        running.
 
         Returns:
-            The keys, and a dict of the keys whose last result cannot be derived from the stored
-            rows. The dict holds the digest of that result, or None if none was sent.
+            A tuple of the keys and a dict. The dict covers the keys that the backfill had not
+            reached yet, whose last result cannot be derived from the tables. It maps each such key
+            to the digest of its last result, or to None if no result was sent.
         """
         start = self.backfill_position
         if start is None:

@@ -1,1 +1,1 @@
-"""Sends records, inside the open transaction or with a later one."""
+"""Sends the application's output records, in the current or a later transaction."""

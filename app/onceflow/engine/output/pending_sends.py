@@ -1,11 +1,12 @@
 """The objects that a send returns, and the throttling of sends.
 
-A send that an agent makes for an input record returns an `AcceptedSendResult`. The size of the
-epoch limits the number of these sends.
+When an agent sends while it processes a record, the send returns an `AcceptedSendResult`. The size
+limit of the transaction bounds the number of these sends.
 
-Any other send is a `PendingSend`. Such sends come from tasks, timers, commands and loaders. They
-wait for a commit, or in the Kafka client's queue, and the space for both is limited. Awaiting such
-a send does not always yield to the event loop. `SendThrottle` therefore slows these sends down.
+Sends from tasks, timers, commands and loaders have no input record, and each becomes a
+`PendingSend`. Such a send waits for a commit or in the Kafka client's queue, where space is
+limited. A loop of such sends might never yield to the event loop, so `SendThrottle` slows them
+down.
 """
 
 from __future__ import annotations
@@ -36,14 +37,14 @@ _SENDS_PER_TURN = 100
 
 _QUEUED_RECORDS_MAX = 400_000
 _QUEUE_POLL_S = 0.01
-"""The interval at which a full queue is polled, since nothing signals free space."""
+"""How often, in seconds, a blocked send checks whether the queue has space again."""
 
 
 class AcceptedSendResult:
-    """The result of a send that an agent makes for an input record.
+    """The result of a send that an agent makes while it processes an input record.
 
-    Awaiting it returns at once, because the commit itself waits for the record. The offset is -1:
-    the real one is known only when the epoch is over.
+    Awaiting the result returns immediately, because the commit waits for the delivery instead. The
+    reported offset is -1, because the real offset is known only when the transaction ends.
     """
 
     __slots__ = ("partition", "topic")
@@ -53,7 +54,7 @@ class AcceptedSendResult:
         self.partition = partition
 
     def result(self) -> RecordMetadata:
-        """Return the metadata that is known before the commit."""
+        """Return the sent record's metadata, with -1 for the offset and an unknown partition."""
         partition = -1 if self.partition is None else self.partition
         return RecordMetadata(self.topic, partition, TP(self.topic, partition), -1)
 
@@ -83,13 +84,14 @@ class PendingSend:
     """An uncommitted send from a timer, task or web view, which has no input record.
 
     Fields:
-        abort_flag: the abort flag of the causing record's epoch, if a value on an in-memory channel
-            caused the send.
-        position: partition and offset of its last delivery; set by the transaction thread before
-            the commit that makes them final returns.
-        rejection: why a broker rejected it in the last attempt; also set by that thread.
-        rejection_count: how often it was rejected. Brokers reject whole batches, so another record
-            may have caused the first rejection; after the second one the send fails.
+        abort_flag: is set only if a value on an in-memory channel caused the send. It shows whether
+            the transaction that produced that value was aborted.
+        position: the partition and offset from the latest delivery report. The transaction thread
+            sets it before the commit returns.
+        rejection: the broker's error if it rejected the send in the last attempt. The transaction
+            thread sets it.
+        rejection_count: the number of rejections. The send fails at the second rejection. Brokers
+            reject whole batches, so another record may have caused the first rejection.
     """
 
     topic: str
@@ -105,12 +107,11 @@ class PendingSend:
     rejection_count: int = 0
 
     def produce(self, transaction: TransactionalProducer) -> None:
-        """Produce the record into the transaction.
+        """Produce this record in the given transaction.
 
         Raises:
-            ProducerFull: the queue is full at this moment.
-            SerializationError: it is too large, or was rejected twice; only its sender can correct
-                it.
+            ProducerFull: the producer's queue is currently full.
+            SerializationError: the record is too large or was rejected twice. Retrying cannot help.
         """
         if self.rejection is not None and self.rejection_count > 1:
             raise self.rejection
@@ -136,7 +137,7 @@ class PendingSend:
 
     @property
     def is_repeated(self) -> bool:
-        """Whether the record that caused this send is being reprocessed, and will send it again."""
+        """Whether this send is obsolete, because reprocessing after an abort will repeat it."""
         return self.abort_flag is not None and self.abort_flag.is_aborted
 
     @property
@@ -169,9 +170,10 @@ class SendThrottle:
         self._in_turn = 0
 
     async def throttle(self, sent: asyncio.Future[RecordMetadata]) -> None:
-        """Yield to the event loop after some sends; wait while too many are pending.
+        """Call this after each send, to slow down a caller that sends in a loop.
 
-        If the caller is cancelled meanwhile, ``sent`` is cancelled too.
+        Every `_SENDS_PER_TURN` calls, it yields to the event loop and waits while too many sends
+        are pending. If the caller is cancelled meanwhile, the future ``sent`` is cancelled too.
         """
         self._in_turn += 1
         if self._in_turn < _SENDS_PER_TURN:

@@ -29,7 +29,10 @@ def wrap_encoding_error(topic: str, key: Any, value: Any, error: Exception) -> O
 
 
 def check_topic_name(topic: str) -> None:
-    """Raise SerializationError if no topic can have this name, which may come from a record."""
+    """Raise `SerializationError` if ``topic`` is not a legal Kafka topic name.
+
+    The name may have been computed from an input record.
+    """
     if _TOPIC_NAME.fullmatch(topic) is None:
         error = SerializationError(
             f"{shown(topic)} is not a valid topic name, so nothing was sent. A topic name has up "

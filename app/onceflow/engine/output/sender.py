@@ -1,10 +1,13 @@
-"""Routes sends into the current record's transaction, or queues them for a later commit.
+"""Routes each send into the current transaction, or queues it for a later commit.
 
-A send made for a record goes to the transactional producer at once, and is committed or dropped
-with the record. A send without a record (timer, task, web view) is pending: it is produced in the
-open epoch, repeated after an abort, and its future resolves after the commit. If that future is
-cancelled, for example by a web view that stops waiting, the send is withdrawn unless it is already
-in a transaction. ``delivery="at_least_once"`` uses a plain producer, outside of transactions.
+When an agent sends while it processes a record, the send goes directly to the transactional
+producer. It is committed or aborted together with that record.
+
+A send from a timer, task or web view has no input record, and is called a *pending send*. It is
+produced in the current transaction and repeated after an abort. Its future resolves after the
+commit. Cancelling the future withdraws the send, unless the send is already in a transaction.
+
+A send with ``delivery="at_least_once"`` uses a non-transactional producer.
 """
 
 from __future__ import annotations
@@ -81,24 +84,29 @@ _TRANSACTION_ERRORS: Final = (ProducerFull, TransactionAborted, Fenced, OutcomeU
 
 
 class OutputRecordSender(EpochListener):
-    """Routes every send of the application into a transaction, or to a plain producer.
+    """Routes every send of the application to the transactional or the plain producer.
+
+    A *pending send* is a send without an input record, for example from a timer or a web view.
 
     Fields:
-        existing: topics known to exist; others are created by `TopicCreator`.
-        compacted: topics that reject records without a key.
-        behind_max_ms: how old a record may be, for the topics that have such a limit.
-        timestamps: decides which times become Kafka timestamps.
-        announce: Faust's signal ``on_produce_message``, if it has receivers; may add headers.
-        on_send_waiting: called when a send has to wait, so that a worker without partitions commits
-            it.
-        on_send_lost: ends the worker if a send was not made and no caller would notice.
-        transaction: the producer whose transaction is open, or None between epochs.
-        waiting: pending sends not produced in the present attempt, oldest first.
-        in_epoch: pending sends produced in the present attempt. Invariant: after an abort they
-            stand in front of ``waiting`` again, in order.
-        sent: records sent in the present epoch, without pending sends.
-        is_pending_rejected: whether the transaction rejected a pending send, so that it has to end.
-        ended: the error of all sends, once the application has stopped while its process continues.
+        existing: the topics that are known to exist. `TopicCreator` creates the other topics.
+        compacted: the compacted topics, which reject records without a key.
+        behind_max_ms: maps topics to the maximum age of a record's timestamp, if they have such a
+            limit.
+        timestamps: decides whether an event time is sent as the Kafka timestamp or in a header.
+        announce: Faust's ``on_produce_message`` signal, or None if it has no receivers. Receivers
+            may add headers.
+        on_send_waiting: is called when a send has to wait, so that even a worker without partitions
+            commits it.
+        on_send_lost: stops the worker if a send is lost and no caller would notice.
+        transaction: the producer whose transaction is open, or None between transactions.
+        waiting: the pending sends that are not in the current transaction yet, oldest first.
+        in_epoch: the pending sends in the current transaction. Invariant: an abort moves them to
+            the front of ``waiting``, in order.
+        sent: the number of records sent in the current transaction, excluding pending sends.
+        is_pending_rejected: whether the transaction rejected a pending send and must therefore end.
+        ended: the error that every send raises after the application has stopped in a process that
+            keeps running.
     """
 
     def __init__(
@@ -149,10 +157,10 @@ class OutputRecordSender(EpochListener):
         """Send one encoded record.
 
         Raises:
-            SerializationError: the broker would reject it; this counts as a failure of the input
-                record.
-            OutsideRecord: the record that it is sent for is finished already.
-            StaleAttempt: its attempt was aborted; the send is dropped.
+            SerializationError: the broker would reject the record. This counts as a failure of the
+                input record.
+            OutsideRecord: the input record that caused the send has already finished processing.
+            StaleAttempt: the input record's transaction was aborted, so the send is dropped.
         """
         if topic not in self.existing:
             self._create_topic_in_background(topic)
@@ -223,7 +231,10 @@ class OutputRecordSender(EpochListener):
     def _can_use_as_timestamps(
         self, topic: str, times_ms: Sequence[int], origin: OutputTimestampOrigin
     ) -> bool:
-        """Return whether all times of a batch can be Kafka timestamps. If so, validate them."""
+        """Return whether all these event times can be sent as Kafka timestamps, without headers.
+
+        Raise `SerializationError` if no header applies but the broker would reject a timestamp.
+        """
         first_ms, last_ms = min(times_ms), max(times_ms)
         if first_ms < 0:
             if topic in self._inheriting_topics:
@@ -337,7 +348,10 @@ class OutputRecordSender(EpochListener):
     def _check_send_and_get_producer(
         self, record: RecordEvent, topic: str, savepoint_of: Callable[[Any], Savepoint] | None
     ) -> TransactionalProducer:
-        """Check that a record may still send, and return the open transaction's producer."""
+        """Check that an agent may still send for ``record``, and return the transactional producer.
+
+        This also marks the input record as having effects.
+        """
         transaction = self.transaction
         if transaction is None:
             admit_send_or_write(self.gate, record, SEND, topic)
@@ -350,9 +364,9 @@ class OutputRecordSender(EpochListener):
         return transaction
 
     def _check_agent_context(self, reference: ref[Any] | None, topic: str) -> None:
-        """Reject an agent's send that cannot be attributed to an input record.
+        """Raise `OutsideRecord` if an agent's send cannot be attributed to an input record.
 
-        Before its first record an agent may send as a timer does.
+        One case is allowed: the agent's main task may send before it starts to read its stream.
         """
         if reference.__class__ is not AgentContextMarker:
             return
@@ -501,13 +515,13 @@ class OutputRecordSender(EpochListener):
             asyncio.ensure_future(sent).add_done_callback(complete)
 
     def attach_transaction(self, transaction: TransactionalProducer) -> None:
-        """Direct sends into a new transaction, starting with the pending sends."""
+        """Route further sends into a new transaction, and produce the sends that were waiting."""
         self.transaction = transaction
         self.is_pending_rejected = False
         self.produce_pending_sends()
 
     def produce_pending_sends(self) -> None:
-        """Produce pending sends into the open transaction, if there is one."""
+        """Produce the queued sends of timers, tasks and web views, if a transaction is open."""
         transaction = self.transaction
         if transaction is None:
             return
@@ -567,10 +581,12 @@ class OutputRecordSender(EpochListener):
         return True
 
     def check_for_rejected_pending_sends(self, *, is_alone: bool) -> bool:
-        """Return whether a broker rejected a pending send of the current attempt.
+        """Return whether a broker rejected a send from a timer, task or view in this transaction.
 
-        A rejected send is retried once, and then its future fails. ``is_alone`` means that nothing
-        else was rejected. In that case the worker stops if reprocessing would repeat the send
+        Such a send is retried once, and then its future fails.
+
+        ``is_alone`` means that no other kind of send was rejected. The worker then stops if the
+        rejected send came from an in-memory channel, because reprocessing would repeat that send
         forever.
         """
         rejected = [entry for entry in self.in_epoch if entry.rejection is not None]
@@ -580,7 +596,7 @@ class OutputRecordSender(EpochListener):
         return bool(rejected)
 
     def count_engine_send(self, topic: str, size_bytes: int) -> None:
-        """Count a record that the engine itself put into the epoch (a dead letter)."""
+        """Add an engine-made record, such as a dead-letter record, to the send counters."""
         self.sent += 1
         self.sent_bytes += size_bytes
         self.produced[topic] = self.produced.get(topic, 0) + 1
@@ -590,11 +606,11 @@ class OutputRecordSender(EpochListener):
         return bool(self.sent or self.in_epoch or self.is_pending_rejected)
 
     def detach_transaction(self) -> None:
-        """Stop sending into this epoch's transaction. Pending sends wait for the next one."""
+        """Stop sending into the current transaction. Queued sends wait for the next transaction."""
         self.transaction = None
 
     def on_commit(self, ended: EpochEnded | None = None) -> None:
-        """Resolve the futures of the epoch's pending sends."""
+        """Reset the send counters, and resolve the futures of the committed sends."""
         del ended
         self.sent = 0
         self.sent_bytes = 0
@@ -604,9 +620,10 @@ class OutputRecordSender(EpochListener):
             entry.resolve()
 
     def on_abort(self, ended: EpochEnded | None = None) -> None:
-        """Requeue the aborted attempt's pending sends in order, and drop all other sends.
+        """After an abort, queue the sends of timers, tasks and web views again, in order.
 
-        A pending send that an in-memory channel caused is also dropped if reprocessing repeats it.
+        Sends that reprocessing will repeat are dropped instead. These are the sends that input
+        records caused, directly or through an in-memory channel.
         """
         del ended
         self.sent = 0
@@ -663,7 +680,10 @@ def _take_savepoint(transaction: TransactionalProducer) -> Savepoint:
 
 
 def _classify_time_origin(time_class: type[float] | None) -> OutputTimestampOrigin:
-    """Return the origin of a ``timestamp=`` from its class; None means none was passed."""
+    """Return whether a send's timestamp is explicit, a Kafka timestamp or another event time.
+
+    ``time_class`` is the class of the ``timestamp=`` argument, or None if the argument was omitted.
+    """
     if time_class is None:
         return OutputTimestampOrigin.EVENT
     if time_class is not InheritedEventTime:
@@ -677,8 +697,10 @@ def _classify_time_origin(time_class: type[float] | None) -> OutputTimestampOrig
 
 
 def can_send_batch(sender: OutputRecordSender) -> bool:
-    """Return whether `OutputRecordSender.send_batch` may be used. It requires a current record of
-    this app's attempt, and no ``on_produce_message`` receivers, which may add headers.
+    """Return whether the caller may use `OutputRecordSender.send_batch`.
+
+    The caller must be processing a record in this application's current transaction. The
+    application must also have no ``on_produce_message`` receivers, because they may add headers.
     """
     record = current_record()
     return (
@@ -713,22 +735,29 @@ def _fail_message_future(message: FutureMessage, sent: asyncio.Future[Any]) -> N
 
 
 def _noop_send_lost_callback(error: BaseException) -> None:
-    """Do nothing: no worker runs in this process, and the error is raised to the caller."""
+    """Do nothing. This is the default ``on_send_lost`` when the process runs no worker.
+
+    The caller of the send still gets the error.
+    """
     del error
 
 
 def _noop_send_waiting_callback() -> None:
-    """Do nothing: no worker runs in this process."""
+    """Do nothing. This is the default ``on_send_waiting`` when the process runs no worker."""
 
 
 _SINGLE_SENDS_MAX = 1_000
-"""How many records of a batch are sent one by one before yielding to the event loop."""
+"""The maximum number of records that one `send_batch` call sends individually.
+
+Records are sent individually if they need headers. The limit lets the caller yield to the event
+loop.
+"""
 
 _QUEUE_POLL_S = 0.01
 _QUEUE_POLLS_MAX = 500
-"""How often a full producer queue is polled, for 5 s in total.
+"""The maximum number of times that a send polls a full producer queue (5 s in total).
 
-After that, the broker is presumably unreachable, and the epoch's timeouts apply.
+After that, the broker is presumably unreachable, and the transaction's timeouts apply.
 """
 _QUEUED_RECORDS_MAX = 400_000
 

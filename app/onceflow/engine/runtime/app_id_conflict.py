@@ -1,13 +1,13 @@
-"""Detects another program with the same app id that writes to the same changelogs.
+"""Detects another program that uses the same app id and writes to the same changelogs.
 
-The group divides each topic among the workers that read it. If two programs read different topics,
-both get partition 3, say, and with it partition 3 of their common tables. Each updates its own
-copy, and the last write wins. So a worker compares the owners of a task, whichever topics they
-read.
+Such programs share one consumer group. If they read different topics, each may be assigned
+partition 3 of its topic. Each then updates a separate copy of partition 3 of their common tables,
+and overwrites the other's changes. A worker therefore checks who else owns its tasks, whichever
+topics they read.
 
-A program that starts later exits before it has written anything. If both start together, both exit
-after half a minute. Each has then written entries without the other's, and the application must be
-reset with ``onceflow reset``.
+A program that starts later exits before it has written anything. If the two programs start
+together, they both exit after half a minute. Their state is then inconsistent, and the application
+must be reset with ``onceflow reset``.
 """
 
 from __future__ import annotations
@@ -35,11 +35,12 @@ _RECHECK_S = 1.0
 _INTERNAL_SUFFIXES = (REPARTITION_SUFFIX, PAIRS_SUFFIX, ROWS_SUFFIX, LEADER_SUFFIX)
 
 _MARGIN_S = 5.0
-"""The extra time that a killed worker may stay in the group after its session expires."""
+"""How many seconds a killed worker may stay in the consumer group after its session ends."""
 
 _SESSIONS_TO_WAIT = 3
-"""How long a running worker tolerates an app id conflict, in session timeouts. The delay lets the
-newly started program exit first.
+"""How many session timeouts a running worker waits before an app id conflict stops it.
+
+The delay lets the newly started program with the same app id exit first.
 """
 
 
@@ -70,7 +71,11 @@ class AppIdConflictDetector:
         self._has_worked = True
 
     async def check_conflict(self, timeout_s: float | None = None) -> bool:
-        """Return whether another program shares a task; raise if that lasts too long."""
+        """Return whether another program with the same app id owns one of this worker's tasks.
+
+        Raise `TopologyError` once the conflict has lasted ``timeout_s``, by default three session
+        timeouts.
+        """
         topics = await self._find_conflicting_topics()
         if not topics:
             self._since_s = None
@@ -91,7 +96,7 @@ class AppIdConflictDetector:
         )
 
     async def _find_conflicting_topics(self) -> list[str]:
-        """Return other programs' topics whose partitions map to this worker's tasks."""
+        """Return the input topics of another program that writes this worker's table partitions."""
         context, counts = self.context, self.context.partition_counts
         tables = list_non_global_changelogs(self.state_registry)
         read = {topic for topic in counts if not topic.endswith(LEADER_SUFFIX)}
@@ -126,11 +131,11 @@ class AppIdConflictDetector:
     async def _find_partitions_of_other_writers(
         self, partitions: set[Partition], tables: frozenset[str]
     ) -> set[Partition]:
-        """Return the partitions last owned by another worker that writes any of ``tables``.
+        """Return the ``partitions`` whose last owner is another worker that writes ``tables``.
 
-        A worker still counts after it has released a partition, because a rebalance revokes all
-        partitions from both programs. A program that has never owned its partitions does not count,
-        because that program is the one that must exit.
+        One common table is enough. The last owner counts even after it has released the partition,
+        because a rebalance revokes all partitions from both programs. A program that has never
+        owned its partitions does not count, because that newer program must exit instead.
         """
         if not partitions:
             return set()

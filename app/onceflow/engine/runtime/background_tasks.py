@@ -1,7 +1,8 @@
 """Decides when the application's tasks, timers and crontabs run.
 
-Two versions of an application have separate consumer groups, so each elects a leader. Only the
-active version's leader counts. A replay runs no background work at all.
+During a blue/green upgrade, each application version has a separate consumer group and elects a
+leader. Only the active version's leader runs the ``on_leader=True`` tasks. `onceflow replay` runs
+no background work at all.
 """
 
 from __future__ import annotations
@@ -22,21 +23,21 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
 
 _FRAMEWORKS: Final = ("faust.", "mode.", "onceflow.engine.")
-"""The module prefixes of the framework services that make up a worker."""
+"""The module prefixes that identify service tasks of Faust, mode and onceflow itself."""
 
 _until_active: ContextVar[Callable[[], Awaitable[None]] | None] = ContextVar("active", default=None)
-"""The function that `wait_until_active` calls.
+"""A context variable with the function that waits until this app version is active.
 
-Some tasks, timers and crontabs keep running while their application version is not active. This
-context variable is set inside them.
+`wait_until_active` calls the function. The variable is set inside the tasks, timers and crontabs
+that keep running while a blue/green upgrade has the other version active.
 """
 
 
 async def wait_until_active() -> None:
-    """In a task, timer or crontab, wait until this version is active.
+    """In a task, timer or crontab, wait until this application version is the active version.
 
-    An inactive version discards requests to agents. Without this wait, the caller would wait for a
-    reply forever.
+    During a blue/green upgrade, an inactive version discards requests to agents. Without this wait,
+    the caller would wait for a reply forever.
     """
     if (wait := _until_active.get()) is not None:
         await wait()
@@ -96,7 +97,11 @@ class BackgroundTaskController:
             await self._role_changed.wait()
 
     async def _run_while_active(self, task: Callable[[], Awaitable[Any]]) -> None:
-        """Run a task once this version is active; start it again if a cutover interrupts it."""
+        """Run a leader-only task only while this application version is active.
+
+        If a blue/green cutover makes the version inactive, the task is cancelled. The task starts
+        again when the version becomes active again.
+        """
         while True:
             await self._wait_for_role(lambda: self._is_active)
             running = asyncio.ensure_future(task())
@@ -114,7 +119,10 @@ class BackgroundTaskController:
 
     @contextmanager
     def disabled(self) -> Generator[None]:
-        """Suppress the app's background work; its services start without their tasks."""
+        """A context manager that keeps the app's tasks, timers and crontabs from running.
+
+        The application's services still start, but without their service tasks.
+        """
         self.skipped += [task.__name__ for task in self._tasks]
         self._tasks.clear()
         wrappers = FunctionPatcher({"mode.services:Service._get_tasks": self._filter_app_tasks})

@@ -25,8 +25,9 @@ MarkerReading = asyncio.Future["Mapping[Partition, CommittedOffset]"]
 
 
 class CommitMarkerReader:
-    """Reads commit markers for queries. One request to Kafka serves all queries that are waiting
-    when the request starts.
+    """Fetches committed offsets and their metadata (commit markers) for interactive queries.
+
+    Concurrent queries share one request to Kafka.
     """
 
     def __init__(self, clients: KafkaClients, stability: OffsetReadConsistency) -> None:
@@ -45,7 +46,7 @@ class CommitMarkerReader:
         return await asyncio.shield(self.schedule_read(partitions))
 
     def schedule_read(self, partitions: Iterable[Partition]) -> MarkerReading:
-        """Add partitions to the next read, and return its future, which other callers share."""
+        """Add partitions to the next offset fetch, and return the shared future of that fetch."""
         self._requested.update(partitions)
         if self._next is None:
             self._next = asyncio.get_running_loop().create_future()

@@ -1,7 +1,8 @@
-"""Creates the components of the engine and connects them.
+"""Creates the components of the engine and connects them to each other.
 
-This happens with the app's transport, possibly at import time and without an event loop. Clients,
-threads and stores are created when the worker starts.
+The components are created together with the app's Faust transport. That may happen at import time,
+without an event loop. Connections, threads and state stores are created later, when the worker
+starts.
 """
 
 from __future__ import annotations
@@ -76,7 +77,11 @@ class EngineComponents:
         settings: Settings,
         replication_factor: Callable[[int | None], int],
     ) -> None:
-        """Create the components; ``replication_factor`` resolves a topic's declared factor."""
+        """Create and connect the components.
+
+        ``replication_factor`` is a function that maps a topic's declared replication factor, or
+        None, to the factor to use.
+        """
         self.app = app
         self.state_registry = StatefulOperatorRegistry(app)
         self.topic_registry = TopicRegistry()
@@ -139,7 +144,7 @@ class EngineComponents:
         clients.hanging_txns.written_topics = self._list_written_topics
 
     def _create_processing_components(self) -> None:
-        """Create the components that agents use: the gate, the sender and the stores."""
+        """Create the components for record delivery, sends and state stores."""
         context, clients = self.context, self.clients
         self.gate = RecordDeliveryGate(AttemptId(0, 0))
         self.tracing = RecordTracerHolder(app=self.app, gate=self.gate)
@@ -221,7 +226,7 @@ class EngineComponents:
         )
 
     def _create_tasks(self) -> None:
-        """Create the tasks, the components that work on their state, and the group membership."""
+        """Create the task manager, the group membership, and the components that use task state."""
         context, state_registry, clients = self.context, self.state_registry, self.clients
         self.tasks = TaskManager(
             context=context,
@@ -367,7 +372,10 @@ class EngineComponents:
         return self.epochs
 
     def waits_for_kafka(self) -> bool:
-        """Return whether a slow record may be waiting for Kafka."""
+        """Return whether an agent's slowness may be caused by a wait for Kafka.
+
+        For example, the worker may be creating a topic, or the brokers may not be responding.
+        """
         return (
             self.topic_creator.is_ensuring_topic
             or self.key_quoting.is_resolving_format
@@ -380,9 +388,10 @@ class EngineComponents:
         return {*outputs, *self.context.own_topics, *self.produced, *self.sender.produced}
 
     def create_epoch_driver(self, *others: EpochListener) -> EpochDriver:
-        """Create the driver of the commit protocol; the two-phase sinks must be known.
+        """Create the `EpochDriver`, which runs the commit protocol.
 
-        ``others`` are further epoch listeners, which are called after the built-in ones.
+        Call this only after the two-phase sinks are known. ``others`` are additional listeners for
+        commits and aborts. They are called after the built-in listeners.
         """
         context, state_registry, clients = self.context, self.state_registry, self.clients
         standby = StandbyEpochListener(
@@ -439,7 +448,10 @@ class EngineComponents:
     def _create_open_epoch(
         self, standby: StandbyEpochListener, others: Iterable[EpochListener]
     ) -> OpenEpoch:
-        """Create the open epoch with its listeners, in the order in which they are called."""
+        """Create the `OpenEpoch`, which represents the work of the current transaction.
+
+        Its listeners for commits and aborts are listed here, in the order in which they are called.
+        """
         listeners = (
             self.replay_checkpointer,  # before the watermarks lose their previous values
             self.tasks.watermarks,
@@ -471,7 +483,7 @@ class EngineComponents:
         )
 
     def _create_takeover(self, effect: BeginPartitionTakeover) -> PartitionTakeoverDriver:
-        """Create the driver of one takeover."""
+        """Create the driver that takes over a set of newly assigned partitions."""
         return PartitionTakeoverDriver(
             context=self.context,
             state_registry=self.state_registry,

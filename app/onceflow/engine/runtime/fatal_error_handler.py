@@ -1,8 +1,8 @@
-"""Handles a fatal error: the process exits if it was started as a worker.
+"""Handles a fatal error: a worker process exits, and an embedded application stops.
 
-Any other process belongs to a host program, such as a web server or a notebook. There only the
-application ends: it processes and commits nothing more, and leaves the group so that other workers
-get its partitions. Later calls to it raise an error.
+An application is embedded if it runs inside a host program, such as a web server or a notebook. The
+host keeps running. The application processes and commits nothing more, and leaves the consumer
+group so that other workers get its partitions. Later calls to the application raise an error.
 """
 
 from __future__ import annotations
@@ -28,7 +28,10 @@ if TYPE_CHECKING:
 
 
 class RaisingCrashEvent(asyncio.Event):
-    """Replaces an application's crash event, so that waiting for it raises the crash's error."""
+    """An event whose `wait` raises the application's crash error once the event is set.
+
+    It replaces the application's standard crash event.
+    """
 
     def __init__(self, app: AppT) -> None:
         super().__init__()

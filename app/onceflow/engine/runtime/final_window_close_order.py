@@ -1,12 +1,13 @@
-"""Keeps downstream tables behind upstream ones while a bounded run closes all windows.
+"""Closes upstream windows before downstream windows at the end of a bounded run.
 
-A window's result is emitted a grace period after its event time. If both tables advanced to the
-same time, the result would be late for a downstream window that has closed meanwhile. So a
-downstream table advances only to just before the earliest result that can still be emitted for it.
-`engine.event_time.upstream_watermarks` enforces the same rule while there is input.
+One windowed table may feed another. An upstream window emits its result one grace period after the
+result's event time. If the two watermarks advanced together, the downstream window could already be
+closed, and the result would be late. The downstream watermark therefore stops just before the
+earliest result that may still arrive. While there is still input,
+`engine.event_time.upstream_watermarks` enforces the same rule.
 
-Tables with the same input topics share one watermark, so limits apply per set of input topics.
-Within a cycle there is no limit, because every table would wait for itself.
+Tables with the same input topics share one watermark, so the limits apply per set of input topics.
+Tables in a cycle have no limit, because each table would wait for itself.
 """
 
 from __future__ import annotations
@@ -23,8 +24,9 @@ if TYPE_CHECKING:
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 _BEFORE_END_MS = 100
-"""The gap between the end of a Faust window and the start of the next window. A window's result has
-the end as its timestamp.
+"""The gap in ms between the end of a Faust window and the start of the next window.
+
+The gap matters because a window's result has the window's end as its timestamp.
 """
 
 
@@ -60,9 +62,7 @@ class DownstreamWatermarkLimiter:
         return any(self._receivers.values())
 
     def iter_first_due_times(self) -> Iterator[tuple[Any, FeedingTopics, int]]:
-        """Yield the time at which the next window closes in each table partition. Each item holds
-        the table, its input topics and that time.
-        """
+        """Yield (table, input topics, closing time of the next window) for each table partition."""
         watermarks = self._watermarks
         limit_ms = watermarks.wall_ms() + self._context.settings.clock_ahead_ms
         for task in watermarks.tasks_with_watermarks():
@@ -74,7 +74,11 @@ class DownstreamWatermarkLimiter:
                     yield table, watermarks.feeding_topics(table, task), due_range.first_ms
 
     def compute_watermark_limits_ms(self) -> dict[FeedingTopics, int]:
-        """Return how far downstream tables may advance once all emitted results are processed."""
+        """Return the maximum watermark for downstream tables, keyed by their input topics.
+
+        Each limit is just before the earliest result that an upstream window may still emit. The
+        limits assume that all results emitted so far have been processed.
+        """
         limits_ms: dict[FeedingTopics, int] = {}
         for table, feeds, first_ms in self.iter_first_due_times():
             limit_ms = max(0, first_ms - _emit_delay_ms(table) - _BEFORE_END_MS - 1)

@@ -1,6 +1,6 @@
-"""Reads how far the other application version has progressed during an upgrade.
+"""Reads how far the other application version has progressed in a blue/green upgrade.
 
-A version needs this information while it is draining or is a standby.
+A version needs this information while it is draining or is the standby version.
 """
 
 from __future__ import annotations
@@ -39,8 +39,10 @@ if TYPE_CHECKING:
 
 
 class _PendingReadLimits(NamedTuple):
-    """New offset limits for a standby's agents. They take effect once the active version's
-    changelogs are copied up to ``ends``.
+    """The offsets up to which the standby version of an upgrade may read next.
+
+    ``limits`` takes effect once the active version's changelogs have been copied up to the offsets
+    in ``ends``.
     """
 
     limits: Mapping[Partition, int]
@@ -49,7 +51,10 @@ class _PendingReadLimits(NamedTuple):
 
 @dataclass(eq=False, kw_only=True)
 class PeerVersionTracker:
-    """Updates `UpgradeState` from the other version's metadata records and committed offsets."""
+    """Tracks the progress of the other application version in a blue/green upgrade.
+
+    It reads that version's metadata records and committed offsets, and updates `UpgradeState`.
+    """
 
     context: WorkerContext
     state_registry: StatefulOperatorRegistry
@@ -78,29 +83,32 @@ class PeerVersionTracker:
         return self._offset_backup
 
     def load_renames(self, other_metadata: MetadataRecords) -> None:
-        """Find out which tables and agents have another name in the other version."""
+        """Store which tables and agents have a different name in the other application version."""
         own_id, upgrade = str(self.context.app.conf.id), self._upgrade
         upgrade.names = map_renamed_tables_and_agents(
             find_version_info(other_metadata), own_id, upgrade.version_info
         )
 
     def reset_read_limits(self) -> None:
-        """Stop the standby from reading input after its tasks have changed. Reading resumes once
-        the copied tables have been checked again.
+        """Pause the standby version's input after a rebalance has changed its tasks.
+
+        Reading resumes once the tables copied from the active version have been checked again.
         """
         self._pending = None
         self._upgrade.limits = dict.fromkeys(self._upgrade.limits, 0)
 
     async def refresh(self, role: UpgradeRole, other_metadata: MetadataRecords) -> None:
-        """Update the plan, positions and read limits for a role before it takes effect.
+        """Read the other version's progress, and update the upgrade plan and the read limits.
 
-        ``other_metadata`` must be read before this call, which reads the other version's offsets.
-        Every window that the metadata reports as closed was then closed by a record before those
-        offsets.
+        Call this before the upgrade role ``role`` takes effect.
+
+        The caller must read ``other_metadata`` first, and this method then reads the other
+        version's offsets. That order ensures that the offsets cover the records that closed the
+        windows reported in the metadata.
 
         Raises:
-            ConfigError: this version cannot have correct state.
-            Unreachable: Kafka does not answer.
+            ConfigError: this application version cannot build correct state.
+            Unreachable: Kafka does not respond.
         """
         upgrade = self._upgrade
         self.load_renames(other_metadata)
@@ -125,7 +133,7 @@ class PeerVersionTracker:
             self._pending, upgrade.limits = None, limits
 
     async def _fetch_committed_offsets(self, other: str) -> dict[Partition, OffsetAndMetadata]:
-        """Return the other version's offsets in all partitions of the topics that both read."""
+        """Return the other application version's committed offsets for the shared input topics."""
         names = self.context.partition_counts.keys() - self.context.repartition_topics
         requested = [
             partition
@@ -141,7 +149,10 @@ class PeerVersionTracker:
         return {each: at for each, at in found.items() if each.topic in read or not read}
 
     async def _fetch_log_starts(self) -> dict[Partition, ActiveVersionPosition]:
-        """Return the log start offsets of deferred topics, which retention may advance."""
+        """Return the log start offsets of the partitions that the standby does not read yet.
+
+        The offsets are fetched each time, because retention may advance them.
+        """
         plan = self._upgrade.plan
         topics = plan.expendable_topics - plan.skipped
         waiting = [each for each in self.intake.suspended if each.topic in topics]
@@ -151,10 +162,10 @@ class PeerVersionTracker:
         }
 
     async def _advance_read_limits(self, limits: Mapping[Partition, int]) -> None:
-        """Let a standby read more input once its copied tables have caught up.
+        """Let the standby version read up to ``limits`` once its table copies have caught up.
 
-        An agent then sees every entry that the active version had when it processed the same
-        record.
+        The standby copies tables from the active version. After this wait, a standby agent sees
+        every entry that the active version had when it processed the same record.
         """
         if self._pending is None:
             if limits == self._upgrade.limits or not self._upgrade.is_role_verified:
@@ -169,10 +180,10 @@ class PeerVersionTracker:
                 self._pending, self._upgrade.limits = None, pending.limits
 
     def _list_shared_changelogs(self) -> list[Partition]:
-        """Return the changelog partitions that must be copied before this standby reads on.
+        """Return the changelog partitions that the standby must copy before it reads more input.
 
-        They are the active version's changelogs of the copied tables that the standby's agents
-        read.
+        These changelogs belong to the active version. Only tables that the standby's agents read
+        are included.
         """
         plan, tasks = self._upgrade.plan, self.tasks.open
         global_tables = {

@@ -11,21 +11,25 @@ from onceflow.errors import OnceflowError, Unanswered
 from onceflow.http.query_api import StateQuery
 
 ResponseJson = dict[str, Any]
-"""The JSON of one partition's rows, or of a response to a client."""
+"""A JSON object with the result of an interactive query, for one partition or in total."""
 
 
 def to_client_error(error: OnceflowError) -> Unanswered:
-    """Convert an error for a client, omitting its message, which may contain a key."""
+    """Convert an internal error to the `Unanswered` error that a query client receives.
+
+    The original message is left out, because it may contain a table key.
+    """
     if isinstance(error, Unanswered):
         return error
     return Unanswered(503, f"The query cannot be served at the moment: {type(error).__name__}.")
 
 
 def build_response(shape: RowDecoder, query: StateQuery, parts: list[ResponseJson]) -> ResponseJson:
-    """Merge the responses of partitions into the response for the client.
+    """Merge the query results of several partitions into the response for the client.
 
-    A table with one value per key has it as ``value``. If several partitions have a row of the key,
-    ``rows`` has all of them, ``is_split`` says so, and there is no ``value``.
+    If the table has one value per key, the response has a ``value`` field. Otherwise it has a
+    ``rows`` list. If the key is found in several partitions, the response always has ``rows``, and
+    ``is_split`` is true.
     """
     rows = [row for part in parts for row in part["rows"]]
     having = [part for part in parts if part["rows"]] or parts[:1]

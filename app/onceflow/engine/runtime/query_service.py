@@ -80,7 +80,7 @@ if TYPE_CHECKING:
 _FOREVER_MS = 1 << 61
 
 _DIRECTORY_RELOAD_S = 0.2
-"""The minimum interval between directory reloads caused by a missing address."""
+"""The minimum time between two reloads of the worker addresses when an address is missing."""
 
 
 class QueryTarget(NamedTuple):
@@ -116,18 +116,21 @@ class QueryService(EpochListener):
         self._epoch_ended: asyncio.Future[None] | None = None
         self._directory_read_s = float("-inf")
         self._targets: dict[str, QueryTarget] = {}
-        """The tables queried since the last epoch ended."""
+        """A cache of the queried tables by name. It is cleared at every commit or abort."""
         self._after: dict[TaskStore, str] = {}
-        """Each store's committed input positions in ``after=`` format, cached per epoch.
+        """Caches each store's committed input offsets, formatted for the ``after=`` parameter.
+
+        The cache is cleared at every commit or abort.
         """
         self._owner_searches: dict[TaskId, asyncio.Task[None]] = {}
-        """The background searches for the new owners of reassigned tasks, until each owner
-        responds.
-        """
+        """Maps each reassigned stream task to the asyncio task that searches for its new owner."""
         self._running_queries: set[asyncio.Task[ResponseJson]] = set()
 
     def on_commit(self, ended: EpochEnded) -> None:
-        """Wake the queries that wait for a commit."""
+        """Clear the query caches, and wake the queries that wait for a commit.
+
+        Also mark the worker's metadata in the offset backup topic as committed.
+        """
         self.offset_backup.mark_metadata_committed()
         self.on_abort(ended)
 
@@ -148,7 +151,10 @@ class QueryService(EpochListener):
             await self.workers.close()
 
     async def _wait_for_epoch_end(self, until_s: float) -> bool:
-        """Wait briefly for the next epoch to end; return False if the deadline has passed."""
+        """Wait for the next commit or abort, but at most for `STATE_OWNER_CHECK_S`.
+
+        Return False without waiting if the deadline ``until_s`` has passed. Otherwise return True.
+        """
         left_s = until_s - env.monotonic()
         if left_s <= 0:
             return False
@@ -180,10 +186,10 @@ class QueryService(EpochListener):
             raise to_client_error(error) from error
 
     def handle_http_query(self, pending: PendingQuery) -> None:
-        """Handle a query from the HTTP thread, synchronously if it is a weak read of a local value.
+        """Answer an interactive query that the HTTP thread has passed to the event loop.
 
-        Starting a task for each query would take several times as long while records are being
-        processed.
+        A weak read of a local value is answered synchronously, and other queries run in an asyncio
+        task. On a busy worker, starting a task takes several times as long as the synchronous read.
         """
         try:
             found = (
@@ -203,10 +209,10 @@ class QueryService(EpochListener):
         task.add_done_callback(partial(_on_query_done, pending))
 
     def _read_local_value(self, query: StateQuery) -> ResponseJson | None:
-        """Serve the common query, for the current value of a key, from this worker's store.
+        """Return the response to a single-key query from this worker's store (the fast path).
 
-        Return None if the entry is not local or cannot be read yet; the caller then takes the slow
-        path.
+        Return None if the entry is not local or cannot be read yet. The caller then uses the
+        general path.
         """
         if not self.is_ready or not query.is_simple_lookup:
             return None
@@ -306,7 +312,7 @@ class QueryService(EpochListener):
     async def _query_key(
         self, target: QueryTarget, query: StateQuery, until_s: float
     ) -> list[ResponseJson]:
-        """Query the key's partition, then the others if they may also hold entries for it."""
+        """Query the key's partition, and then any other partitions that may hold the key."""
         count = target.partition_count
         first = get_key_partition(target.shape, query, count)
         parts = await self._query_partitions(target, query, [first], until_s)
@@ -383,7 +389,10 @@ class QueryService(EpochListener):
     async def _query_known_owners(
         self, target: QueryTarget, query: StateQuery, numbers: list[int], until_s: float
     ) -> dict[int, ResponseJson]:
-        """Query the partitions whose owners are known, and start a search for the others."""
+        """Query the partitions whose owning workers are known, and return results by partition.
+
+        For each remote partition that gave no result, start a background search for its owner.
+        """
         here, remote = await self._route_partitions(target, query, numbers)
         local = [self._query_local_store(target, query, number, until_s) for number in here]
         passed = [
@@ -421,7 +430,7 @@ class QueryService(EpochListener):
     async def _wait_for_owners(
         self, target: QueryTarget, read: ReadConsistency, numbers: list[int], until_s: float
     ) -> bool:
-        """Wait for the owner searches of these partitions; return False on timeout."""
+        """Wait for running searches for these partitions' new owners. Return False on timeout."""
         tasks = [
             TaskId(target.partition_count, n)
             for n in numbers
@@ -436,7 +445,11 @@ class QueryService(EpochListener):
     async def _route_partitions(
         self, target: QueryTarget, query: StateQuery, numbers: list[int]
     ) -> tuple[list[int], dict[Incarnation, list[int]]]:
-        """Split partitions into those served locally and those to forward, by owner."""
+        """Decide which partitions this worker answers itself, and which it forwards.
+
+        Return the local partition numbers, and a dict that maps each other worker to its partition
+        numbers.
+        """
         count = target.partition_count
         if not query.owner:
             remote = [n for n in numbers if self._get_readable_store(target, n, query.read) is None]
@@ -461,10 +474,10 @@ class QueryService(EpochListener):
         return here, others
 
     def is_partition_local(self, target: QueryTarget, number: int) -> bool:
-        """Return whether this worker has taken over a partition and is still assigned to it.
+        """Return whether this worker currently owns a table partition and can answer for it.
 
-        An open store is not enough: it has no committed offsets to report until the takeover
-        commits.
+        The partition must be assigned to this worker, and its takeover must have committed. An open
+        store is not enough, because it has no committed offsets to report before that commit.
         """
         task = self.tasks.open.get(TaskId(target.partition_count, number))
         if task is None or number not in target.source.parts:
@@ -475,7 +488,11 @@ class QueryService(EpochListener):
     def _get_readable_store(
         self, target: QueryTarget, number: int, read: ReadConsistency
     ) -> StoredTablePartition | None:
-        """Return a partition's local store. Only eventual reads may use a stale copy."""
+        """Return the local store from which a query may read a partition, or None.
+
+        If this worker does not own the partition, only an eventual read may use a local copy, which
+        may be stale.
+        """
         store = self.tasks.get_store(TaskId(target.partition_count, number))
         if store is not None and self.is_partition_local(target, number):
             return StoredTablePartition(store, target.name)
@@ -586,14 +603,18 @@ class QueryService(EpochListener):
         return proof is PartitionOwnershipStatus.OURS
 
     def get_ownership_check_partition(self, task: TaskId) -> Partition | None:
-        """Return the input partition whose commit marker identifies the task's owner. Return None
-        if the task is not open on this worker.
+        """Return the input partition whose committed offset metadata names the task's owner.
+
+        Return None if the task is not open on this worker.
         """
         here = self.tasks.open.get(task)
         return None if here is None else min(here.partitions)
 
     def get_ownership_from_marker(self, marker: CommitMarker | None) -> PartitionOwnershipStatus:
-        """Return which worker owns a task according to a commit marker."""
+        """Return whether the metadata of a committed offset names this worker as the owner.
+
+        The result is a `PartitionOwnershipStatus`.
+        """
         return evaluate_partition_ownership(
             marker, self.context.incarnation, self.get_epochs().transactions.begun
         )
@@ -601,7 +622,11 @@ class QueryService(EpochListener):
     # -- other workers --
 
     async def _find_owners(self, tasks: Collection[TaskId]) -> None:
-        """Look up the unknown owners of these tasks in their commit markers."""
+        """Find out which workers own these tasks, and cache the result.
+
+        The owners are read from the metadata of the committed offsets. Tasks with a cached owner
+        are skipped.
+        """
         counts = self.context.partition_counts.items()
         inputs = {
             Partition(topic, task.number): task
@@ -634,7 +659,10 @@ class QueryService(EpochListener):
         return endpoint
 
     async def _get_endpoint(self, owner: Incarnation) -> WorkerEndpoint | None:
-        """Return a worker's addresses; None if unknown, as for workers of earlier versions."""
+        """Return another worker's addresses, or None if they are unknown.
+
+        For example, the addresses are unknown for workers that run an earlier version.
+        """
         now_s = env.monotonic()
         if (
             owner not in self.directory.workers
@@ -656,7 +684,10 @@ class QueryService(EpochListener):
         numbers: list[int],
         until_s: float,
     ) -> list[ResponseJson]:
-        """Forward a query to the partitions' owner; return [] if it lost them or is unreachable."""
+        """Forward a query to the worker that owns these partitions, and return its results.
+
+        Return an empty list if that worker is unreachable or no longer owns the partitions.
+        """
         if self.workers is None:
             raise Unanswered(
                 501,
@@ -746,7 +777,11 @@ def _build_row_filter(query: StateQuery) -> RowFilter:
 def _extend_filter_to_equal_keys(
     row_filter: RowFilter, query: StateQuery, copy: StoredTablePartition, shape: RowDecoder
 ) -> RowFilter:
-    """Extend a row filter to all encodings of a key, if the query has ``equal_to=``."""
+    """Return a row filter for all stored keys that equal the query's ``equal_to=`` key.
+
+    Keys that are equal in Python may have different encodings in the store. Without ``equal_to=``,
+    the filter is returned unchanged.
+    """
     if not query.equal_to:
         return row_filter
     try:

@@ -31,7 +31,10 @@ if TYPE_CHECKING:
     from onceflow.engine.runtime.component_wiring import EngineComponents
 
 FORM_VARIABLE: Final = "ONCEFLOW_GROUP_BY_NAMES"
-"""The environment variable ("long" or "short") that overrides the form of the names."""
+"""The environment variable that selects the naming scheme of `App.group_by` topics.
+
+With "long", the topic names contain the application id twice. With "short", they contain it once.
+"""
 
 
 def _uses_long_names(context: WorkerContext) -> bool:
@@ -41,8 +44,9 @@ def _uses_long_names(context: WorkerContext) -> bool:
 
 
 def get_group_by_topic_prefixes(context: WorkerContext) -> tuple[str, str]:
-    """Return the two possible name prefixes of `App.group_by` topics. The prefix in use comes
-    first.
+    """Return the (current, alternative) name prefix of `App.group_by` repartition topics.
+
+    One prefix is ``<app id>``, and the other is ``<app id>-<app id>``.
     """
     short = str(context.app.conf.id)
     return (f"{short}-{short}", short) if _uses_long_names(context) else (short, f"{short}-{short}")
@@ -62,7 +66,10 @@ def _find_required_name_form(context: WorkerContext, existing: Collection[str]) 
 
 
 async def check_repartition_names(context: WorkerContext, clients: KafkaClients) -> None:
-    """Raise a ConfigError if the repartition topics already exist under the other names."""
+    """Raise `ConfigError` if the repartition topics exist only under another naming scheme.
+
+    The scheme depends on whether the application was first started with ``after=``.
+    """
     names, existing = context.other_names, dict[str, object]()
     if names:
         with suppress(ConfigError):  # ACLs that hide the other names prove that they are not used.
@@ -78,11 +85,14 @@ async def check_repartition_names(context: WorkerContext, clients: KafkaClients)
 
 
 def adopt_repartition_names(components: EngineComponents, command: Sequence[str] = ()) -> None:
-    """Make a CLI process use the repartition topics that exist in Kafka. Blocks.
+    """Restart this CLI process if needed, so that it uses the existing repartition topics.
 
-    If the application has to be imported again, the process is replaced by ``command``, or by its
-    own command line. If Kafka does not answer, the names stay as they are: a command reports that
-    itself, and a worker calls `check_repartition_names`.
+    The topic names are chosen when the application is imported, so switching to other names needs a
+    new process. The process is replaced by ``command``, which defaults to the current command line.
+
+    This function blocks while it queries Kafka. If Kafka does not respond, the names stay
+    unchanged. A CLI command then reports the connection error itself, and a worker later calls
+    `check_repartition_names`.
     """
     own, names = f"{components.app.conf.id}-", components.context.other_names
     agents = () if components.context.has_other_version else components.app.agents.values()

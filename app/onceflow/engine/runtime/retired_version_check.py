@@ -1,9 +1,8 @@
 """Prevents a retired application version from starting again.
 
-A version is retired once `onceflow upgrade finish` has removed it.
-
-Without its topics and offsets, it would look like a new application, and would repeat the output
-of the whole input next to the active version.
+A version is retired once `onceflow upgrade finish` has removed its topics and offsets. If it
+started again, it would look like a new application. It would reprocess the whole input and
+duplicate the active version's output.
 """
 
 from __future__ import annotations
@@ -41,7 +40,11 @@ def check_not_retired(app_id: str, metadata: MetadataRecords) -> None:
 
 
 async def find_sibling_versions(context: WorkerContext, clients: KafkaClients) -> list[str]:
-    """Return the ids of this application's other versions that the ACLs make visible."""
+    """Return the application ids of the other versions of this application.
+
+    Versions are found by their offset backup topics, so a version is missed if ACLs hide that
+    topic.
+    """
     own, topics = str(context.app.conf.id), set[str]()
     with suppress(ConfigError):
         topics = {each.topic for each in await clients.admin.list_partitions()}
@@ -65,10 +68,12 @@ async def read_version_metadata(
 async def check_new_id_not_retired(
     context: WorkerContext, clients: KafkaClients, topic_creator: TopicCreator
 ) -> None:
-    """Check that no other version lists this apparently new application id as retired.
+    """Check that an app id that looks new does not belong to a retired application version.
+
+    The metadata of the application's other versions lists the retired ids.
 
     Raises:
-        ConfigError: the id is retired; exit 2.
+        ConfigError: the id is retired. The exit code is 2.
     """
     for version in sorted(
         {*await find_sibling_versions(context, clients), context.settings.predecessor} - {""}

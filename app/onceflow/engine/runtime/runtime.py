@@ -64,8 +64,10 @@ from onceflow.settings import Settings
 log = EventLogger(__name__)
 
 _IDLE_S = 4.0
-"""The housekeeping interval of an idle worker. It must be shorter than the stall detector's longest
-check interval. Otherwise the detector would undercount waiting time.
+"""How often, in seconds, an idle worker runs its periodic housekeeping.
+
+Housekeeping runs the stall check. This interval must be shorter than the longest gap that the stall
+detector counts, or waiting time would be undercounted.
 """
 
 _METRICS_FRESH_S = 1.0
@@ -91,10 +93,11 @@ def get_runtime(app: AppT) -> EngineRuntime:
 
 
 class EngineRuntime(EngineComponents):
-    """Starts, measures and stops the engine of one app in this process.
+    """Starts and stops the engine of one app in this process, and updates its metrics.
 
-    It extends `EngineComponents` because it uses nearly all of them, and so that commands and tests
-    reach each one directly as an attribute of `get_runtime(app)`. It overrides no method.
+    The class extends `EngineComponents`, because it uses nearly all components. Commands and tests
+    can therefore reach each component as an attribute of `get_runtime(app)`. No method is
+    overridden.
     """
 
     def __init__(
@@ -238,8 +241,9 @@ class EngineRuntime(EngineComponents):
                 agent.register_async_calls(self.intake.calls)
 
     def _subscribe_to_role_changes(self) -> None:
-        """Apply the upgrade role to external calls, background tasks and the status page. Apply it
-        again whenever the role changes.
+        """Notify components of this version's blue/green upgrade role, now and on every change.
+
+        The components handle async I/O, external calls, background tasks and the status page.
         """
         self.background.restrict_leader_to_active_version()
         self.app.exit_stack.callback(self.call_guard.close)
@@ -349,7 +353,10 @@ class EngineRuntime(EngineComponents):
         return [] if conf.topic_disable_leader else [conf.id + LEADER_SUFFIX]
 
     async def declare_topics(self) -> None:
-        """Create the missing topics that are known before the subscription, concurrently."""
+        """Create the application's missing topics concurrently, before the consumer subscribes.
+
+        Only the topics that are known at that point are created.
+        """
         topic_creator = self.topic_creator
         changelogs = {
             source.changelog_topic_name: source
@@ -377,14 +384,18 @@ class EngineRuntime(EngineComponents):
             await declare_changelogs()
 
     async def describe_topics(self, names: list[str]) -> list[str]:
-        """Create missing topics, and record the ids of input, outbox and changelog topics.
+        """Prepare the topics and producers before the worker subscribes to ``names``.
+
+        Create missing topics, and record the ids of the input, outbox and changelog topics. Then
+        wait for the producers, and start the outbox sinks.
 
         Returns:
-            the topics to read, excluding the inputs of agents that need an invalid topic.
+            The topics to subscribe to. An input topic is left out if its agent needs a topic with
+            an invalid name.
 
         Raises:
-            NameRefused: a topic name is invalid, and a table or join needs it or the run is
-                bounded.
+            NameRefused: a topic name is invalid, and a table, a join or a bounded run depends on
+                that topic.
         """
         topic_creator = self.topic_creator
         await topic_creator.create_declared_topics()
@@ -463,9 +474,10 @@ class EngineRuntime(EngineComponents):
         self.status.measure()
 
     def _trim_repartition_topics(self) -> None:
-        """Delete processed records of repartition topics, whose retention is unlimited.
+        """Delete the processed records of repartition topics, whose retention is unlimited.
 
-        The first call also warns of orphaned records, since all streams have started by then.
+        The first time, also warn about repartition topics with records that no stream reads. All
+        streams have started by then.
         """
         now_s = env.monotonic()
         if now_s - self._trimmed_s < TRIM_INTERVAL_S:
@@ -516,7 +528,10 @@ class EngineRuntime(EngineComponents):
 
 
 def _log_cleanup_failure(task: asyncio.Task[Any]) -> None:
-    """Log a failed cleanup, which only wastes disk space or omits a warning."""
+    """Log the error of a background cleanup task, if it failed.
+
+    Such a failure is harmless: it only wastes disk space or omits a warning.
+    """
     if not task.cancelled() and task.exception() is not None:
         log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(task.exception()))
 
@@ -528,7 +543,7 @@ def _may_repartition(agent: Any) -> bool:
 
 
 def _tune_gc() -> None:
-    """Make full garbage collections rare, and freeze the objects created at import."""
+    """Make full garbage collections rare, and exclude existing objects with `gc.freeze`."""
     preload_arrow_if_imported()
     gc.collect(1)  # older objects were collected while their number grew
     gc.freeze()

@@ -1,7 +1,7 @@
 """Detects a worker that has work but makes no progress, and exits if the stall persists.
 
-Work means partitions with input, takeovers, sends from outside an agent, and joining the group. The
-rules are in `decisions.stall_detection`.
+A worker has work while it has unprocessed input, is taking over partitions, has uncommitted sends
+from outside agents, or is joining the consumer group. The rules are in `decisions.stall_detection`.
 """
 
 from __future__ import annotations
@@ -90,7 +90,10 @@ class WorkerStallMonitor:
             self._exit_task = asyncio.ensure_future(self._exit_if_brokers_respond(why))
 
     def _collect_waiting_work(self) -> dict[Partition | str, WaitingItemStatus]:
-        """Return all waiting work with its progress and the reason for waiting."""
+        """Return each item of unfinished work, with a progress value and the cause of its wait.
+
+        An item is a partition, the group join, or the uncommitted sends from outside agents.
+        """
         intake = self.intake
         if intake.poll is None or self.context.is_stopping:
             return {}
@@ -125,10 +128,11 @@ class WorkerStallMonitor:
         return waiting
 
     def _count_progress_of_awaited_partitions(self, committed: Mapping[Partition, Offset]) -> None:
-        """Treat a waiting partition as making progress while the partitions it waits for do.
+        """Credit each waiting partition with the progress of the partitions that it waits for.
 
-        One partition can wait for others because an agent reads batches in their order of arrival.
-        Backpressure has the same effect, because it stops fetching for all partitions.
+        A partition that only waits its turn is then not reported as stalled. A partition may wait
+        for a table's source topic, or for an agent that is reading earlier batches of other
+        partitions. It may also wait because backpressure has stopped all fetching.
         """
         intake = self.intake
         if intake.poll is not None and intake.poll.flow is not BackpressureState.OPEN:

@@ -1,7 +1,7 @@
-"""Collects the data of the status page when it is read; see ``observe.status_snapshot``.
+"""Collects the data for the status page on request; see ``observe.status_snapshot``.
 
-The consumer group is described periodically to list the workers. The response never blocks or
-decides anything.
+The list of workers comes from describing the consumer group periodically in the background. That
+information is only displayed, and processing never waits for it or depends on it.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ worker polls and the group rarely changes.
 """
 
 _EMPTY_GROUP_POLL_S = 1.0
-"""The shorter interval used while the group is empty and this worker is about to join."""
+"""How often a worker describes the consumer group while the group still has no members."""
 
 _STABLE = "stable"
 
@@ -123,9 +123,10 @@ def summarize_consumer_group(
 
 
 class StatusCollector(EpochListener):
-    """Collects one worker's status without modifying the other components.
+    """Collects one worker's status for the status page, health checks and metrics.
 
-    It takes `EngineComponents` as a whole, because the status page reports on most of them.
+    The collector does not change how the other components behave. It takes the whole
+    `EngineComponents` object, because the status page reports on most components.
     """
 
     def __init__(self, runtime: EngineComponents, queries: QueryService) -> None:
@@ -155,7 +156,7 @@ class StatusCollector(EpochListener):
         )
 
     def apply_role(self) -> None:
-        """Publish this version's role in the health checks, status page and metrics."""
+        """Show this version's blue/green upgrade role in health checks, status page and metrics."""
         runtime, role = self._runtime, self._runtime.context.upgrade.role
         runtime.context.health.role(role)
         first_version = (runtime.app.conf.id, *runtime.context.upgrade.ancestors)[-1]
@@ -215,7 +216,10 @@ class StatusCollector(EpochListener):
             await asyncio.sleep(CLUSTER_POLL_INTERVAL_S)
 
     def on_commit(self, ended: EpochEnded) -> None:
-        """Count the epoch's output records, and record the commit time of its tasks."""
+        """Update the metrics and the health status after a commit.
+
+        The metrics count the records produced, and store each task's last commit time.
+        """
         runtime = self._runtime
         self.on_abort(ended)
         runtime.context.health.committed()
@@ -226,7 +230,7 @@ class StatusCollector(EpochListener):
             )
 
     def on_abort(self, ended: EpochEnded) -> None:
-        """Count the epoch's output records."""
+        """Add the records that the ended transaction produced to the per-topic metrics."""
         del ended
         for topic, records in self._runtime.sender.take_produced_counts():
             self._runtime.context.metrics.update(
@@ -365,7 +369,11 @@ class StatusCollector(EpochListener):
         return (PartitionState.RUNNING, why) if why else _PARTITION_STATES[of_task]
 
     def _latest_event_time_s(self, partition: Partition, task: TaskId) -> float | None:
-        """Return the latest event time in the task's windows, or else in the partition."""
+        """Return the latest event time in the task's windowed tables, in Unix seconds.
+
+        If the tables have no event time, return the event time of the partition's last delivered
+        record, or None.
+        """
         seen_s: list[float] = []
         for source in self._runtime.state_registry.list_state_sources():
             part = source.parts.get(task.number)
@@ -447,7 +455,7 @@ def _partition_sort_key(row: PartitionStatusRow) -> tuple[bool, int, str, int]:
 def build_topology_diagram(runtime: EngineComponents) -> TopologyDiagram:
     """Build the status page's diagram of an app's topics, agents, tables and sinks.
 
-    Internal topics are left out, except repartition topics that an agent reads now.
+    Internal topics are left out, except for repartition topics that an agent is currently reading.
     """
     found = describe_topology(runtime)
     topology, joined = found.with_joins_collapsed(), found.joined
@@ -487,7 +495,7 @@ def _build_diagram_node(node_id: str, detail: str, label: str) -> DiagramNode:
 
 
 def _build_node_details(topology: Topology, partition_counts: dict[str, int]) -> dict[str, str]:
-    """Return the text below the name of each node, by node id."""
+    """Map each node id of the topology diagram to its subtitle, such as "4 partitions"."""
     details = {
         f"agent:{each.name}": f"{each.concurrency} actors" if each.concurrency > 1 else ""
         for each in topology.agents

@@ -1,18 +1,17 @@
-"""Ends a worker once all its input is read: bounded runs, as for backfills and tests.
+"""Implements bounded runs: a worker processes all existing input and then exits.
 
-`decisions.event_time.end_of_input` decides when that is. A record counts as read when any worker
-has committed it, and when its rows are in the sinks. Then all windows, sessions and timers that are
-left are closed.
+Bounded runs are used for backfills and tests. `decisions.event_time.end_of_input` decides when the
+input is exhausted. A record counts as processed once a worker has committed it and its rows are in
+the sinks. All remaining windows, sessions and timers are then closed.
 
-Their results may go to topics that the application reads. Usually the agents there only forward
-them, for example to sinks, and then everything can close at once. But a table that counts these
-results, and closes windows as well, has to wait for them. `DownstreamWindowFinder` finds such
-tables, and `DownstreamWatermarkLimiter` keeps their watermarks behind those of the tables that they
-wait for.
+The results of these windows may go to topics that the application reads. If agents only forward the
+results, for example to sinks, all windows can close together. If a second windowed table aggregates
+the results, it has to wait for them. `DownstreamWindowFinder` finds such tables, and
+`DownstreamWatermarkLimiter` holds their watermarks back.
 
-A single worker closes everything. Several would have to agree on each step, because windows close
-in the order of event time over all partitions. So the other workers exit once all input is read,
-and the first worker restores their state.
+A single worker closes all windows, because windows close in event-time order across all partitions.
+Several workers would have to agree on each step. The other workers therefore exit once all input is
+read, and the first worker restores their state.
 """
 
 from __future__ import annotations
@@ -66,19 +65,25 @@ log = EventLogger(__name__)
 POLL_S = 0.1
 LOG_INTERVAL_S = 5.0
 STALL_TIMEOUT_S = 300.0
-"""How long a bounded run waits without any progress. A restart of brokers takes less."""
+"""How many seconds a bounded run may make no progress before it fails.
+
+The timeout is longer than a broker restart takes.
+"""
 
 _WATERMARK_WAIT_S = 10.0
-"""How long to wait for the watermarks of internal topics to catch up.
+"""How many seconds a bounded run waits for the watermarks of internal topics to catch up.
 
-The watermark of each internal topic lags a few seconds behind its sources. Without this wait,
-closing the windows takes longer but gives the same results.
+The watermark of an internal topic lags a few seconds behind its source topics. The wait is an
+optimization: without it, closing the windows takes longer but gives the same results.
 """
 
 
 @dataclass(eq=False, kw_only=True)
 class DownstreamWindowFinder:
-    """Finds the windows, sessions and timers that the records of each topic can reach."""
+    """Finds the windows, sessions and timers that a topic's records may update.
+
+    It follows the records through agents and intermediate topics.
+    """
 
     context: WorkerContext
     state_registry: StatefulOperatorRegistry
@@ -92,7 +97,10 @@ class DownstreamWindowFinder:
     def find_closing_schedules(
         self, topics: Iterable[str]
     ) -> dict[str, frozenset[WindowClosingSchedule]]:
-        """Return when the windows downstream of each topic may close; omit topics without any."""
+        """Map each topic to the times at which the windows that it feeds may close.
+
+        Topics that feed no windows are left out.
+        """
         self._readers = defaultdict(set)
         for cursor in self.gate.cursors:
             for partition in cursor.done:
@@ -158,7 +166,11 @@ def _get_output_topics(reached: Any) -> list[str]:
 
 
 def _get_closing_schedule(table: Any) -> WindowClosingSchedule:
-    """Return the times at which a table's windows may close, however old their records are."""
+    """Return the periodic schedule of event times at which a table's windows can close.
+
+    For tumbling and hopping windows with a grace period, the period is the window step. Other
+    tables get `EACH_SECOND`.
+    """
     if isinstance(table, WindowedAggregate):
         spec = table.spec
         is_fixed = spec.gap_ms is None and table.follows_clock
@@ -174,10 +186,11 @@ def _get_closing_schedule(table: Any) -> WindowClosingSchedule:
 
 @dataclass(eq=False, kw_only=True)
 class BoundedRunDriver:
-    """Runs one worker until all its input is processed and all windows are closed.
+    """Drives a bounded run, until all input is processed and all windows are closed.
 
     Fields:
-        produced: the topics written to lately; `StatusCollector` adds to this shared set.
+        produced: the topics that the worker has recently written to. `StatusCollector` adds to this
+            shared set.
     """
 
     context: WorkerContext
@@ -218,7 +231,10 @@ class BoundedRunDriver:
         log.info(LogEvent.RUN_OVER)
 
     async def _wait_until_input_is_read(self, topics: Collection[str] | None = None) -> None:
-        """Wait until all records and their results are read, optionally only in ``topics``."""
+        """Wait until all input is processed, including records that the app sends to itself.
+
+        If ``topics`` is given, wait only for these topics.
+        """
         reading = BoundedRunTracker()
         while True:
             ends = await self._fetch_end_offsets(topics)
@@ -242,7 +258,11 @@ class BoundedRunDriver:
             await self._wait_for_progress({"worker startup": 1})
 
     async def _count_unread_records(self, ends: Mapping[Partition, int]) -> dict[str, int]:
-        """Return the number of unread records, by partition or join name."""
+        """Return the work that remains before the offsets ``ends``, keyed by a display name.
+
+        Each partition maps to its number of unread records. Each join with unsent results maps to
+        1.
+        """
         clients = self.clients
         try:
             committed = await clients.read_offsets(ends, OffsetReadConsistency.LATEST)
@@ -269,9 +289,9 @@ class BoundedRunDriver:
             return {"Kafka is unavailable": 1}
 
     async def _find_pending_sinks(self) -> dict[str, int]:
-        """Return the sinks that still have rows to write.
+        """Return the sinks that still have rows to write, as a dict from display name to 1.
 
-        The earlier steps of a bounded run do not wait for sinks.
+        A bounded run waits for its sinks only at the very end.
         """
         appliers = self.outbox_sinks.appliers.items()
         try:
@@ -284,7 +304,10 @@ class BoundedRunDriver:
         return left
 
     async def _close_all_windows(self) -> None:
-        """Close all windows. Repeat if this worker no longer owns every partition afterwards."""
+        """Take over all partitions, and close all remaining windows of a bounded run.
+
+        The procedure is repeated if this worker loses a partition in the meantime.
+        """
         is_whole = False
         while not is_whole:
             await self._wait_for_all_partitions()
@@ -295,9 +318,10 @@ class BoundedRunDriver:
             is_whole = not self._find_unowned_partitions()
 
     async def _wait_for_ttl_expiry(self) -> None:
-        """Wait until the entries that expired in event time are deleted, and the results are read.
+        """Wait until the table entries whose event-time TTL has expired are deleted.
 
-        Time does not advance for this, so the other entries remain.
+        Also wait until the records that their expiry produced are processed. The watermark is not
+        advanced, so unexpired entries remain.
         """
         tables = [
             each
@@ -331,10 +355,10 @@ class BoundedRunDriver:
         return self.context.subscribed_partitions - self.inbox.machine.committed_offsets.keys()
 
     async def _close_local_windows(self) -> None:
-        """Close all stored windows, then the windows that their results opened, and so on.
+        """Close all of this worker's windows, including windows that their results open.
 
-        This terminates because results go only into later windows. The exception is a timer that
-        reschedules itself; it fires only a few more times.
+        The process terminates, because a result can go only into a later window. A timer that keeps
+        rescheduling itself is an exception, and fires only a limited number of times.
         """
         watermarks = self.tasks.watermarks
         # Windows that the input has passed close together; stepwise would take much longer.
@@ -398,10 +422,14 @@ class BoundedRunDriver:
     async def _drain_and_get_watermark_limits(
         self, chained: DownstreamWatermarkLimiter, awaited: Collection[str]
     ) -> dict[FeedingTopics, int]:
-        """Process in-flight results, then return the watermark limits of downstream tables.
+        """Wait until emitted window results are processed, then return the watermark limits.
 
-        Windows may still be closing while the results are read, and each result may open a window
-        in the next table of a chain. So the limits from before the last read apply as well.
+        The limits apply to tables that consume the window results of other tables, and are keyed by
+        input topics.
+
+        Windows may still close during the wait, and each result may open a window in the next
+        table. The limits are therefore computed before and after the last wait, and the lower limit
+        is used.
         """
         if not chained.has_downstream_tables or not awaited:
             return {}
@@ -417,9 +445,10 @@ class BoundedRunDriver:
         return before | {each: min(at_ms, before.get(each, at_ms)) for each, at_ms in after.items()}
 
     def _last_session_end_ms(self) -> int:
-        """Return the time at which all sessions of the records that were read are over.
+        """Return a watermark at which every session window of the input read so far has closed.
 
-        A key may have many sessions, but only its first one is in the timer index.
+        The timer index cannot provide this time, because it lists only the first session of each
+        key.
         """
         delays_ms = [
             part.close_delay_ms
@@ -434,7 +463,10 @@ class BoundedRunDriver:
         return max(watermarks_ms, default=0) + max(delays_ms, default=0)
 
     def _count_open_windows(self, last_ms: int) -> dict[str, int]:
-        """Return the number of entries left to close, recounted once per log interval."""
+        """Return the number of windows, sessions and timers left to close, for the progress log.
+
+        The number is in a dict under a display name. It is recomputed only once per log interval.
+        """
         if not self._open_windows or env.monotonic() - self._logged_s > LOG_INTERVAL_S:
             self._open_windows = sum(
                 sum(1 for _ in part.store.scan_keys(table.name, None, part.horizon_key(last_ms)))
@@ -445,9 +477,10 @@ class BoundedRunDriver:
         return {"open windows, sessions and timers": self._open_windows}
 
     def _may_have_chained_tables(self) -> bool:
-        """Return whether one table's results may feed another, which must then close later.
+        """Return whether one event-time table may consume the window results of another table.
 
-        This cannot be known until results arrive, and the first windows may have none.
+        The answer is a conservative guess: it is True if the app has several event-time tables. A
+        real dependency shows only when results arrive, and the first windows may have no results.
         """
         tables = [
             each
@@ -493,10 +526,11 @@ class BoundedRunDriver:
 def _limit_closing_to_first_results(
     closing: WindowClosingTargetWatermark, chained: DownstreamWatermarkLimiter
 ) -> None:
-    """Stop the watermark at the first aggregate result that a downstream window needs.
+    """Limit the target watermark so that downstream windows do not miss aggregate results.
 
-    The limit must be set in advance. An aggregate sends all its results when the epoch ends, and by
-    then the watermark has already advanced.
+    The watermark stops at the first window of a columnar aggregate whose results feed another
+    window. The limit must be set in advance, because an aggregate sends its results only at the end
+    of a transaction. The watermark has already advanced by then.
     """
     for table, feeds, first_ms in chained.iter_first_due_times():
         if isinstance(table, WindowedAggregate) and first_ms <= closing.get_watermark_limit_ms(

@@ -1,11 +1,12 @@
-"""Chooses the partition for which a strong read commits its probe offset.
+"""Chooses the partition for the test commit (probe) of a strong read.
 
-Reading the probe offset back shows that the fetched offsets are current; see `kafka.offsets`.
+A strong read commits a test offset and reads it back, to prove that the offsets it fetched are
+current; see `kafka.offsets`.
 
-Earlier releases treat every offset of the group as an input position, unless its topic is one of
-Kafka's internal topics. Their ``lag`` command would count a probe, and their ``rescale`` command
-might add partitions to the probe's topic. So probes go to ``__consumer_offsets`` wherever the ACLs
-allow it. Otherwise they go to the offset backup topic, the only one that needs no additional ACL.
+The test offset is committed for ``__consumer_offsets`` if the ACLs allow it, because earlier
+onceflow releases ignore Kafka's internal topics. For any other topic, their ``lag`` command would
+count the test offset, and their ``rescale`` command might add partitions to the topic. The fallback
+is the offset backup topic, the only topic that needs no additional ACL.
 """
 
 from __future__ import annotations
@@ -25,9 +26,10 @@ if TYPE_CHECKING:
 
 
 class ProbePartitionSelector:
-    """Chooses the partition for which a strong read commits a probe offset.
+    """Chooses the partition for the test commit (probe) of a strong read.
 
-    Reading the probe back shows that the fetched offsets are current.
+    A strong read commits a test offset and reads it back, to prove that the offsets it fetched are
+    current.
     """
 
     def __init__(
@@ -37,10 +39,13 @@ class ProbePartitionSelector:
         self._offset_backup = offset_backup
         self._membership = membership
         self._is_internal_allowed: bool | None = None
-        """Whether the ACLs allow ``__consumer_offsets``; None until the first strong read."""
+        """Whether the ACLs allow reading ``__consumer_offsets``; None until this is checked."""
 
     async def choose_probe_partition(self) -> CoordinatorProbePartition:
-        """Return the partition for the probe offset of the next strong read."""
+        """Return the partition for which the next strong read commits a test offset (probe).
+
+        Reading that offset back proves that the fetched offsets are current.
+        """
         witness = self._get_backup_probe_partition()
         if witness is None:
             raise Unreachable(
@@ -56,8 +61,9 @@ class ProbePartitionSelector:
         return witness
 
     async def repair_legacy_probe(self) -> None:
-        """Replace the probe offset that release c43723ae committed. Earlier releases exit when they
-        read that offset, which would prevent a rollback.
+        """Overwrite an invalid test offset (probe) that onceflow release c43723ae committed.
+
+        Earlier releases exit when they read that offset, so it would prevent a rollback to them.
         """
         clients, witness = self._clients, self._get_backup_probe_partition()
         if witness is not None and self._membership.assigned:  # Only a member may commit.

@@ -74,7 +74,10 @@ async def _query_other_key_encodings(
     key: Any,
     query: StateQuery,
 ) -> dict[str, Any] | None:
-    """Query for other encodings of an equal key; return None if there can be none."""
+    """Repeat a query for stored keys that equal ``key`` but are encoded differently.
+
+    For example, 1.5 and 1.50 are equal. Return None if the key can have no other encoding.
+    """
     if isinstance(create_row_decoder(source), AggregateRowDecoder):
         return None
     if UnwindowedTableCodec(source).variety(key) is not KeyEncodingCount.MANY:
@@ -88,7 +91,7 @@ async def _query_other_key_encodings(
 
 
 def _window_type(source: object) -> WindowType:
-    """Return the window type of a table, or the default one for a columnar aggregate."""
+    """Return a table's `WindowType`. A columnar aggregate gets the default `WindowType()`."""
     return source.kind.window_type if isinstance(source, StoredTable) else WindowType()
 
 

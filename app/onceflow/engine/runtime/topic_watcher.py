@@ -59,7 +59,7 @@ class TopicChangeWatcher:
     key_quoting: KeyQuotingResolver
     pause: Callable[[frozenset[str]], None]
     on_changelog_configs: Callable[[_Configs], None]
-    """Called with the configs of the changelogs at each check."""
+    """A callback that receives the changelog topics' configs whenever they are checked."""
 
     def __post_init__(self) -> None:
         self._pins: TopicIdGuard | None = None
@@ -71,7 +71,10 @@ class TopicChangeWatcher:
         self._running_check: asyncio.Task[None] | None = None
 
     async def pin_topic_ids(self, read: Iterable[str], outboxes: Iterable[str]) -> None:
-        """Record the identities of the input, outbox and changelog topics."""
+        """Record the topic ids of the input, outbox and changelog topics, and run a first check.
+
+        Later checks compare against these ids to detect a recreated topic.
+        """
         self._read.update(read)
         self._outboxes = frozenset(outboxes)
         if self._pins is None:
@@ -206,7 +209,11 @@ class TopicChangeWatcher:
             self._running_check = None
 
     async def run_final_check(self) -> None:
-        """Check once more before the worker exits, so that it does not wrongly report success."""
+        """Check once more for changed topics and an app id conflict, before the worker exits.
+
+        This prevents a successful exit after a topic has changed. The check is skipped if Kafka
+        does not respond in time.
+        """
         with suppress(TimeoutError, Unreachable):
             async with asyncio.timeout(TOPICS_FINAL_CHECK_S):
                 await self.check_all()

@@ -54,17 +54,20 @@ class TopicRole(StrEnum):
     OUTBOX = "outbox"
     DEAD_LETTER = "dead_letter"
     POSITIONS = "positions"
-    """The offset backup, in case Kafka deletes the group's offsets."""
+    """The topic that backs up the group's committed offsets, in case Kafka deletes them."""
     MOMENTS = "moments"
-    """The replay checkpoints, with the setting ``keep_past``."""
+    """The topic of checkpoints for `onceflow replay`. It exists only if ``keep_past`` is set."""
     LEADER = "leader"
     """Faust's leader election topic. It has one partition, whose owner is the leader."""
     REPLAYED = "replayed"
-    """Lists the replayed dead letters; used by commands, not by workers."""
+    """The topic that lists the dead-letter records that were already replayed.
+
+    Only CLI commands use this topic.
+    """
     SOURCE = "source"
     OUTPUT = "output"
     NAMED = "named"
-    """Declared by the application, but no agent is known to read or write it."""
+    """A topic that the application declares, but that no agent is known to read or write."""
 
 
 OWN_ROLES = frozenset(
@@ -117,13 +120,13 @@ class TopicNode:
 
     @property
     def is_own(self) -> bool:
-        """Whether the topic belongs to the application alone."""
+        """Whether this is an internal topic of the application, such as a changelog."""
         return self.roles[0] in OWN_ROLES
 
 
 @dataclass(frozen=True, slots=True)
 class AgentNode:
-    """An agent; ``concurrency`` is its number of actors, ``on_error`` its failure policy."""
+    """An agent in the topology, with its number of concurrent instances and its error policy."""
 
     name: str
     concurrency: int
@@ -132,7 +135,10 @@ class AgentNode:
 
 @dataclass(frozen=True, slots=True)
 class WindowDimensions:
-    """A table's window size and step, and its retention ``expires_s`` (None: forever)."""
+    """The size, step and retention of a table's windows, in seconds.
+
+    ``expires_s`` is the retention. None means that windows are kept forever.
+    """
 
     size_s: float
     step_s: float
@@ -141,17 +147,17 @@ class WindowDimensions:
 
 @dataclass(frozen=True, slots=True)
 class TableNode:
-    """A table or a columnar aggregate.
+    """A table or a columnar aggregate in the topology.
 
     Attributes:
-        kind: name of its class, such as ``Table``.
-        changelog: name of the changelog topic.
-        partitions: partition count of the changelog.
-        is_log_of_operations: whether the changelog holds operations, as for sets, instead of
-            values; it must not be compacted then.
-        follows: topics whose latest values it keeps.
-        history_s: how long it keeps earlier values; None if it keeps none.
-        ttl_s: how long an entry lives after its last write; None if the table has no TTL.
+        kind: the name of the table's class, such as ``Table``.
+        changelog: the name of the changelog topic.
+        partitions: the partition count of the changelog topic.
+        is_log_of_operations: whether the changelog holds operations instead of values, as for set
+            tables. Such a changelog must not be compacted.
+        follows: the topics from which the table is materialized.
+        history_s: how long the table keeps earlier values; None if it keeps no history.
+        ttl_s: how long an entry is kept after its last write; None if the table has no TTL.
         ttl_clock: ``event`` or ``wall``; None if the table has no TTL.
     """
 
@@ -175,9 +181,10 @@ class TableNode:
 
 @dataclass(frozen=True, slots=True)
 class SinkNode:
-    """A sink; ``kind`` is the name of its class, ``delivery`` is ``two_phase`` or ``outbox``.
+    """A sink in the topology.
 
-    ``label``, such as its table, and ``system``, the database, identify it for display.
+    ``kind`` is the name of the sink's class, and ``delivery`` is ``two_phase`` or ``outbox``.
+    ``label`` and ``system`` are for display: for example, the name of a table and its database.
     """
 
     name: str
@@ -207,7 +214,7 @@ class Topology:
 
     @property
     def joined(self) -> Mapping[str, str]:
-        """Maps each internal node of a join to the join's node, ``join:name``."""
+        """Maps the id of each internal topic, agent and table of a join to ``join:<name>``."""
         parts = {part: f"join:{join.name}" for join in self.joins for part in join.parts}
         logs = (edge for edge in self.edges if edge.kind is EdgeKind.LOGS and edge.start in parts)
         return {**parts, **{edge.end: parts[edge.start] for edge in logs}}
@@ -428,7 +435,7 @@ class _TopologyBuilder:
             self._edges.add(TopologyEdge(topic, node, EdgeKind.READS))
 
     def _add_outbox_topics(self) -> None:
-        """Add the topics between agents and their outbox sinks."""
+        """Add each outbox topic, which carries rows from agents to a sink, to the topology."""
         for sink in [each for each in self._sinks.values() if each.delivery == "outbox"]:
             agents = {edge.start for edge in self._edges if edge.end == f"sink:{sink.name}"}
             counts = [
@@ -462,11 +469,10 @@ def _get_table_windows(table: Any) -> WindowDimensions | None:
 
 
 async def warn_of_orphaned_records(context: WorkerContext, clients: KafkaClients) -> None:
-    """Log the internal topics that have unread records but no reader.
+    """Log a warning for each internal topic that has unread records but no reader any more.
 
-    `group_by()` and joins send records through topics that are named after them and their agents.
-    An agent without a topic has one of its own name. If such a name was changed or removed, the
-    records that an earlier program sent there stay unread.
+    The names of internal topics are derived from the names of `group_by()` calls, joins and agents.
+    If a deployment renames or removes any of these, the records in the old topic stay unread.
     """
     own = f"{context.app.conf.id}-"
     others = {
@@ -505,7 +511,10 @@ async def warn_of_orphaned_records(context: WorkerContext, clients: KafkaClients
 
 
 def may_be_internal_topic(topic: str, own: str) -> bool:
-    """Return whether a topic's name suggests an internal topic; ``own`` is the app's prefix."""
+    """Return whether a topic's name looks like that of an internal topic of the application.
+
+    ``own`` is the application id followed by a hyphen.
+    """
     if topic.endswith(REPARTITION_SUFFIX):
         return True
     # The names of agents begin with their module.
@@ -527,11 +536,14 @@ def find_orphaned_topics(runtime: EngineComponents, topics: Iterable[str]) -> fr
 def find_blocked_input_topics(
     runtime: EngineComponents, impossible: Mapping[str, NameRefused]
 ) -> frozenset[str]:
-    """Return the input topics of agents that cannot run. An agent cannot run if it needs a topic
-    with an invalid name.
+    """Return the input topics of the agents that depend on a topic with an invalid name.
+
+    These agents cannot run, and an error is logged. ``impossible`` maps each invalid name to its
+    error.
 
     Raises:
-        NameRefused: a table or join needs the invalid topic, or is materialized from such an input.
+        NameRefused: a table or join needs an invalid topic, or a table is materialized from an
+            affected input topic.
     """
     edges, unread = describe_topology(runtime).with_joins_collapsed().edges, frozenset[str]()
     for name, error in impossible.items():

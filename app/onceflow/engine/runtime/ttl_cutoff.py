@@ -8,14 +8,18 @@ from onceflow.ids import TaskId
 
 
 def get_ttl_ms(source: object) -> int | None:
-    """Return the TTL of a table; None for a table without one, and for an aggregate."""
+    """Return a table's TTL in ms, or None if ``source`` has no TTL or is an aggregate."""
     return source.kind.ttl_ms if isinstance(source, StoredTable) else None
 
 
 def compute_ttl_cutoff_ms(watermarks: TaskWatermarks, source: object, number: int) -> int | None:
-    """Return the latest write time that has expired in a table partition; None if none has.
+    """Return the TTL cutoff: entries last written at or before this time have expired.
 
-    The open epoch is ignored. Its watermark could hide an entry that the same epoch has renewed.
+    The result applies to the committed entries of the table partition ``number``. It is None if the
+    table has no TTL or no watermark yet.
+
+    Only the committed watermark is used. The uncommitted watermark could hide an entry that the
+    current transaction has just renewed.
     """
     if not isinstance(source, StoredTable) or source.kind.ttl_ms is None:
         return None

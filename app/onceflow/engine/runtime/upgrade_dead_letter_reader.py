@@ -1,6 +1,7 @@
-"""Reads the dead letters of all versions of an application during an upgrade.
+"""Reads the dead-letter queues of all application versions during a blue/green upgrade.
 
-`clients.upgrade_version_history` has the rules.
+The standby version skips the input records that an active version dead-lettered. The rules are in
+`clients.upgrade_version_history`.
 """
 
 from __future__ import annotations
@@ -38,12 +39,17 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
 
 MetadataReader: TypeAlias = Callable[[str], Awaitable[MetadataRecords]]
-"""A function that reads a version's metadata records; empty if its topic is missing."""
+"""An async function that returns the metadata records of an application version.
+
+It takes the version's application id. The result is empty if the version's offset backup topic does
+not exist.
+"""
 
 
 class AppVersionHistoryEntry(NamedTuple):
-    """An application version that is or was active. ``metadata`` is empty if the version's topics
-    were deleted.
+    """The agent names and metadata records of a current or former active application version.
+
+    ``metadata`` is empty if the version's topics were deleted.
     """
 
     agents: AgentNames
@@ -71,7 +77,10 @@ def _read_to_end(
 
 
 def get_previously_active_versions(metadata: MetadataRecords) -> dict[str, AgentNames]:
-    """Return the formerly active versions according to a version's metadata records."""
+    """Return the formerly active application versions that these metadata records list.
+
+    The result maps each version's id to a mapping from its agent names to their current names.
+    """
     info, former = find_version_info(metadata), find_former_versions(metadata)
     if info.after:  # Release c43723ae records only the direct predecessor.
         former.setdefault(info.after, {old: new for new, old in info.renamed.items()})
@@ -79,8 +88,10 @@ def get_previously_active_versions(metadata: MetadataRecords) -> dict[str, Agent
 
 
 def load_version_history(context: WorkerContext, metadata: MetadataRecords) -> None:
-    """Load the list of formerly active versions from this version's metadata records. Call it
-    before the role in those records takes effect.
+    """Load the formerly active application versions from metadata into the upgrade state.
+
+    ``metadata`` holds this version's metadata records. Call this function before the upgrade role
+    in those records takes effect.
     """
     app, lineage = context.app, context.upgrade.lineage
     lineage.set_identity(str(app.conf.id), app.agents, metadata)
@@ -128,7 +139,10 @@ class DeadLetterReader:
         self._positions: Mapping[Partition, int] = {}
 
     async def read_new_dead_letters(self) -> list[DeadLetterLocation]:
-        """Return the new dead letters of agents; none if the queue does not exist."""
+        """Return the dead-letter records that agents have written since the last call.
+
+        The list is empty if the dead-letter topic does not exist.
+        """
         admin, name = self._clients.admin, dead_letter_topic_name(self.version)
         topic = (await admin.describe_topics([name])).get(name)
         if topic is None:
@@ -161,25 +175,33 @@ class StandbySkippedRecordTracker:
         self._upgrade = upgrade
         self._active: DeadLetterReader | None = None
         self._loaded: object = None
-        """The version history that the active version had published when it was last read."""
+        """The active version's id, agents and predecessors as of the last `refresh`.
+
+        If they change, all dead-letter queues are read again.
+        """
         self._failures: list[DeadLetterLocation] = []
         self._inherited: MetadataRecords = {}
-        """The permanent metadata records of the inactive versions; these do not change."""
+        """The metadata records of inactive application versions that outlive those versions.
+
+        These records do not change, so they are cached.
+        """
         self._permanent_records: MetadataRecords | None = None
-        """The metadata records from which `UpgradeState.left_out` was last computed. Only records
-        that outlive their version are included.
+        """The metadata records from which the set of skipped input records was last computed.
+
+        That set is `UpgradeState.left_out`. Only metadata that outlives its application version is
+        included.
         """
 
     async def refresh(self, other: str, other_metadata: MetadataRecords) -> None:
-        """Read the new dead letters of the active version.
+        """Read the active version's new dead-letter records, and mark their inputs for skipping.
 
-        The first call also reads the dead letters of that version's predecessors.
+        The first call also reads the dead-letter queues of that version's predecessors.
 
         Call this method after reading the active version's offsets, and after setting
         `UpgradeState.names`.
 
         Raises:
-            Unreachable: Kafka does not answer; the next call repeats the work.
+            Unreachable: Kafka does not respond. The next call repeats the work.
         """
         agents = _add_unrenamed_agents(self._upgrade.names, other_metadata)
         loaded = other, agents, get_previously_active_versions(other_metadata)

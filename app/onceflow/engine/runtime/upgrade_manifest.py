@@ -1,4 +1,6 @@
-"""Describes an application's tables and dataflow in the terms of
+"""Describes an application's tables and dataflow for planning a blue/green upgrade.
+
+The two application versions compare these descriptions. The types are defined in
 `decisions.upgrade.table_manifest`.
 """
 
@@ -81,7 +83,11 @@ def _describe_ttl(source: object) -> TtlDefinition | None:
 def expand_renames(
     renamed: Mapping[str, str], context: WorkerContext, state: StatefulOperatorRegistry
 ) -> dict[str, str]:
-    """Extend ``renamed`` with the internal tables of renamed tables and joins."""
+    """Return ``renamed`` plus entries for the internal tables of renamed tables and joins.
+
+    ``renamed`` maps new names to old names. An internal table is named after its table or join, so
+    it is renamed too.
+    """
     internal = {
         name: renamed[owner] + name.removeprefix(owner)
         for name, owner in _map_table_owners(context, state).items()
@@ -102,13 +108,17 @@ def _map_table_owners(context: WorkerContext, state: StatefulOperatorRegistry) -
 
 
 def _filter_names_by_kind(kind: str, nodes: Iterable[str]) -> frozenset[str]:
-    """Return the names of the ``kind:name`` nodes that have the given kind."""
+    """Return the names from the ``kind:name`` strings in ``nodes`` that have this kind."""
     prefix = f"{kind}:"
     return frozenset(node.removeprefix(prefix) for node in nodes if node.startswith(prefix))
 
 
 def _get_topic_label(topic: str, context: WorkerContext) -> str:
-    """Return a name for a topic that is the same in all versions."""
+    """Return the topic's name, or "an internal topic" for a repartition topic.
+
+    The names of repartition topics differ between application versions, so they must not be
+    compared.
+    """
     return "an internal topic" if topic in context.repartition_topics else topic
 
 
@@ -188,7 +198,7 @@ def _describe_aggregate(aggregate: WindowedAggregate) -> dict[str, str]:
 def build_dataflow_processors(
     context: WorkerContext, state: StatefulOperatorRegistry, graph: DataflowGraph
 ) -> list[DataflowProcessor]:
-    """Return the agents, callbacks and joins of an application."""
+    """Describe the topics and tables that each agent, callback and join of the app uses."""
     owners = _map_table_owners(context, state)
     agents: Mapping[str, Any] = context.app.agents
     found = [_build_agent_processor(name, agent, state, graph) for name, agent in agents.items()]
@@ -237,7 +247,10 @@ def _build_agent_processor(
 def _build_callback_processors(
     state: StatefulOperatorRegistry, graph: DataflowGraph
 ) -> Iterator[DataflowProcessor]:
-    """Yield a processor for each table or aggregate that emits results or late records itself."""
+    """Yield a `DataflowProcessor` for each table or aggregate that has output of its own.
+
+    Such output comes from a callback, or consists of window results or late records.
+    """
     for source in state.list_state_sources():
         own, used, reached = frozenset({str(source.name)}), list[Any](), list[Any]()
         if isinstance(source, StoredTable) and not is_onceflow_function(source.callback_function):

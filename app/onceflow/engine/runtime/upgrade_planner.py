@@ -1,6 +1,8 @@
-"""Plans which tables a standby version copies from the active version, and which it computes.
+"""Plans which tables the standby version of a blue/green upgrade copies or computes.
 
-It keeps this worker's manifest and `StandbyPlan` consistent with the other version.
+A table is either copied from the active version or computed from the input. This module keeps the
+`StandbyPlan` and the manifest consistent with the other version. The manifest is a version's
+published description of its tables, agents and topics.
 """
 
 from __future__ import annotations
@@ -82,18 +84,20 @@ class StandbyPlanner:
         metadata: MetadataRecords,
         predecessor_metadata: MetadataRecords | None,
     ) -> None:
-        """Decide how this version treats the state of its predecessor.
+        """Decide whether this version copies or rebuilds the previous version's tables.
 
-        Until this version first becomes active, the settings make this decision. After that, the
-        stored manifest makes it, because a rollback must not copy a rebuilt table back.
+        The decision is stored in the manifest, the published description of this version. The
+        settings decide until this version first becomes active. After that the stored manifest
+        decides, because a rollback must not copy a rebuilt table back.
 
         Args:
-            role: this version's role.
+            role: this version's upgrade role.
             metadata: this version's metadata records.
-            predecessor_metadata: the predecessor's records; None unless this version shadows it.
+            predecessor_metadata: the previous version's metadata records. It is None unless this
+                version is the standby of the previous version.
 
         Raises:
-            ConfigError: the predecessor's tables cannot be carried.
+            ConfigError: the previous version's tables cannot be copied.
         """
         upgrade, settings = self._upgrade, self._context.settings
         after = upgrade.version_info.after
@@ -126,7 +130,10 @@ class StandbyPlanner:
             match_tables_across_versions(self._build_version_pair(role.other, predecessor_metadata))
 
     def _check_changelogs_not_shared(self, other: str, metadata: MetadataRecords) -> None:
-        """Reject ``changelog_topic=`` if the other version keeps its state in the same topic."""
+        """Raise `ConfigError` if the two application versions would share a changelog topic.
+
+        This can happen if a table sets ``changelog_topic=``.
+        """
         own = {
             str(source.changelog_topic_name) for source in self._state_registry.list_state_sources()
         }
@@ -139,7 +146,7 @@ class StandbyPlanner:
             )
 
     def _check_no_rebuild_after_activation(self, manifest: Manifest) -> None:
-        """Reject tables added to ``rebuild=`` after this version has been active."""
+        """Raise `ConfigError` if ``rebuild=`` gained tables after this version was first active."""
         if added := sorted({*self._resolve_rebuild_setting()} - {*manifest.rebuild}):
             raise ConfigError(
                 f"{self._app_id} has already been active, so it cannot rebuild {', '.join(added)} "
@@ -182,7 +189,7 @@ class StandbyPlanner:
         self._topic_creator.inherited_counts = counts
 
     def update_manifest(self) -> None:
-        """Update the manifest with the currently known tables, agents and topics."""
+        """Update this version's description (manifest) of its tables, agents and topics."""
         context = self._context
         counts = {
             name.removeprefix(f"{self._app_id}-"): count
@@ -200,9 +207,10 @@ class StandbyPlanner:
         )
 
     def _get_peer_manifest(self, other: str, metadata: MetadataRecords) -> Manifest:
-        """Return the manifest of the other application version.
+        """Return the other application version's description (manifest) of its tables.
 
-        If that version runs an earlier onceflow release, the manifest is inferred from its topics.
+        Earlier onceflow releases publish no manifest. For them, the manifest is inferred from the
+        changelog topics.
         """
         manifest = find_manifest(metadata)
         if manifest is not None:
@@ -296,7 +304,10 @@ class StandbyPlanner:
 def _match_join_table_names(
     own: Manifest, other: Manifest, app_ids: Collection[str]
 ) -> dict[str, str]:
-    """Match two versions' join tables whose generated names differ only in the app id."""
+    """Map this version's internal join tables to their names in the other app version.
+
+    Only tables whose generated names differ just in the application id are included.
+    """
 
     def strip_app_ids(name: str) -> str:
         for app_id in sorted(app_ids, key=len, reverse=True):

@@ -1,8 +1,10 @@
-"""Follows the role of this application in a blue/green upgrade; see `decisions.upgrade.cutover`.
+"""Watches this application version's role (active, shadow, ...) in a blue/green upgrade.
 
-The role is a metadata record in the application's offset backup topic. A worker looks up the end of
-that topic once a second, more often while roles change, and reads it only if it has grown. An
-active version depends on nothing of the other one, whose topics may have been deleted.
+`decisions.upgrade.cutover` defines the roles. The role is stored as a metadata record in the
+version's offset backup topic. A worker checks that topic's end offset once a second, and more often
+after a role change. It reads the topic only if the topic has grown.
+
+An active version does not depend on the other version, whose topics may have been deleted.
 """
 
 from __future__ import annotations
@@ -70,10 +72,13 @@ ROLE_POLL_S: Final = 1.0
 """How often a worker checks whether its role has changed."""
 
 _FAST_POLL_MS: Final = 100
-"""The shorter poll interval that is used after a role change."""
+"""How often a worker checks its upgrade role shortly after the role has changed."""
 
 _FAST_POLL_FOR_S: Final = 60.0
-"""How long to poll fast after a role change; a cutover takes seconds."""
+"""For how long after a change of its upgrade role a worker checks the role more often.
+
+This is long enough for a cutover, which takes seconds.
+"""
 
 _MEANING: Final = {
     UpgradeStage.ACTIVE: "This version is active: its output goes to topics and sinks.",
@@ -98,12 +103,12 @@ _CANCELLED: Final = {
     (UpgradeStage.DRAINING, UpgradeStage.ACTIVE),
     (UpgradeStage.READY, UpgradeStage.SHADOW),
 }
-"""The stage transitions that indicate a cancelled cutover."""
+"""The (old, new) upgrade stages that show that a blue/green cutover was cancelled."""
 
 
 @dataclass(eq=False, kw_only=True)
 class UpgradeRoleWatcher:
-    """Reads the role of the application, and prepares the worker for each new one."""
+    """Polls this version's role in a blue/green upgrade, and prepares the worker for changes."""
 
     context: WorkerContext
     state_registry: StatefulOperatorRegistry
@@ -129,14 +134,15 @@ class UpgradeRoleWatcher:
         self._poll_lock = asyncio.Lock()
         self._is_stopped = False
         self._claims = 0
-        """The number of takeovers that have begun."""
+        """The number of partition takeovers that this worker has started."""
 
     async def load_initial_role(self) -> None:
-        """Read the role at the start of a worker.
+        """Read and apply this version's blue/green upgrade role when the worker starts.
 
         Raises:
-            ConfigError: this version cannot replace the one that its settings name; exit 2.
-            Unreachable: Kafka does not answer.
+            ConfigError: this version cannot replace the version that its settings name. The exit
+                code is 2.
+            Unreachable: Kafka does not respond.
         """
         upgrade = self._upgrade
         backup, after = self.offset_backup, self.context.settings.predecessor
@@ -174,9 +180,10 @@ class UpgradeRoleWatcher:
         upgrade.adopt_latest_role()
 
     async def _read_peer_metadata(self, role: UpgradeRole) -> MetadataRecords:
-        """Return the metadata records of the other application version.
+        """Return the metadata records of the other application version in an upgrade.
 
-        An active version does not depend on these records.
+        The result is empty if there is no other version. If this version is active, it is also
+        empty if the other version's topic is missing or inaccessible.
         """
         if not role.other:
             return {}
@@ -229,10 +236,10 @@ class UpgradeRoleWatcher:
         return expand_renames(renamed, self.context, self.state_registry)
 
     async def run(self) -> None:
-        """Poll the role until the worker stops.
+        """Poll this version's blue/green upgrade role until the worker stops.
 
         Raises:
-            OnceflowError: the worker cannot continue.
+            OnceflowError: a non-transient error occurred, and the worker cannot continue.
         """
         while not self.inbox.stopped.is_set():
             is_fast = env.monotonic() - self._changed_s < _FAST_POLL_FOR_S
@@ -248,12 +255,14 @@ class UpgradeRoleWatcher:
                 self.context.transient_errors.record_or_raise(error)
 
     async def prepare_partition_takeover(self) -> None:
-        """Prepare to take over partitions. After the takeover, the upgrade role is read again. No
-        records are processed until then.
+        """Run the blue/green upgrade checks before this worker takes over partitions.
+
+        This also schedules a new read of the upgrade role for after the takeover. No records are
+        processed until that read completes.
 
         Raises:
-            ConfigError: the application has a role and may not write its offset backup, or its
-                tables would be wrong; exit 2.
+            ConfigError: an upgrade is in progress and the worker may not write to its offset backup
+                topic, or its tables would get wrong contents. The exit code is 2.
         """
         upgrade = self._upgrade
         has_backup = self.offset_backup.is_enabled
@@ -388,7 +397,7 @@ class UpgradeRoleWatcher:
         return await self.clients.admin.fetch_end_offsets(sorted(fetched)) if fetched else {}
 
     async def _check_sink_delivery(self) -> None:
-        """Check whether the sinks have received the rows of all committed epochs."""
+        """Store in `UpgradeState.is_delivered` whether the sinks have all committed rows."""
         upgrade = self._upgrade
         outputs = upgrade.outputs_while_draining
         is_delivered = not self.get_epochs().two_phase.in_doubt and all(
@@ -397,7 +406,10 @@ class UpgradeRoleWatcher:
         upgrade.is_delivered = is_delivered and outputs == upgrade.outputs_while_draining
 
     async def _cancel_abandoned_cutover(self, other: str) -> None:
-        """Become active again, because the command that began the cutover has died."""
+        """Make this draining version active again, because the cutover command has died.
+
+        The other application version returns to shadow mode.
+        """
         own = str(self.context.app.conf.id)
         config, manifest = (
             self.clients.config,
@@ -415,7 +427,11 @@ class UpgradeRoleWatcher:
             self.context.transient_errors.record(error)
 
     def _set_latest_role(self, role: UpgradeRole) -> None:
-        """Record a newly read role, which takes effect with the next epoch."""
+        """Store a newly read upgrade role, and request a commit so that the role takes effect.
+
+        The role applies from the next transaction, or immediately if the running worker has no
+        partitions.
+        """
         upgrade = self._upgrade
         is_start = not self.inbox.is_running
         if role == upgrade.latest_role or not (

@@ -1,4 +1,4 @@
-"""Rejects tables that a new version could not compute correctly from the input."""
+"""Checks that a new application version can rebuild its tables by reprocessing the input."""
 
 from __future__ import annotations
 
@@ -23,10 +23,13 @@ if TYPE_CHECKING:
 def check_no_wall_timers(
     context: WorkerContext, state_registry: StatefulOperatorRegistry, other: str
 ) -> None:
-    """Reject wall-clock callbacks whose tables a new version would have to compute from the input.
+    """Check that a new application version need not rebuild tables with wall-clock callbacks.
+
+    Rebuilding such a table from the input would run the callbacks for all past records.
 
     Raises:
-        ConfigError: the application has such timers or such a TTL; exit code 2.
+        ConfigError: a table to rebuild has wall-clock timers, or a wall-clock TTL with
+            ``on_expire``. The exit code is 2.
     """
     by_wall = [
         each
@@ -58,13 +61,14 @@ async def check_no_input_before_rescale(
     topic_creator: TopicCreator,
     other: str,
 ) -> None:
-    """Reject rebuilding tables from topics whose keys a rescale has moved to other partitions.
+    """Check that a new app version does not rebuild tables from records older than a rescale.
 
-    The former version moved its entries when it was rescaled. A version that rereads all input
-    would split a key's state between its old and its new partition.
+    A rescale moves keys to other partitions, but old records stay where they are. A version that
+    rereads all input would therefore split a key's state between two partitions. ``other`` is the
+    previous application version.
 
     Raises:
-        ConfigError: an input topic has records from before a rescale; exit code 2.
+        ConfigError: an input topic still has records from before a rescale. The exit code is 2.
     """
     rescale = await OffsetBackup(other, clients, topic_creator).read_rescale_state()
     if rescale is None:

@@ -60,7 +60,10 @@ def _iter_extra_members(
 
 
 def find_classes_with_fields(stored: Iterable[str], declared: Iterable[Any]) -> list[Any]:
-    """Return the declared classes and their subclasses that have exactly the stored fields."""
+    """Return the classes whose field names are exactly the names in ``stored``.
+
+    The candidates are the classes in ``declared`` and their subclasses.
+    """
     names = {name for name in stored if not name.startswith((ATTRIBUTE, EXTRA))}
     candidates = collect_subclasses([cls for cls in declared if declares_fields(cls)])
     fitting = [cls for cls in candidates if get_instance_state_accessor(cls).fields.keys() == names]

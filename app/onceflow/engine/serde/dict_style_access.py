@@ -1,9 +1,12 @@
-"""Lets programs read the objects in a table as dicts, and the dicts as objects.
+"""Lets programs access objects from a table like dicts, and dicts like objects.
 
-Stock Faust returns an entry whose `value_type` is a dataclass or a pydantic model as a dict once it
-has restored the table, so its programs write ``row["cents"]`` and ``Sum(**row)``. Here the entry is
-an instance of the class. The class receives the few methods that such code needs, unless it has
-them. A subclass or a proxy would fail ``type(row) is Sum`` and the equality of several libraries.
+After Faust restores a table, it returns dataclass and pydantic values as plain dicts. Faust
+programs therefore write ``row["cents"]`` and ``Sum(**row)``. onceflow returns instances of the
+declared class, so it adds the dict methods that such code needs to that class. Existing methods are
+not replaced.
+
+A subclass or a proxy would not work, because it would break ``type(row) is Sum`` and the equality
+checks of several libraries.
 """
 
 from __future__ import annotations
@@ -37,11 +40,12 @@ class AttributeDict(dict[str, Any]):
 
 
 class _InstanceOnlyMethod:
-    """A method that is visible on instances but not on their class.
+    """A descriptor for a method that is visible on instances but not on their class.
 
-    Hiding the method on the class keeps it from being mistaken for a field's default. The method is
-    hidden on instances too if the class defines a method named in ``rivals``. It would otherwise
-    change the behaviour of that method.
+    If the method were visible on the class, it could be mistaken for a field's default value.
+
+    ``rivals`` names methods, such as ``__getattr__``, whose behaviour this method would change. If
+    the class defines any of them, this method is hidden on instances too.
     """
 
     def __init__(self, name: str, function: Callable[..., Any], *rivals: str) -> None:

@@ -1,8 +1,8 @@
-"""Replaces Faust's JSON codec and time parser, whose results depend on what is installed.
+"""Replaces Faust's JSON codec and time parser with lossless versions.
 
-Faust uses orjson and ciso8601 if it finds them, and each combination silently loses something else.
-Both are replaced in every process that has an onceflow app. The output is byte-identical to Faust's
-for every value that Faust encodes losslessly.
+Faust uses orjson and ciso8601 if they are installed, and each combination silently loses different
+data. The replacements apply in every process that has an onceflow app. For every value that Faust
+encodes without loss, the output is byte-identical to Faust's.
 """
 
 from __future__ import annotations
@@ -35,12 +35,13 @@ from onceflow.columns.scalar_conversion import to_builtin_scalar
 from onceflow.columns.type_inspection import CLASSES_CACHED_MAX, has_fields
 
 JSON_OPTIONS = orjson.OPT_NON_STR_KEYS | orjson.OPT_UTC_Z
-"""The options of Faust's own JSON codec, so that bytes are the same as stock Faust's."""
+"""The orjson options that Faust uses, so that onceflow writes the same bytes as Faust."""
 
 _EXTERNAL_OPTIONS = JSON_OPTIONS | orjson.OPT_PASSTHROUGH_DATACLASS
-"""The orjson options for JSON that other programs read.
+"""The orjson options for JSON that other programs read, such as topic values.
 
-With these options, orjson passes dataclasses to the conversion function, as it does other objects.
+With these options, orjson does not encode dataclasses itself. It passes them to the conversion
+function.
 """
 
 _STRING_KEY_OPTIONS = _EXTERNAL_OPTIONS & ~orjson.OPT_NON_STR_KEYS
@@ -125,10 +126,10 @@ def write_json(value: Any, convert: Callable[[Any], Any] = _as_external) -> byte
 
 
 def _count_none_members(value: Any) -> int:
-    """Count the None values in a dict.
+    """Return the number of None values at the top level of a dict, or 0 for other types.
 
-    A null in the JSON may come from None or from NaN. This count is a cheap way to account for most
-    nulls.
+    orjson writes both None and NaN as null. If this count equals the number of nulls in the JSON,
+    the caller can skip the search for NaN.
     """
     return (
         list(cast("dict[str, Any]", value).values()).count(None) if value.__class__ is dict else 0
@@ -136,7 +137,10 @@ def _count_none_members(value: Any) -> int:
 
 
 def write_table_json(value: Any) -> bytes:
-    """Encode a table value as JSON. Objects use their stored form, and NaN becomes null."""
+    """Encode a table value as JSON, converting objects to the format that tables store.
+
+    NaN becomes null.
+    """
     return _dump_with_fallback(value, _as_stored, JSON_OPTIONS)
 
 
@@ -255,7 +259,10 @@ _FAUST_DECIMAL_PARSER: Callable[[Any], Decimal | None] = _FAUST_TYPING.str_to_de
 
 
 def _parse_nested_decimal(value: Any) -> Any:
-    """Parse a decimal inside a list or dict as Faust does, also if it is a JSON number."""
+    """Parse a `Decimal` that is an item of a list or dict field.
+
+    This replaces Faust's parser, and also accepts a JSON number.
+    """
     return _FAUST_DECIMAL_PARSER(
         str(to_decimal(value)) if isinstance(value, int | float) else value
     )
@@ -302,7 +309,11 @@ def _install_time_parser(model: type[Any]) -> None:
 
 
 def has_custom_decoding(record: type[Any]) -> bool:
-    """Return whether Faust inspects or renames JSON members when it decodes a record class."""
+    """Return whether decoding a `faust.Record` class needs more than matching field names.
+
+    This is the case with polymorphic fields, a custom ``from_data``, or a field with a different
+    name in the JSON.
+    """
     options = record._options  # noqa: SLF001 - Faust's description of the class
     return (
         options.polymorphic_fields
@@ -316,7 +327,10 @@ def _has_own_from_data(record: Any) -> bool:
 
 
 def is_record_without_conversions(record: type[Any]) -> bool:
-    """Return whether a record class stores JSON members without any conversion."""
+    """Return whether a `faust.Record` class keeps decoded JSON values exactly as they are.
+
+    Such a class has no coercion, validation or custom initialization.
+    """
     options = record._options  # noqa: SLF001 - Faust's description of the class
     return not (
         options.coerce
@@ -378,9 +392,9 @@ def _has_field_conversions(record: type[Any]) -> bool:
 
 
 def build_record_factory(record: type[Any]) -> Callable[[dict[str, Any]], Any]:
-    """Return a function that creates a record from the members of a JSON object.
+    """Return a function that creates a `faust.Record` instance from a decoded JSON dict.
 
-    It raises TypeError if a field is missing.
+    That function raises TypeError if a required field is missing.
     """
     options = record._options  # noqa: SLF001 - as above
 

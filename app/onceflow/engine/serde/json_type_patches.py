@@ -1,16 +1,18 @@
-"""Patches that restore the details of a table value that its JSON omits.
+"""Computes and applies patches that restore the details that a table value's JSON omits.
 
-A value has two representations. Other programs and earlier releases read its plain JSON. Its
-*state* is the data from which the exact value is restored (see `object_state`). The two are equal
-for most values, so a patch holds only the differences:
+A table value has two representations. Other programs and earlier releases read its plain JSON. Its
+*state* is the data from which the exact Python value is restored (see `object_serialization`). The
+two are usually equal, so a patch holds only the differences:
 
 - ``0``: the JSON is the state.
 - ``["=", scalar]``: the state is this scalar.
-- ``["t", name, detail, patch]``: the state is `TypeTaggedValue`.
-- ``["l", [count, patch], ...]``: a list, with one patch for each run of items.
-- ``["d", step, ...]``: a dict. The steps go through the members of the JSON. A number skips that
-  many, ``[count, patch]`` takes a run of them, ``[name, patch]`` takes one under another name, and
-  ``{name: patch}`` adds a member that the JSON does not have.
+- ``["t", name, detail, patch]``: the state is a `TypeTaggedValue`.
+- ``["l", [count, patch], ...]``: the state is a list. Each patch applies to the next ``count``
+  items.
+- ``["d", step, ...]``: the state is a dict. The steps go through the members of the JSON object. A
+  number skips that many members. ``[count, patch]`` patches the next ``count`` members. ``[name,
+  patch]`` patches and renames the next member. ``{name: patch}`` adds a member that the JSON does
+  not have.
 """
 
 from __future__ import annotations
@@ -25,13 +27,14 @@ NO_PATCH: Final = 0
 
 @dataclass(slots=True)
 class TypeTaggedValue:
-    """A value's stored data, with a tag. The tag is needed if the declared type is not enough to
-    restore the value.
+    """A value's stored data, together with its class name or other details for restoring it.
+
+    This wrapper is used if the declared type alone is not enough to restore the value.
 
     Attributes:
-        name: the name of the value's class; empty if that is the declared class.
-        detail: extra data that the class needs, such as a time zone; None if there is none.
-        data: the state itself.
+        name: the name of the value's class. It is empty if the value has the declared class.
+        detail: extra data that the class needs, such as a time zone, or None.
+        data: the stored data itself.
     """
 
     name: str
@@ -40,7 +43,10 @@ class TypeTaggedValue:
 
 
 def compute_json_patch(part: Any, state: Any) -> Any:
-    """Return the differences between a value's public JSON and its exact stored state."""
+    """Return a patch that turns a value's plain JSON (``part``) into ``state``.
+
+    ``state`` is the data from which the exact Python value can be restored.
+    """
     cls = state.__class__
     if cls is TypeTaggedValue:
         return ["t", state.name, state.detail, compute_json_patch(part, state.data)]
@@ -114,7 +120,10 @@ def _list_members(part: Any) -> list[tuple[Any, Any]]:
 
 
 def apply_json_patch(part: Any, patch: Any) -> Any:
-    """Apply a patch from `compute_json_patch` to part of a JSON document, and return the state."""
+    """Apply a patch from `compute_json_patch` to the decoded JSON ``part``.
+
+    The result is the data from which the exact Python value can be restored.
+    """
     if patch == NO_PATCH:
         return part
     kind, *steps = patch

@@ -1,13 +1,13 @@
-"""Decoders and encoders of the keys of topics.
+"""Builds the encoders and decoders for record keys.
 
-A topic without a key serializer has string keys. A key of another type is written as its JSON, and
-a JSON string without its quotes: a `UUID` and its text are the same bytes, as in Java's
-``UUIDSerializer``. `json_key_quoting` says which applications keep the quotes.
+A topic without a key serializer has string keys. A key of another type is written as JSON. If that
+JSON is a string, its quotes are dropped, so a `UUID` gives the same bytes as Java's
+``UUIDSerializer``. `json_key_quoting` determines which applications keep the quotes.
 
-A repartition topic has the schema of its source, but the keys that a function returned. Such a key
-is decoded as the source's key type if its bytes are exactly how that type is encoded. Otherwise it
-is decoded as text or JSON. If neither would restore the key, the record also carries the key in a
-header.
+A repartition topic has the declared types of its source topic, but its keys come from the key
+function of ``group_by``. Such a key is decoded as the source's key type if re-encoding gives the
+same bytes. Otherwise it is decoded as text or JSON. If neither way would restore the key, the
+record also carries the key in a header.
 """
 
 from __future__ import annotations
@@ -64,25 +64,31 @@ be restored from the record's key bytes.
 """
 
 _INEXACT: Final = "?"
-"""A placeholder for the class name in a key header.
+"""The marker in an ``onceflow-key`` header for a key that cannot be restored exactly.
 
-It is used if the key's class cannot restore the key from JSON.
+The marker replaces the class name. Decoding such a header raises `KeyDecodeError`.
 """
 
 _JSON_STRING: Final = re.compile(rb'"(?:[^"\\]|\\.)*"')
 _NUMBERS: Final = (int, float, Decimal)
 
 RAW = (None, "raw")
-"""The serializer values with which keys are written unchanged."""
+"""The ``key_serializer`` settings that mean "no serialization"."""
 
 
 def is_typed_key_without_serializer(registry: Any, kind: Any, serializer: Any) -> bool:
-    """Return whether keys have no serializer, and a type that Faust cannot decode."""
+    """Return whether a topic has no key serializer and a key type that Faust cannot decode.
+
+    ``kind`` is the key type.
+    """
     return (serializer or registry.key_serializer) in RAW and needs_model_reader(kind)
 
 
 def build_key_decoder(registry: Any, kind: Any, serializer: Any) -> Callable[[bytes | None], Any]:
-    """Return a key decoder like Faust's that also supports classes of other libraries."""
+    """Return a function that decodes record keys into the type ``kind``.
+
+    Unlike Faust's decoder, it also supports classes such as dataclasses and pydantic models.
+    """
     try:
         model = get_model_reader(kind, ModelDataOrigin.STORED)
     except ConfigError as error:
@@ -132,11 +138,11 @@ def _get_unreadable_computed_fields(kind: Any) -> set[str]:
 def _accept_write_only_fields(
     kind: Any, read: Callable[[bytes | None], Any]
 ) -> Callable[[bytes | None], Any]:
-    """Wrap a decoder to accept members that a pydantic class writes but cannot read.
+    """Wrap a key decoder so that it accepts JSON that a pydantic class writes but rejects.
 
-    There are two kinds of such members. A model that forbids extra fields rejects its own computed
-    fields. And an aliased field of a dataclass may appear in a key under its name or under its
-    alias.
+    There are two cases. A model that forbids extra fields rejects its computed fields, so these are
+    removed. An aliased field of a dataclass may be written under its name or its alias, so either
+    is accepted.
     """
     computed = _get_unreadable_computed_fields(kind)
     aliases: dict[str, set[str]] = {}
@@ -173,7 +179,7 @@ def _raise_undecodable(reason: str, raw: bytes | None) -> None:
 
 
 def _accept_unquoted_keys(read: Callable[[bytes | None], Any]) -> Callable[[bytes | None], Any]:
-    """Return a decoder of keys that are JSON, or a JSON string without its quotes."""
+    """Wrap a JSON key decoder so that it also accepts a string key without quotes."""
 
     def decode(raw: bytes | None) -> Any:
         if raw is None:
@@ -213,7 +219,10 @@ def _quote_key(raw: bytes) -> bytes:
 def build_topic_key_decoder(
     app: AppT, schema: SchemaT, topic: str
 ) -> Callable[[bytes | None], Any]:
-    """Return the decoder of keys. It raises KeyDecodeError, which ``on_error`` handles."""
+    """Return the function that decodes a topic's record keys.
+
+    For an invalid key, that function raises `KeyDecodeError`, to which ``on_error`` applies.
+    """
     declared, serializer = (
         _build_declared_key_decoder(app, schema, topic),
         _get_key_serializer(app, schema),
@@ -285,7 +294,10 @@ def _build_declared_key_decoder(
 def build_topic_key_encoder(
     app: AppT, schema: SchemaT, topic: str
 ) -> Callable[[Any], bytes | None]:
-    """Return a topic's key encoder. Without a serializer, unencodable keys are left unchanged."""
+    """Return the function that encodes a topic's record keys.
+
+    If the topic has no key serializer, a key that cannot be encoded is returned unchanged.
+    """
     encode = _build_key_encoder(app, schema, topic)
     is_exact = bool(_get_unreadable_computed_fields(schema.key_type))
     if not (is_exact or _is_pydantic_dataclass(schema.key_type)) or _is_repartition_topic(
@@ -347,7 +359,10 @@ def _build_key_encoder(app: AppT, schema: SchemaT, topic: str) -> Callable[[Any]
 def _build_typed_key_encoder(
     app: AppT, schema: SchemaT, topic: str
 ) -> Callable[[Any], bytes | None]:
-    """Return the encoder for keys without a serializer whose type Faust cannot decode."""
+    """Return a JSON key encoder for a topic that has a key type but no key serializer.
+
+    It is used for key types that Faust cannot decode, such as `UUID` or a dataclass.
+    """
     registry, quoting = app.serializers, get_key_quoting(app)
     decode = build_key_decoder(registry, schema.key_type, None)
 
@@ -375,7 +390,10 @@ def _build_typed_key_encoder(
 
 
 def build_key_header(topic: str, key: Any) -> tuple[str, bytes]:
-    """Return the header from which `decode_key_header` restores a key."""
+    """Return a Kafka header that holds a repartitioned record's key with its Python type.
+
+    `decode_key_header` restores the key from this header.
+    """
     cls: type[Any] = key.__class__
     is_named = isinstance(key, Enum) or has_fields(cls)
     name = f"{cls.__module__}:{cls.__qualname__}" if is_named else ""
@@ -403,9 +421,10 @@ def _key_round_trips(key: Any, row: bytes) -> bool:
 
 
 def decode_key_header(topic: str, header: bytes) -> Any:
-    """Return the key in a record's header; None if the header was copied from another topic.
+    """Decode the key that `build_key_header` stored in a record header.
 
-    An object of a class that is not at the top level of an imported module stays JSON.
+    Return None if the header was written for another topic. If the key's class cannot be found in
+    an imported module, the key is returned as plain JSON data.
     """
     if not header.startswith(topic.encode() + b" "):
         return None

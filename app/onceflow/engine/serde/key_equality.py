@@ -1,12 +1,13 @@
-"""Decides which keys are the same key, regardless of their JSON.
+"""Reconciles Python's equality of keys with the equality of their JSON bytes.
 
-Kafka and the state stores compare bytes, and Python compares values. The two differ in both ways:
+Kafka and the state stores compare bytes, but Python compares values. The two can disagree in either
+direction:
 
-- Equal keys have several spellings: ``1.5`` and ``1.50``, one instant in two time zones, the
-  members of a set in any order. `encode_canonical_key` gives them one, and
-  `stores.equal_key_lookup` finds the one under which an entry is stored.
-- JSON leaves out a part of some keys, so that different keys have one spelling.
-  `check_key_lossless` rejects those.
+- Equal keys may have different JSON. Examples are ``1.5`` and ``1.50``, one instant in two time
+  zones, and a set in different orders. `encode_canonical_key` gives equal keys the same JSON, and
+  `stores.equal_key_lookup` finds the encoding under which an entry is stored.
+- Different keys may have the same JSON, because the JSON omits a part of the key.
+  `check_key_lossless` rejects such keys.
 """
 
 from __future__ import annotations
@@ -42,10 +43,10 @@ _ATOMS: Final = frozenset(
 """The scalar key classes, which have no components."""
 
 DIGITS_MAX: Final = 40
-"""The maximum number of digits on each side of the point in a decimal key.
+"""The maximum digits on each side of the decimal point for matching equal decimal keys.
 
-Within this limit, equal keys such as 1.5 and 1.50 are recognized as equal. SQL allows 38 digits in
-total.
+Within this limit, keys such as 1.5 and 1.50 are recognized as the same key. For comparison, SQL
+allows 38 digits in total.
 """
 
 
@@ -74,7 +75,10 @@ class _KeyFieldEqualityRules(NamedTuple):
 
 @cache
 def _get_field_rules(cls: Any) -> _KeyFieldEqualityRules | None:
-    """Return the rules of a class that is compared by fields; None for other classes."""
+    """Return which fields of a key class are left out of its equality or its JSON.
+
+    Return None unless the class compares its instances field by field, as a dataclass does.
+    """
     if issubclass(cls, ModelT):
         options = get_faust_model_options(cls)
         excluded = [name for name, field in options.descriptors.items() if field.exclude]
@@ -163,8 +167,10 @@ def _check_json_has_all_key_fields(key: Any, fields: _KeyFieldEqualityRules) -> 
 
 
 def _has_pydantic_base_with_fields(part: Any) -> bool:
-    """Return whether a value has a pydantic base class with fields. pydantic may then write only
-    the fields of that base class.
+    """Return whether a value's class inherits directly from a pydantic model with fields.
+
+    When such a value is nested in another model, pydantic may write only the fields of the base
+    class.
     """
     bases: tuple[Any, ...] = part.__class__.__bases__
     return any(hasattr(base, "model_validate_json") and base.model_fields for base in bases)
@@ -198,8 +204,10 @@ class KeyEncodingCount(IntEnum):
 
     ONE = 0
     INTEGERS = 1
-    """An integer has one encoding. More exist only if equal floats, booleans or decimals were also
-    used as keys.
+    """The key is or contains an integer, which normally has a single encoding.
+
+    Other encodings exist only if equal floats, booleans or decimals, such as 1.0, were also used as
+    keys.
     """
     MANY = 2
 
@@ -212,7 +220,10 @@ _SPELLING_COUNTS: Final[Mapping[type[Any], KeyEncodingCount]] = {
 
 
 def count_equal_key_encodings(key: Any) -> KeyEncodingCount:
-    """Return whether keys that equal ``key`` in Python can have different JSON encodings."""
+    """Classify how many different JSON encodings the keys that equal ``key`` can have.
+
+    For example, a string has `ONE`, and a float has `MANY` because 1.0 equals 1.
+    """
     known = _SPELLING_COUNTS.get(key.__class__)
     if known is not None:
         return known
@@ -252,7 +263,10 @@ def get_key_classes(key: Any) -> Any:
 
 
 def contains_enum_or_model(classes: Any) -> bool:
-    """Return whether a key contains an enum or a model. JSON does not record those classes."""
+    """Return whether a result of `get_key_classes` includes an enum or a model class.
+
+    These classes cannot be recognized from a key's JSON.
+    """
     if isinstance(classes, tuple):
         return any(map(contains_enum_or_model, cast("tuple[Any, ...]", classes)))
     is_plain = issubclass(classes, str | int | tuple)
@@ -260,12 +274,15 @@ def contains_enum_or_model(classes: Any) -> bool:
 
 
 def is_compared_by_fields(key: Any) -> bool:
-    """Return whether a key is a non-Faust model whose equality compares its fields."""
+    """Return whether a key is an object, such as a dataclass, that is compared by its fields.
+
+    The result is False for Faust models.
+    """
     return not isinstance(key, ModelT) and _get_field_rules(key.__class__) is not None
 
 
 IGNORED: Final[Any] = object()
-"""The placeholder for a field that its class's equality ignores."""
+"""The placeholder for a field of a key that does not count when keys are compared."""
 
 
 class OrderedKeyMembers(NamedTuple):
@@ -287,8 +304,10 @@ class FixedJsonKeyPart(NamedTuple):
 
 
 def get_key_structure(key: Any) -> Any:
-    """Break a key down into its JSON structure. The result is an `OrderedKeyMembers`,
-    `SetKeyMembers`, `FixedJsonKeyPart`, dict, list or scalar.
+    """Convert a key to a description of its JSON, for finding the encodings of equal keys.
+
+    The result is an `OrderedKeyMembers`, a `SetKeyMembers`, a `FixedJsonKeyPart`, a dict, a list or
+    a scalar.
     """
     if key is IGNORED or isinstance(
         key, OrderedKeyMembers | SetKeyMembers | FixedJsonKeyPart | dict
@@ -310,10 +329,9 @@ def get_key_structure(key: Any) -> Any:
 
 
 def expand_faust_model_key(key: Any) -> Any:
-    """Prepare a key for `get_key_structure`.
+    """Convert a key that is a Faust model to a structure that mirrors the model's JSON.
 
-    A Faust model is replaced by the structure of the JSON that is written for it. Other keys are
-    returned unchanged.
+    Other keys are returned unchanged. The result can be passed to `get_key_structure`.
     """
     return (
         _match_key_part_to_json(key, read_json(write_json(key))) if isinstance(key, ModelT) else key
@@ -321,8 +339,11 @@ def expand_faust_model_key(key: Any) -> Any:
 
 
 def _match_key_part_to_json(key: Any, json_part: Any) -> Any:
-    """Return the structure of a key's component. ``json_part`` is the JSON that the enclosing
-    object writes for the component.
+    """Pair a component of a composite key with its JSON, and return the component's structure.
+
+    ``key`` is the component, and ``json_part`` is the JSON that the enclosing object wrote for it.
+    The structure shows which parts could be encoded differently in an equal key; see
+    `get_key_structure`.
     """
     fields, text = _get_field_rules(key.__class__), encode_key_json(json_part)
     if fields is None:
@@ -400,7 +421,11 @@ def encode_canonical_key(key: Any) -> bytes:
 
 
 def is_canonicalizable_number(key: Any) -> bool:
-    """Return whether a key is a finite number whose equal JSON encodings can be listed."""
+    """Return whether a key is a number that can be normalized, as in 1.50 to 1.5.
+
+    The number must be finite, and a `Decimal` must be within `DIGITS_MAX` digits of the decimal
+    point.
+    """
     if isinstance(key, Decimal):
         return key.is_finite() and abs(key.adjusted()) < DIGITS_MAX
     return isinstance(key, int) or (isinstance(key, float) and math.isfinite(key))

@@ -1,10 +1,12 @@
 """Reads and sets the attributes of objects without running the code of their classes.
 
 As with pickle, no constructor, validator, converter or serializer is called. An
-`InstanceStateAccessor` (called a *layout* in the code) returns the state of an object as a dict.
-Fields have their attribute names. Other attributes begin with a dot, and the extra fields of a
-pydantic model with a plus sign, so that both can be distinguished from a field that the class no
-longer has.
+`InstanceStateAccessor` (named ``layout`` in the code) returns an object's attributes as a dict,
+called the object's *state*.
+
+In that dict, a declared field has its plain name. Any other attribute has the prefix ".", and an
+extra field of a pydantic model has the prefix "+". The prefixes distinguish these entries from
+fields that were later removed from the class.
 """
 
 from __future__ import annotations
@@ -43,13 +45,14 @@ _set = object.__setattr__
 
 
 class ClassFieldDescription(NamedTuple):
-    """A field of a class.
+    """Describes one field of a dataclass or other model class.
 
     Attributes:
-        annotation: its type.
-        default: returns its default, given the other fields; None if it has no default.
-        aliases: its names in serialized form.
-        is_required: whether every object has it.
+        annotation: the field's type.
+        default: a function that computes the default value from the other fields; None if there is
+            no default.
+        aliases: the other names that the field may have in serialized data.
+        is_required: whether every instance must have the field.
     """
 
     annotation: Any
@@ -59,11 +62,12 @@ class ClassFieldDescription(NamedTuple):
 
 
 class InstanceStateAccessor:
-    """Reads and restores the attributes of a class that stores them in ``__dict__`` or in slots.
+    """Reads and restores the attributes of objects that keep them in ``__dict__`` or slots.
 
     Attributes:
-        derived: names that appear in the serialized form but are not state.
-        has_extras: whether objects take fields that the class does not declare.
+        derived: the names that appear in an object's JSON but are not stored attributes, such as
+            computed fields.
+        has_extras: whether instances accept fields that the class does not declare.
     """
 
     derived: frozenset[str] = frozenset({"__faust"})
@@ -98,7 +102,7 @@ class InstanceStateAccessor:
         return _new(self.cls)
 
     def get_state(self, value: Any) -> dict[str, Any]:
-        """Return the state of an object. The caller must not change it."""
+        """Return an object's attributes as a dict. The caller must not modify the dict."""
         found: dict[str, Any] = value.__dict__ if self.has_dict else {}
         if self._slots:
             found = self._read_slots(value) | found
@@ -123,11 +127,17 @@ class InstanceStateAccessor:
         }
 
     def get_extra_restore_data(self, value: Any, state: dict[str, Any]) -> Any:
-        """Return the JSON data that `create_instance` needs besides the state, or None."""
+        """Return the data that `create_instance` needs in addition to the attributes, or None.
+
+        For example, a pydantic model must also know which fields were set explicitly.
+        """
         del value, state
 
     def create_instance(self, state: dict[str, Any], detail: Any) -> Any:
-        """Create an object with this state; the object takes ownership of the dict."""
+        """Create an instance with the attributes in ``state``, without calling its constructor.
+
+        The caller must not use the dict afterwards.
+        """
         del detail
         instance = self._create_blank_instance()
         if state.keys() != self._names:

@@ -1,14 +1,14 @@
-"""Converts values to their state, and back.
+"""Converts table values to JSON-compatible data (their *state*), and restores them exactly.
 
-The state of a value consists of the types of JSON. It is independent of how the value's class
-presents itself to others, and restoring it runs no validator, converter or ``__post_init__``.
+The state does not depend on the custom serializers of the value's class. Restoring a value runs no
+validator, converter or ``__post_init__``.
 
-A `StateCodec` stands for a declared type. A value of that type needs no further description, so its
-class can be renamed or moved. Every other value is `TypeTaggedValue` with the name of its class.
-Such a name is looked up among the classes that the program has loaded; nothing is imported.
+Each declared type has a `StateCodec`. A value of exactly that type is stored without a class name,
+so its class can be renamed or moved. Any other value is stored as a `TypeTaggedValue` with its
+class name. That name is looked up among the loaded classes, and nothing is imported.
 
-Reading is lenient, because classes change and earlier releases checked nothing: data that does not
-fit its form is returned as it is.
+Data that does not fit the declared type is returned unchanged. This leniency is needed because
+classes change, and because earlier releases did not check types.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ _ALL_FACTORIES: Final = FACTORIES | {"Decimal": Decimal, "Counter": Counter, "de
 
 
 class UnstorableError(TypeError):
-    """Raised if part of a value could not be restored after being stored."""
+    """Raised when a value is not stored, because a part of it could not be restored later."""
 
     def __init__(self, value: Any) -> None:
         super().__init__(f"an object of class {type(value).__qualname__} cannot be restored")
@@ -80,12 +80,13 @@ class UnresolvedAnnotationError(ConfigError):
 
 
 class StateCodec:
-    """Converts values of a declared type to storable JSON data (state), and back. This base class
-    handles `Any` and the JSON scalar types.
+    """Converts values of a declared type to storable JSON data, and back.
+
+    This base class handles `Any` and the JSON scalar types.
 
     Attributes:
-        cls: the class whose objects `write` takes.
-        keeps: the classes whose objects are their own state.
+        cls: the class of the values that `write` accepts.
+        keeps: the classes whose instances are stored without conversion.
     """
 
     keeps: frozenset[Any] = _SCALARS
@@ -107,7 +108,10 @@ class StateCodec:
         return data
 
     def form_for_class(self, cls: Any) -> StateCodec | None:
-        """Return the converter for an undeclared class, or None if it cannot be restored."""
+        """Return the codec for a value whose class ``cls`` differs from the declared type.
+
+        Return None if instances of that class cannot be restored.
+        """
         return _get_class_form(cls) if _is_restorable_class(cls) else None
 
     def inner_codecs(self) -> Iterable[StateCodec]:
@@ -115,11 +119,17 @@ class StateCodec:
         return ()
 
     def declared_classes(self) -> list[Any]:
-        """Return the top-level classes of the declared type."""
+        """Return the classes that this codec's type names, such as A and B for ``A | B``.
+
+        The types of items and fields are not included.
+        """
         return [] if self.cls is None else [self.cls]
 
     def score_data_match(self, data: Any) -> float:
-        """Score how well stored data matches this union member. 0 means no match."""
+        """Return how well stored data fits this codec's type, from 0 (not at all) to 1.
+
+        The score selects the member of a union type that decodes the data.
+        """
         return float(data.__class__ is self.cls)
 
 
@@ -127,8 +137,10 @@ ANY: Final = StateCodec()
 
 
 class _UnresolvedTypeCodec(StateCodec):
-    """Converts values whose annotation cannot be evaluated. Values other than None, int and bool
-    are stored with their class name.
+    """The codec for a field whose type annotation cannot be evaluated at run time.
+
+    Values other than None, int and bool are stored with their class name. Reading such a value
+    without a class name raises `UnresolvedAnnotationError`.
     """
 
     keeps = _NULL | {int, bool}
@@ -200,10 +212,10 @@ def _convert_to_plain_json_data(value: Any) -> Any:
 
 
 def restore_from_state(state: Any, form: StateCodec) -> Any:
-    """Restore a value from its state.
+    """Restore a Python value from the stored data that `capture_state` returned.
 
     Raises:
-        ConfigError: the state names a class that the program does not have.
+        ConfigError: the data names a class that the program has not loaded.
     """
     cls = state.__class__
     if cls in form.keeps:
@@ -229,8 +241,10 @@ def _resolve_tagged_form(state: TypeTaggedValue, form: StateCodec) -> StateCodec
 
 
 def _wrap_inner_state(state: Any) -> Any:
-    """Return the state of a wrapper object, such as an enum. A tag of the inner value is nested, so
-    that it is not mistaken for the wrapper's tag.
+    """Convert the stored data of an inner value to the data of its wrapper, such as an enum.
+
+    If the inner data is a `TypeTaggedValue`, it is wrapped in a second `TypeTaggedValue`. Otherwise
+    the inner type tag would be read as the tag of the wrapper.
     """
     return TypeTaggedValue("", None, state) if state.__class__ is TypeTaggedValue else state
 
@@ -368,9 +382,10 @@ class SequenceCodec(StateCodec):
 class _MappingCodec(StateCodec):
     """Converts a dict or a `TypedDict` to storable data, and back.
 
-    If the declared type cannot restore the keys from their text, a tag records how they were
-    written: as ``int``, or as ``pairs`` with their values. The tag also names the factory of a
-    `defaultdict`.
+    JSON keys must be strings. If the declared key type cannot restore the keys from strings, a
+    `TypeTaggedValue` records the format. The format ``int`` means that the keys are integers. The
+    format ``pairs`` means that the dict is stored as a list of [key, value] pairs. For a
+    `defaultdict`, the factory is recorded too.
     """
 
     def __init__(
@@ -411,7 +426,11 @@ class _MappingCodec(StateCodec):
         )
 
     def _encode_keys(self, value: Any) -> tuple[str | None, Iterable[str] | None]:
-        """Return the key encoding, and the keys as strings (None if stored as pairs)."""
+        """Return (key format, keys as strings) for storing a dict.
+
+        The format is None by default, or "int" for undeclared integer keys. If the keys cannot be
+        stored as strings, the result is ("pairs", None).
+        """
         classes = {*map(type, value)}
         if not classes or (self._has_text_keys and classes == {str}):
             return None, value
@@ -597,7 +616,10 @@ class ModelStateCodec(StateCodec):
 
     @cached_property
     def known_names(self) -> set[str]:
-        """The names that the JSON of the class can have, apart from extra fields."""
+        """The member names that this class's JSON may contain, such as field names and aliases.
+
+        Undeclared extra fields are not included.
+        """
         aliases = (alias for field in self.layout.fields.values() for alias in field.aliases)
         tag = self.cls.__struct_config__.tag_field if issubclass(self.cls, msgspec.Struct) else ""
         return {*self._names, *aliases, *self.layout.derived, tag or ""}
@@ -642,12 +664,14 @@ def get_state_codec(annotation: Any) -> StateCodec:
 def _resolve_annotation_form(
     annotation: Any, variables: dict[Any, Any], other: StateCodec
 ) -> StateCodec:
-    """Return the converter (form) for a type annotation.
+    """Return the `StateCodec` for a type annotation.
 
     Args:
-        annotation: a type.
-        variables: the values of type variables, and the forms of the types that are being resolved.
-        other: the form of the parts that the annotation leaves unspecified.
+        annotation: the type annotation.
+        variables: maps type variables to their types. It also holds the types that are currently
+            being resolved, to support recursive types.
+        other: the codec for the parts that the annotation leaves open, such as the items of a bare
+            ``list``.
     """
     origin, arguments = get_origin(annotation) or annotation, get_args(annotation)
     if isinstance(annotation, typing.TypeVar):
@@ -730,7 +754,7 @@ _BUILT_IN: Final[dict[str, Any]] = {
 
 @cache
 def _is_restorable_class(cls: Any) -> bool:
-    """Return whether instances of a class can be restored if the table does not declare it."""
+    """Return whether instances of ``cls`` can be restored in a table that does not declare it."""
     return (
         cls in _BUILT_IN.values()
         or issubclass(cls, (enum.Enum, *_BASES))
@@ -765,7 +789,10 @@ def _build_wrapper_form(cls: Any) -> StateCodec | None:
 
 
 def iter_nested_codecs(form: StateCodec) -> Iterator[StateCodec]:
-    """Yield a converter and all converters nested in it. A recursive class appears once."""
+    """Yield a codec and, recursively, the codecs of its items and fields.
+
+    The codec of a model class is yielded only once, even if the class refers to itself.
+    """
     left, seen = [form], set[Any]()
     while left:
         each = left.pop()
@@ -786,7 +813,11 @@ def _find_class(name: str, form: StateCodec) -> Any:
 
 
 def _find_renamed_class(data: Any, form: StateCodec) -> Any:
-    """Return the only declared class or subclass that has exactly the stored fields."""
+    """Guess the new class of stored data whose class name no longer exists.
+
+    The candidates are the declared classes and their subclasses. Return the candidate that fits the
+    data, or None unless exactly one fits.
+    """
     if data.__class__ is not dict:
         fitting = [
             cls

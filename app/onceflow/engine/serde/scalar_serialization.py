@@ -1,7 +1,7 @@
 """Converts values that are stored as one JSON scalar, such as times, decimals and bytes.
 
-The stored scalar (the value's *state*) usually equals the value's plain JSON. The table entry then
-needs no patch; see `json_patches`.
+The stored scalar usually equals the value's plain JSON. The table entry then needs no additional
+data to restore the value; see `json_type_patches`.
 """
 
 from __future__ import annotations
@@ -75,10 +75,10 @@ SCALAR_CONVERTERS: Final[dict[Any, tuple[Callable[[Any], Any], Callable[[Any], A
     complex: (str, complex),
     ZoneInfo: (str, ZoneInfo),
 }
-"""For each class, the functions that convert an instance to its state and back."""
+"""Maps each class to two functions: (convert to storable JSON data, convert back)."""
 
 _TEXT_MODULES: Final = ("pathlib", "ipaddress", "pydantic.networks", "pydantic_core")
-"""Modules whose paths, addresses and URLs are restored from their text."""
+"""The modules whose path, address and URL classes are stored as strings."""
 _TEXT_CLASSES: Final = ("Path", "Address", "Network", "Interface", "Url", "Dsn")
 
 

@@ -1,12 +1,14 @@
-"""Serializes keys and values with Schema Registry formats: ``value_serializer="avro"`` etc.
+"""Serializes keys and values in Schema Registry formats, as in ``value_serializer="avro"``.
 
-`SchemaRegistryFormatMarker` objects in Faust's list of codecs only mark a topic. How a value is
-read depends on the schema that it names, and how values are written depends on the topic. So each
-topic creates a `SchemaSerde` for its keys and one for its values.
+A global Faust codec cannot do this, because writing depends on the topic, and reading depends on
+the schema id in each value. The registered codec, `SchemaRegistryFormatMarker`, therefore only
+marks a topic. Each marked topic creates a `SchemaSerde` for its keys and another for its values.
 
-A schema id from a header is prepended to the value, so that the value is self-contained in dead
-letters, joins, and topics that it is forwarded to. Keys are partitioned and stored without their
-schema id: Java's producers hash it with the key, so that a new schema moves all keys.
+If a record has its schema id in a header, the id is prepended to the value. The value then stays
+readable in dead-letter records, joins and forwarded records.
+
+Keys are partitioned and stored without their schema id. Java producers hash the id together with
+the key, so for them a new schema moves all keys.
 """
 
 from __future__ import annotations
@@ -69,7 +71,7 @@ class SchemaAwareCodec(Codec):
     """A codec for values that carry a Schema Registry id, either directly or in a nested value."""
 
     def iter_schema_payloads(self, values: Sequence[bytes | None]) -> Iterable[bytes | None]:
-        """Return the payloads within ``values`` that may carry a schema id."""
+        """Return the encoded values, or their nested parts, that may begin with a schema id."""
         return values
 
 
@@ -106,7 +108,10 @@ def install_schema_formats() -> None:
 
 @contextmanager
 def use_json_for_schemas() -> Generator[None]:
-    """Let topics with schemas use JSON inside the block, for apps that run without a registry."""
+    """A context manager that replaces the Schema Registry serializers with plain JSON.
+
+    It is for applications that run without a registry.
+    """
     known = {name: faust_codecs.codecs[name] for name in FORMATS}
     faust_codecs.codecs.update(dict.fromkeys(FORMATS, faust_codecs.codecs["json"]))
     try:
@@ -153,8 +158,9 @@ class SchemaSerde:
     """Serializes either the keys or the values of one topic with Schema Registry schemas.
 
     Fields:
-        decode: decodes a key or value for an agent.
-        write: encodes one; set once the registry has named the schema to use.
+        decode: the function that decodes a key or value for an agent.
+        write: the function that encodes a key or value. It is None until `prepare_writer` has
+            resolved the schema.
     """
 
     def __init__(
@@ -266,7 +272,11 @@ class SchemaSerde:
         )
 
     async def prepare_writer(self, value: Any) -> None:
-        """Resolve the writer schema in a thread, if this value needs it and it is not known yet."""
+        """Get the schema for writing from the Schema Registry, before ``value`` is encoded.
+
+        The request runs in a thread. Nothing is done if the schema is already known, or if
+        ``value`` is None or bytes.
+        """
         if self.write is None and value is not None and value.__class__ is not bytes:
             self.write = await asyncio.to_thread(
                 self._schemas.create_writer, self.build_writer_spec()
@@ -328,7 +338,10 @@ def _to_decode_error(error: Exception) -> ValueDecodeError:
 
 
 def to_plain_data(value: Any, form: SerializerInputTypes = _PLAIN) -> Any:
-    """Convert a value to plain dicts, lists and scalars, as ``form`` requires."""
+    """Convert a value to the plain dicts, lists and scalars that a schema serializer accepts.
+
+    ``form`` specifies which types the serializer accepts unchanged, and how to convert other types.
+    """
     unchanged, converted, records = form
     kind = value.__class__
     if kind in unchanged:
@@ -351,8 +364,10 @@ def to_plain_data(value: Any, form: SerializerInputTypes = _PLAIN) -> Any:
 
 
 def _get_record_members(record: ModelT, records: Mapping[str, str] | None) -> Any:
-    """Return a Faust record's fields as a dict. Add the record's type name if a union in the schema
-    may need it.
+    """Return a Faust record's fields as a dict, for a Schema Registry serializer.
+
+    If ``records`` is not empty, the dict also gets the record's type name, which selects a member
+    of a union in the schema.
     """
     members = dict(record.to_representation())
     members.pop("__faust", None)
@@ -363,8 +378,10 @@ def _get_record_members(record: ModelT, records: Mapping[str, str] | None) -> An
 
 
 def _resolve_union_type(members: dict[Any, Any], records: Mapping[str, str]) -> dict[Any, Any]:
-    """Replace the type name in a dict with the name that the schema's union uses. Remove the type
-    name if the schema has no such type.
+    """Translate a dict's `UNION_TYPE` entry to the type name that the schema uses.
+
+    ``records`` maps type names to the schema's names. The entry is removed if the schema has no
+    such type.
     """
     known = records.get(members[UNION_TYPE])
     own = {name: each for name, each in members.items() if name != UNION_TYPE}

@@ -1,11 +1,12 @@
-"""Serializes sink rows as the records of a topic.
+"""Serializes the rows for a sink, such as a database, as Kafka records.
 
-Rows that window and timer callbacks yield travel through a topic to the agent that passes them to
-the sinks. `SinkRowCodec` restores them exactly, including times, decimals and deletions, so that
-the sinks treat them like rows from any agent. Earlier versions wrote plain JSON, which is read as
-such.
+Window and timer callbacks can yield rows for sinks. These rows travel through a topic to an agent,
+which passes them to the sinks. `SinkRowCodec` restores the rows exactly, including times, decimals
+and deletions, so the sinks treat them like rows from any agent. Earlier versions wrote plain JSON,
+which is still read as plain JSON.
 
-In tests and `onceflow try`, records replace the sinks: see `DisplayRowCodec`.
+In tests and `onceflow try`, rows are output as records instead of being written to sinks; see
+`DisplayRowCodec`.
 """
 
 from __future__ import annotations
@@ -34,7 +35,10 @@ _DELETE = "delete"
 
 
 def split_yielded_rows(value: Any) -> Sequence[Any]:
-    """Split a yielded value into rows and deletions; the sinks reject invalid values."""
+    """Split a value that was yielded to a sink into single rows and deletions.
+
+    An invalid value is returned as the only item, so that the sink rejects it later.
+    """
     try:
         return to_rows_or_deletions(value)
     except SerializationError:
@@ -52,7 +56,7 @@ def _convert_column_value(value: Any) -> Any:
 
 
 class SinkRowCodec(Codec):
-    """Serializes a row or a deletion losslessly."""
+    """Serializes a sink row or a row deletion so that its Python types are preserved."""
 
     def _dumps(self, s: Any) -> bytes:
         if isinstance(s, Mapping):
@@ -70,7 +74,10 @@ class SinkRowCodec(Codec):
 
 
 class DisplayRowCodec(Codec):
-    """Serializes a value that an agent yields to a sink as readable JSON: one row, or a list."""
+    """Serializes sink rows as readable JSON, for tests and `onceflow try`.
+
+    A single row stays a single JSON value. A collection of rows becomes a JSON list.
+    """
 
     def _dumps(self, s: Any) -> bytes:
         rows = [format_nested_bytes(_encode_deletion(each)) for each in split_yielded_rows(s)]

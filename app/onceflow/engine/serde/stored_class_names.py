@@ -1,7 +1,7 @@
-"""Maps classes to the names under which table entries store them, and back.
+"""Converts between Python classes and the class names stored with table values.
 
-A name is looked up among the classes that the program has loaded. Stored data never causes an
-import.
+A name is looked up only among the classes that the program has already loaded. Stored data never
+causes an import.
 """
 
 from __future__ import annotations
@@ -13,11 +13,14 @@ from faust.models import Record
 from faust.models.base import registry
 
 _classes_by_name: dict[str, Any] = {}
-"""The classes that this process has named or searched for, by name."""
+"""A cache that maps stored class names to their classes."""
 
 
 def register_class_name(cls: Any) -> str:
-    """Register a class and return its name: ``module:name`` or a Faust model's namespace."""
+    """Return the name to store for a class, and remember the class under that name.
+
+    The name is ``module:name``. For a Faust model, it is the model's namespace.
+    """
     name = f"{cls.__module__}:{cls.__qualname__}"
     if Record in cls.__mro__:
         name = cls._options.namespace
@@ -26,12 +29,14 @@ def register_class_name(cls: Any) -> str:
 
 
 def find_class_by_name(name: str, declared: list[Any]) -> Any:
-    """Find a loaded class by its stored name. If the class was moved, accept the only plausible
-    class with the same short name.
+    """Return the loaded class that has a stored class name, or None.
+
+    The class may have moved since the name was stored. A class with the same short name is then
+    accepted if it is the only plausible candidate.
 
     Args:
         name: a name from `register_class_name`, possibly from an earlier version of the program.
-        declared: the classes that are expected. They and their subclasses take precedence.
+        declared: the expected classes. These classes and their subclasses take precedence.
     """
     module, _, qualified = name.rpartition(":")
     found = [cls for cls in declared if (cls.__module__, cls.__qualname__) == (module, qualified)]

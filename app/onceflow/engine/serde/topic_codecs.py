@@ -1,8 +1,8 @@
-"""Decoders and encoders, resolved once per topic instead of once per record.
+"""Builds the functions that encode and decode the keys and values of a topic.
 
-Faust looks up the codec and checks types at every call. Here that is done when a topic or table is
-set up. The resulting bytes and objects are the same, which the tests compare. Where a schema or
-registry is not Faust's stock one, Faust's own methods are called.
+Faust looks up the codec and checks types for every record. This module does that work once, when a
+topic or table is set up. Tests check that the resulting bytes and objects equal Faust's. If the
+application customizes Faust's schema or serializer registry, Faust's methods are called instead.
 """
 
 from __future__ import annotations
@@ -114,7 +114,10 @@ def _decodes_as_model(model: type[Any], metadata: Any) -> bool:
 def _build_untyped_json_decoder(
     slow: Callable[[bytes | None], Any],
 ) -> Callable[[bytes | None], Any]:
-    """Return a decoder of JSON. It calls Faust's decoder only for models and for invalid JSON."""
+    """Return a fast JSON decoder for values that have no declared type.
+
+    Tombstones, Faust models and invalid JSON are passed to Faust's decoder, ``slow``.
+    """
     loads = read_json
 
     def decode(raw: bytes | None) -> Any:
@@ -132,7 +135,7 @@ def _build_untyped_json_decoder(
 def _build_decimal_decoder(
     registry: Any, typ: Any, slow: Callable[[bytes | None], Any]
 ) -> Callable[[bytes | None], Any]:
-    """Return a decoder of JSON that keeps the digits of decimals."""
+    """Return a JSON decoder that reads decimals exactly, without rounding them to floats."""
 
     def decode(raw: bytes | None) -> Any:
         if raw is None:
@@ -164,9 +167,10 @@ def _raise_undecodable(reason: str, raw: bytes | None) -> NoReturn:
 def build_value_decoder(
     registry: Any, typ: Any, serializer: Any, origin: ModelDataOrigin = ModelDataOrigin.EXTERNAL
 ) -> Callable[[bytes | None], Any]:
-    """Return a function that decodes as Faust's registry does, mostly faster.
+    """Return a function that decodes record values into the type ``typ``.
 
-    It raises ValueDecodeError, which ``on_error`` handles.
+    The function gives the same results as Faust's serializer registry, and is usually faster. For
+    invalid data it raises `ValueDecodeError`, which the ``on_error`` policy handles.
     """
 
     def decode_via_faust(raw: bytes | None) -> Any:
@@ -196,7 +200,10 @@ def build_value_decoder(
 def build_value_encoder(
     app: AppT, kind: Any, serializer: Any, topic: str
 ) -> Callable[[Any], bytes | None]:
-    """Return the encoder of a topic's values, except for the formats of a Schema Registry."""
+    """Return a function that encodes a topic's values.
+
+    Schema Registry formats are not handled here.
+    """
     registry = app.serializers
     if needs_topic_value_encoder(kind):
         return _create_value_writer(app, serializer, topic).encode
@@ -215,7 +222,10 @@ def _create_value_writer(app: AppT, serializer: Any, topic: str) -> TopicValueEn
 
 
 def build_topic_codecs(app: AppT, schema: SchemaT, topic: str) -> TopicCodecs:
-    """Return the codecs of a topic; ``topic`` is its name, for subjects and error messages."""
+    """Return the key and value encoders and decoders of a topic.
+
+    The name ``topic`` is used in Schema Registry subjects and in error messages.
+    """
     sent = get_schema_for_sends(app, schema, topic)
     codecs = TopicCodecs(
         build_topic_key_decoder(app, schema, topic),

@@ -1,4 +1,4 @@
-"""Codecs for types that Faust cannot decode: classes of other libraries, lists and dicts.
+"""Codecs for types that Faust cannot decode, such as pydantic models and typed lists.
 
 `onceflow.columns.model_decoding` lists the supported types and decodes them.
 """
@@ -29,7 +29,7 @@ from onceflow.engine.serde.json_codec import (
 )
 
 _FAUST_TYPES = (None, int, float, Decimal, str, bytes)
-"""The types that Faust reads itself, apart from its own records."""
+"""The types that Faust can decode, in addition to `faust.Record` classes."""
 
 
 def needs_model_reader(kind: Any) -> bool:
@@ -55,8 +55,10 @@ def get_model_reader(
 
 
 class _TypeIdentityCacheKey:
-    """A cache key that compares types by identity. Annotations may be unhashable, and unions
-    compare equal regardless of their order.
+    """A cache key that compares type annotations with ``is`` rather than ``==``.
+
+    An annotation may be unhashable. Also, ``int | str`` equals ``str | int``, although the order
+    differs.
     """
 
     def __init__(self, kind: Any) -> None:
@@ -77,12 +79,13 @@ def _get_cached_reader(key: _TypeIdentityCacheKey, origin: ModelDataOrigin) -> M
 def build_model_decoder(
     model: ModelReader, error_class: type[Exception], loads: Callable[[bytes], Any] | None
 ) -> Callable[[bytes | None], Any]:
-    """Return a decoder into a class of another library.
+    """Return a function that decodes bytes into a non-Faust type, such as a dataclass.
 
     Args:
-        model: reads the class.
+        model: the reader for the target type.
         error_class: the exception class to raise for invalid data.
-        loads: a codec other than JSON, which decodes into mappings or into the class.
+        loads: decodes bytes into a dict or into the target type. None means that the bytes are
+            JSON.
     """
 
     def decode(raw: bytes | None) -> Any:
@@ -103,9 +106,10 @@ def build_model_decoder(
 
 
 def encode_table_value(registry: Any, kind: Any, value: Any, serializer: Any) -> bytes | None:
-    """Encode a table value like Faust, but convert structured types to their stored form.
+    """Encode a table value with Faust's serializer, without losing any of its fields.
 
-    Faust's JSON cannot represent nested bytes, and leaves out some fields of dataclasses.
+    Faust's JSON cannot represent nested bytes, and omits certain dataclass fields. Structured
+    values are therefore converted with `to_table_storage_form` first.
     """
     if (
         kind not in _FAUST_TYPES
@@ -120,7 +124,10 @@ def encode_table_value(registry: Any, kind: Any, value: Any, serializer: Any) ->
 def with_json_fast_path(
     serializer: Any, slow: Callable[[Any], bytes | None]
 ) -> Callable[[Any], bytes | None]:
-    """Return an encoder with a fast path for bytes and for JSON of plain values."""
+    """Wrap the encoder ``slow`` with a faster path for bytes and common JSON values.
+
+    Return ``slow`` unchanged if the serializer is not JSON.
+    """
     if not is_json_serializer(serializer):
         return slow
 
@@ -147,7 +154,7 @@ def _get_flat_record_encoder(cls: type[Any]) -> FlatRecordEncoder | None:
 
 @cache
 def _is_default_json_record(cls: type[Any]) -> bool:
-    """Return whether the objects of a class are records that Faust writes as JSON."""
+    """Return whether a class is a `faust.Record` that uses the default JSON encoding."""
     return (
         issubclass(cls, Record)
         and cls.dumps is Record.dumps

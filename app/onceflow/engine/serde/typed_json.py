@@ -1,23 +1,22 @@
-"""Encodes table values as JSON that restores their Python types.
+"""Encodes table values as JSON, in a way that preserves their Python types.
 
-JSON has no dates, sets, tuples, or numeric dict keys. Stock Faust returns such a value as it was
-written until the worker restarts, and as bare JSON from then on. Here it is the same before and
-after a restart.
+JSON has no dates, sets, tuples, or numeric dict keys. After a restart, stock Faust therefore
+returns such values as plain JSON. With this module, a value is the same before and after a restart.
 
-The row is Faust's JSON, followed by a *type hint* with the information that JSON loses: a small
-JSON text, encoded in whitespace, which every JSON reader skips. So stock Faust can read the
-changelog, and its own rows, which have no hints, are read here. Most values need no hint, and cost
-one extra comparison.
+A stored value (a *row*) is Faust's JSON, followed by a *type hint*. The hint is a small JSON text
+that names the lost types. It is encoded as whitespace, which every JSON reader skips. Stock Faust
+can therefore read the changelog, and onceflow can read Faust's values, which have no hints. Most
+values need no hint, and cost one extra comparison.
 
-Faust's models need no hint, because Faust writes their class name with them. Without a declared
-type, other classes that are not listed here are restored as plain JSON: enum members as their
-values, dataclasses as dicts.
+Faust models need no hint, because Faust stores their class name. Other classes are restored as
+plain JSON, unless this module lists them or the table declares a type. For example, enum members
+become their values, and dataclasses become dicts.
 
-Earlier releases fail on a name that they do not know, so the names in type hints are fixed.
-Anything they cannot express, such as a time zone or a private attribute, goes into a *state hint*:
-a patch from the row's JSON to the state of the value (see `json_patches`). It is placed where no
-earlier release reads. In an object or array, it follows the opening bracket. After a scalar, it is
-whitespace at the end of the type hint's JSON text.
+Earlier releases fail on an unknown name in a type hint, so no names can be added. Further details,
+such as a time zone or a private attribute, go into a *state hint*. A state hint is a patch that
+turns the JSON into the value's full state (see `json_type_patches`). It is placed where no earlier
+release reads. In an object or array, it follows the opening bracket. For a scalar, it is whitespace
+at the end of the type hint's JSON text.
 """
 
 from __future__ import annotations
@@ -86,7 +85,10 @@ _STRICT = (
 _BUILT_IN = frozenset({dict, list, str, int, float, bool, type(None)})
 _NESTED = frozenset({dict, list})
 _ARE_PLAIN = frozenset({str, int, bool, type(None)}).issuperset
-"""Returns whether `encode_simple_json` encodes all the given classes losslessly."""
+"""A function that checks whether all given classes are str, int, bool or NoneType.
+
+`encode_simple_json` encodes values of these classes losslessly.
+"""
 _ARE_TEXT = frozenset({str}).issuperset
 _MODEL = "__faust"
 _MODEL_BYTES = b'"__faust"'
@@ -100,19 +102,25 @@ _READ = {blanks.encode(): byte for byte, blanks in _SPELLED.items()}
 """Maps each group of four whitespace characters to the byte that it encodes."""
 
 BY_TYPE = b"\r\t"
-"""The whitespace prefix of a state hint that is decoded with the table's declared type.
+"""Marks a state hint that must be decoded with the table's declared value type.
 
-A state hint holds the data that an entry's JSON omits.
+A state hint is whitespace inside a stored JSON value. It encodes the data that the JSON omits, and
+it begins with these two bytes.
 """
 _BY_ROW = b"\r "
-"""The whitespace prefix of a state hint that is decoded without the table's type. It is used for
-Faust models and in tables without a declared type.
+"""Marks a state hint that is decoded without the table's declared value type.
+
+A state hint is whitespace that encodes the data missing from a stored JSON value. This prefix is
+used for Faust models and in tables without a declared type.
 """
 _BLANKS_AT = re.compile(rb"\s*").match
 _HINTS_CACHED = 256
-"""How many decoded state hints are cached. The values of one table mostly share a few."""
+"""The size of the cache of decoded state hints (patches stored with JSON values).
+
+The values of one table usually share a few hints.
+"""
 _CACHED_BYTES_MAX = 2_000
-"""The maximum length of a cached state hint; it limits the cache's memory."""
+"""State hints (patches stored with JSON values) longer than this are not cached."""
 
 _LEAVES: dict[type[Any], tuple[str, Callable[[Any], Any]]] = {
     datetime: ("datetime", parse_iso_time),
@@ -122,7 +130,7 @@ _LEAVES: dict[type[Any], tuple[str, Callable[[Any], Any]]] = {
     UUID: ("uuid", UUID),
     bytes: ("bytes", literal_eval),
 }
-"""The name and parser of each class that JSON writes as a string. Type hints store the name."""
+"""Maps each class that JSON writes as a string to its stored name and its parser."""
 
 _KEYS: dict[type[Any], tuple[str, Callable[[Any], Any]]] = {
     int: ("int", int),
@@ -131,8 +139,9 @@ _KEYS: dict[type[Any], tuple[str, Callable[[Any], Any]]] = {
     type(None): ("none", lambda _: None),
     **_LEAVES,
 }
-"""The name and parser of each supported class of dict keys. Type hints store the name, because JSON
-turns every key into a string.
+"""Maps each supported class of dict keys to its stored name and its parser.
+
+JSON turns every key into a string, so the name is stored with the value to restore the key's type.
 """
 
 _LISTS: dict[type[Any], str] = {
@@ -144,7 +153,7 @@ _LISTS: dict[type[Any], str] = {
 }
 _MAPPINGS: dict[type[Any], str] = {dict: "dict", Counter: "Counter", OrderedDict: "OrderedDict"}
 _LISTED = frozenset({*_BUILT_IN, *_LEAVES, *_LISTS, *_MAPPINGS, defaultdict, timedelta})
-"""The classes that type hints restore."""
+"""The classes that can be restored from JSON and the type names stored with it."""
 
 _KEY_READERS = dict(_KEYS.values())
 _READERS: dict[str, Callable[[Any], Any]] = {
@@ -153,15 +162,18 @@ _READERS: dict[str, Callable[[Any], Any]] = {
     **{name: lambda _, number=float(name): number for name in ("nan", "inf", "-inf")},
     "timedelta": lambda exactly: timedelta(microseconds=int(exactly)),
 }
-"""For each name in a type hint, the function that restores the value from JSON."""
+"""Maps each stored type name to the function that restores such a value from JSON."""
 
 
 def encode_typed_value(value: Any, given: type[Any] | None = None) -> tuple[bytes, Any]:
-    """Encode a table value as JSON, with the type hints needed to restore it. Return the bytes and
-    an optional copy of the value.
+    """Encode a table value as JSON, plus hints that preserve its Python types.
 
-    The copy equals the result of `decode_typed_value`, and is returned only if it is a by-product.
-    ``given`` is the table's declared model; without it, the row names its own model.
+    ``given`` is the Faust model that the table declares. Without a declared model, the model's name
+    is taken from the JSON.
+
+    Returns:
+        The bytes, and a copy of the value if encoding happened to create one (otherwise None). The
+        copy equals the result of `decode_typed_value`.
 
     Raises:
         TypeError: a part of the value has no JSON representation.
@@ -192,7 +204,10 @@ def _get_flat_record_encoder(cls: type[Any]) -> FlatRecordEncoder | None:
 
 
 def _write_with_round_trip(value: Any, given: type[Any] | None) -> tuple[bytes, Any]:
-    """Encode any table value. The JSON is decoded again to check whether it needs a type hint."""
+    """Encode a table value as JSON, and add type hints if decoding would change it.
+
+    Return the bytes and an optional copy of the value, like `encode_typed_value`.
+    """
     cls = value.__class__
     is_model = cls not in _BUILT_IN and isinstance(value, ModelT)
     plain: Any = value.to_representation() if is_model else value
@@ -220,14 +235,14 @@ def _is_flat_json_dict(value: dict[Any, Any]) -> bool:
 
 
 def decode_typed_value(row: bytes, given: type[Any] | None = None) -> Any:
-    """Decode a row; ``given`` is the table's declared model, as for `encode_typed_value`.
+    """Decode a stored table value, and restore its original Python types.
 
-    Bytes that are not JSON are returned unchanged: earlier versions and stock Faust stored raw
-    bytes.
+    ``given`` is the Faust model that the table declares, as for `encode_typed_value`. Bytes that
+    are not JSON are returned unchanged, because earlier versions and stock Faust stored raw bytes.
 
     Raises:
-        NestedTooDeepError: the row cannot be read.
-        ValueDecodeError: the row is a model that the program does not have.
+        NestedTooDeepError: the JSON is nested too deeply to read.
+        ValueDecodeError: the value is a Faust model that the program does not define.
     """
     try:
         value = read_json(row)
@@ -251,15 +266,19 @@ def decode_typed_value(row: bytes, given: type[Any] | None = None) -> Any:
 
 
 def has_hints_or_nested_models(row: bytes) -> bool:
-    """Return whether a stored model has a type hint or contains nested models.
+    """Return whether an encoded Faust model has a type hint or contains other models.
 
-    Faust's own decoder would ignore both.
+    Faust's decoder would ignore the hint and the nested models.
     """
     return has_type_hint(row) or row.count(_MODEL_BYTES) > 1
 
 
 def _write_with_hints(value: Any, given: type[Any] | None) -> bytes:
-    """Return a row with its type hint, and with a state hint if the value needs one."""
+    """Encode a value as JSON, plus the hints that are needed to restore it exactly.
+
+    A type hint names the types that JSON loses. A state hint adds further details, such as a time
+    zone.
+    """
     row = write_with_type_hint(value, given)
     may_need_state = _MODEL_BYTES in row or _TIME in row or _MODEL_HINT in row or given is not None
     if not (may_need_state and _needs_state_hint(value, _accept_any_class)):
@@ -289,7 +308,10 @@ def _includes_class_metadata(value: Any) -> bool:
 
 
 def _get_state_hint_codec(data: Any, state: Any, given: type[Any] | None) -> StateCodec:
-    """Return the converter that `_write_with_hints` used when it stored a value."""
+    """Return the codec that rebuilds a stored value from its captured ``state``.
+
+    It is the same codec that `_write_with_hints` used to store the value.
+    """
     if state.__class__ is TypeTaggedValue and state.name:
         return UNTYPED if given is None else get_state_codec(given)
     return get_state_codec(given or _find_model_class(_get_model_namespace(data)))
@@ -301,8 +323,10 @@ def _accept_any_class(cls: Any) -> bool:
 
 
 def _needs_state_hint(value: Any, is_expected: Callable[[Any], bool]) -> bool:
-    """Return whether JSON and a type hint are not enough to restore a value. Examples are named
-    time zones and some contents of Faust models.
+    """Return whether restoring a value takes more than its JSON and its type names.
+
+    For example, a datetime with a named time zone needs the zone's name too. Faust models can also
+    hold data that their JSON loses.
     """
     cls = value.__class__
     if cls is datetime or cls is time:
@@ -321,7 +345,7 @@ def _needs_state_hint(value: Any, is_expected: Callable[[Any], bool]) -> bool:
 
 
 def _is_altered_by_faust_decoding(value: Any) -> bool:
-    """Return whether Faust would restore a model from its JSON with different values."""
+    """Return whether a Faust model might change when Faust encodes and decodes it."""
     names = _get_defaulted_fields(value.__class__)
     # Faust puts a field's default in the place of null.
     return names is None or (bool(names) and None in map(value.__dict__.get, names))
@@ -329,8 +353,10 @@ def _is_altered_by_faust_decoding(value: Any) -> bool:
 
 @cache
 def _get_defaulted_fields(model: Any) -> tuple[str, ...] | None:
-    """Return the names of a Faust model's fields that have defaults. Return None if Faust may not
-    restore the model exactly.
+    """Return the names of a Faust model's fields whose default is not None.
+
+    Return None if Faust's decoder might not restore the model exactly, for example because it
+    coerces values.
     """
     if not issubclass(model, Record):
         return ()
@@ -358,8 +384,10 @@ def _get_defaulted_fields(model: Any) -> tuple[str, ...] | None:
 
 
 def add_state_hint(row: bytes, state: Any, kind: bytes) -> bytes:
-    """Add a patch, encoded as whitespace, to an entry's JSON. The patch turns the JSON into
-    ``state``, from which the exact value is restored.
+    """Embed a value's exact ``state`` in its encoded JSON, and return the new bytes.
+
+    Only the difference between the JSON and the state is stored. This patch is encoded as
+    whitespace, and begins with the prefix ``kind``.
     """
     hint = kind + _encode_patch(_compute_row_patch(row, state))
     if row[:1] in b"{[":
@@ -368,7 +396,7 @@ def add_state_hint(row: bytes, state: Any, kind: bytes) -> bytes:
 
 
 def _compute_row_patch(row: bytes, state: Any) -> Any:
-    """Return the patch for a row; a fast text comparison detects that none is needed."""
+    """Return the patch that turns the JSON in ``row`` into the value's exact ``state``."""
     if state.__class__ is TypeTaggedValue:
         return ["t", state.name, state.detail, _compute_row_patch(row, state.data)]
     try:
@@ -415,7 +443,10 @@ def apply_stored_state_hint(row: bytes, kind: bytes) -> tuple[Any] | None:
 
 
 def count_state_hints(row: bytes) -> int:
-    """Return the number of state hints in a row, which may contain several values."""
+    """Count the state hints (patches encoded as whitespace) in stored bytes.
+
+    The bytes may contain several values, and each value may have a hint.
+    """
     kinds = (BY_TYPE, _BY_ROW)
     starts = (
         start for kind in kinds for start in (b"{" + kind, b"[" + kind, _encode_as_whitespace(kind))
@@ -431,7 +462,10 @@ _cached_patch = lru_cache(_HINTS_CACHED)(_read_patch)
 
 
 def write_with_type_hint(value: Any, given: type[Any] | None = None) -> bytes:
-    """Return Faust's JSON of a value with its type hint, but without a state hint."""
+    """Encode a value as Faust's JSON, followed by a hint naming the types that JSON loses.
+
+    No state hint is added, so details such as time zone names are not stored.
+    """
     row, hint = write_table_json(value), build_type_hint(value)
     if given is not None and isinstance(value, ModelT):
         whole = [_format_model_name(value), None]
@@ -443,7 +477,7 @@ def write_with_type_hint(value: Any, given: type[Any] | None = None) -> bytes:
 
 
 def encode_hint(hint: Any) -> bytes:
-    """Encode a hint as whitespace."""
+    """Encode a type hint as whitespace, so that JSON parsers ignore it."""
     return _encode_as_whitespace(orjson.dumps(hint))
 
 
@@ -461,17 +495,20 @@ def has_type_hint(row: bytes) -> bool:
 
 
 def read_trailing_hint(row: bytes) -> Any:
-    """Return the hint at the end of a row, or None."""
+    """Decode the type hint in the trailing whitespace of a stored value, or return None."""
     return _decode_hint(row[len(row.rstrip()) :])
 
 
 def read_leading_hint(row: bytes) -> Any:
-    """Return the hint at the start of a row, or None."""
+    """Decode the key's type hint from the leading whitespace of a stored value.
+
+    Return None if there is no hint.
+    """
     return None if not row or row[:1] > b" " else _decode_hint(row[: len(row) - len(row.lstrip())])
 
 
 def _decode_hint(blanks: bytes) -> Any:
-    """Decode a hint; return None for whitespace that other programs wrote."""
+    """Decode a type hint that is encoded as whitespace; return None for other whitespace."""
     try:
         return orjson.loads(_decode_whitespace(blanks))
     except orjson.JSONDecodeError:
@@ -545,7 +582,10 @@ def _build_mapping_hint(value: dict[Any, Any]) -> Any:
 
 
 def _build_model_hint(value: ModelT) -> Any:
-    """Return a model's type hint; None if its own fields restore it from JSON."""
+    """Return the type information that a Faust model's JSON loses.
+
+    Return None if Faust can restore the model from the JSON alone.
+    """
     options = get_faust_model_options(value)
     plain = cast("dict[str, Any]", value.to_representation())
     members = _run_length_encode(build_type_hint(member) for member in plain.values())
@@ -565,7 +605,10 @@ def _format_model_name(value: ModelT) -> str:
 
 
 def _run_length_encode(hints: Iterable[Any]) -> list[Any] | None:
-    """Return hints run-length encoded as [count, hint, ...]; None if all are None."""
+    """Run-length encode type hints as ``[count, hint, count, hint, ...]``.
+
+    Return None if every hint is None.
+    """
     runs = [(sum(1 for _ in run), hint) for hint, run in groupby(hints)]
     return None if all(hint is None for _, hint in runs) else list(chain.from_iterable(runs))
 
@@ -581,7 +624,7 @@ def apply_type_hint(part: Any, hint: Any) -> Any:
     """Restore the original Python value from decoded JSON and its type hint.
 
     Raises:
-        ValueDecodeError: it was a model that the program does not have.
+        ValueDecodeError: the value is a Faust model that the program does not define.
     """
     if hint is None:
         return _restore_nested_models(part)
@@ -599,10 +642,10 @@ def apply_type_hint(part: Any, hint: Any) -> Any:
 
 
 def _restore_nested_models(part: Any, *, is_top: bool = False) -> Any:
-    """Restore the Faust models inside decoded JSON that has no type hints.
+    """Convert the dicts with ``__faust`` metadata in decoded JSON into Faust models.
 
-    A model stays a dict if the program does not have its class. If ``is_top`` is true, ``part``
-    itself also stays a dict.
+    A dict stays a dict if the program does not define its model. If ``is_top`` is true, only the
+    dicts inside ``part`` are converted.
     """
     if part.__class__ is list:
         return [
@@ -638,7 +681,7 @@ def _get_model_namespace(members: dict[Any, Any]) -> Any:
 
 
 def _find_model_class(namespace: Any) -> Any:
-    """Return the class of a model; raise ValueDecodeError if the program does not have it."""
+    """Return the Faust model class with this namespace, or raise `ValueDecodeError`."""
     model = registry.get(namespace)
     if model is None:
         raise ValueDecodeError(

@@ -1,8 +1,8 @@
-"""Encodes the values of topics that are declared with a class, container or union.
+"""Encodes the values of topics whose value type is a class, container or union.
 
-If only other programs read the topic, an object is encoded in its public form, as Faust does. If
-the application itself reads the topic with such a type, all fields of the object are encoded. In
-that case, a value is rejected if decoding would not give the same value again.
+If only other programs read the topic, only an object's public fields are encoded, as in Faust. If
+this application also reads the topic with such a type, all fields are encoded. A value is then
+rejected if decoding would change it.
 """
 
 from __future__ import annotations
@@ -55,7 +55,10 @@ _JSON_VALUES = (*_JSON_SCALARS, dict, list)
 
 
 def needs_topic_value_encoder(kind: Any) -> bool:
-    """Return whether a type declares its fields or items. A bare ``dict`` does not."""
+    """Return whether a type is a non-Faust type with declared fields or item types.
+
+    Dataclasses and ``list[Order]`` qualify. A bare ``dict`` does not.
+    """
     return needs_model_reader(kind) and is_structured_type(kind)
 
 
@@ -78,7 +81,10 @@ def iter_input_topics(app: AppT) -> Iterator[Any]:
 
 
 def find_reader_schema(app: AppT, topic: str) -> SchemaT | None:
-    """Return the schema that the application uses to read a topic as a declared type."""
+    """Return the Faust schema with which this application reads a topic.
+
+    Return None unless the value type is structured, such as a dataclass or ``list[Order]``.
+    """
     schemas = (each.schema for each in iter_input_topics(app) if topic in each.topics)
     return next((each for each in schemas if needs_topic_value_encoder(each.value_type)), None)
 
@@ -99,8 +105,7 @@ class _DeclaredInputType(NamedTuple):
 
     Fields:
         classes: the classes within the type that have fields or hold secrets.
-        has_untyped: whether a part of the type, such as ``Any``, accepts JSON without converting
-            it.
+        has_untyped: whether the type has a part that accepts JSON unconverted, such as ``Any``.
     """
 
     kind: Any
@@ -126,13 +131,16 @@ def _is_untyped_annotation(kind: Any) -> bool:
 
 
 class TopicValueEncoder:
-    """Encodes the values of one topic.
+    """Encodes the values of a topic that has a structured value type, such as a dataclass.
+
+    If the application also reads the topic, a value is rejected if decoding would change it.
 
     Args:
         app: the application.
         topic: the topic's name.
         serializer: the topic's codec; None for the default.
-        decoder_of: returns the decoder of this codec for a type.
+        decoder_of: takes a type, and returns a function that decodes the topic's values into that
+            type.
     """
 
     def __init__(
@@ -153,10 +161,11 @@ class TopicValueEncoder:
         self._readers_seen = -1
 
     def encode(self, value: Any) -> bytes | None:
-        """Encode a value.
+        """Encode a record value.
 
         Raises:
-            SerializationError: the application would read another value from the topic.
+            SerializationError: the application reads this topic, and would decode a different
+                value.
             TypeError: a part of the value cannot be encoded.
         """
         if value is None or isinstance(value, (bytes, ModelT)):
@@ -269,12 +278,12 @@ def _find_round_trip_difference(
 ) -> str | None:
     """Return the path of the first difference between a sent value and its decoded copy.
 
-    The declared type requires three conversions, so they do not count as differences:
+    Return None if there is no difference. These expected conversions are ignored:
 
-    - A JSON value is converted to the type of its field.
-    - A value in an untyped field arrives in its JSON form.
-    - A value such as a `UUID` is converted because its field has a JSON type
-      (``is_declared_json``).
+    - A JSON value is converted to the declared type of its field.
+    - A value in an untyped field arrives as plain JSON.
+    - An object such as a `UUID` arrives as plain JSON because its field is declared with a JSON
+      type, such as ``str`` (``is_declared_json``).
     """
     if sent.__class__ in _JSON_SCALARS and sent == got:
         return None
@@ -337,9 +346,10 @@ def _get_fields_lost_in_round_trip(cls: Any) -> frozenset[str]:
 
 
 def _find_lost_private_attr(sent: Any, got: Any, place: str) -> str | None:
-    """Return the path of a pydantic private attribute whose value is lost in transit.
+    """Return the path of a pydantic private attribute that serialization lost, or None.
 
-    Attributes set by a factory or by the class's own code are per instance, and may differ.
+    Attributes that a default factory or the class's own code sets are ignored, because they may
+    differ between instances.
     """
     if not hasattr(sent, "__pydantic_private__") or not sent.__pydantic_private__:
         return None
@@ -355,7 +365,10 @@ def _find_lost_private_attr(sent: Any, got: Any, place: str) -> str | None:
 
 @lru_cache(CLASSES_CACHED_MAX)
 def _get_json_typed_fields(cls: Any) -> frozenset[str]:
-    """Return the fields of a non-validating class that are declared with JSON types."""
+    """Return the names of the fields that are declared with JSON types, such as ``str``.
+
+    The result is empty for pydantic models, because they validate their fields.
+    """
     if not has_fields(cls) or is_pydantic_model(cls) or is_pydantic_v1(cls):
         return frozenset()
     try:

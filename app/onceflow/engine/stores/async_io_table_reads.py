@@ -1,9 +1,9 @@
-"""Guards table reads in ``ahead=`` and ``time=`` functions, which run before agents.
+"""Rejects unsafe table reads in async I/O (``ahead=``) and timestamp (``time=``) functions.
 
-Such a function sees only committed state. That is correct for reference data that is written by
-other records. It is wrong if the records passed to the function also write the table. The function
-would then miss the writes of preceding records, and its result would depend on the timing of
-commits.
+These functions run before the agent, so they see only committed state. That is fine for reference
+data that other records write. It is wrong if the function's own input records also write the table.
+The function would then miss the writes of preceding records, and its result would depend on the
+timing of commits.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ log = EventLogger(__name__)
 class AsyncCallTableReadGuard:
     """Prevents stale table reads in async I/O (``ahead=``) functions.
 
-    Such a function must not read a table that the records of its own topic write.
+    Such a function runs before earlier records are processed. It must therefore not read a table
+    that is updated from the same topic.
     """
 
     def __init__(self, table: str) -> None:
@@ -28,7 +29,12 @@ class AsyncCallTableReadGuard:
         self._writing: set[str] = set()
 
     def check_read(self, event: AheadEvent) -> None:
-        """Raise `ConfigError` if an ``ahead=`` or ``time=`` function may not read the table."""
+        """Raise `ConfigError` if a function that runs before the agent may not read the table.
+
+        A timestamp extractor (``time=``) may never read it. An async I/O function (``ahead=``) may
+        read it unless the same topic updates the table. The first allowed read per topic logs a
+        warning.
+        """
         if isinstance(event, TimestampExtractorEvent):
             raise ConfigError(
                 f"The time= function reads table {self._table}, which is not allowed: a record's "
@@ -51,7 +57,7 @@ class AsyncCallTableReadGuard:
             )
 
     def check_write(self, topic: str) -> None:
-        """Record that the records of a topic write this table.
+        """Remember that this table is written while processing ``topic``.
 
         Raise `ConfigError` if the topic's async I/O (``ahead=``) function reads the table.
         """

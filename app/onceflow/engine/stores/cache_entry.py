@@ -1,4 +1,4 @@
-"""Defines `TableCacheEntry` (a *cell*): the cached or uncommitted state of one key."""
+"""Defines `TableCacheEntry`, which holds the in-memory value of one table key."""
 
 from __future__ import annotations
 
@@ -18,18 +18,21 @@ ABSENT: Any = _AbsentValueSentinel()
 
 
 class TableCacheEntry:
-    """The cached or uncommitted state of one table key. Also called a *cell*.
+    """The in-memory value of one table key, either cached or not yet committed.
+
+    The code also calls this object a *cell*.
 
     Fields:
-        store_key: the key in the store.
+        store_key: the encoded key in the state store.
         row: the encoded value. None if the key is absent, or if ``value`` is not encoded yet.
-        value: the decoded value if reads may share it, or ABSENT. A mutable value is decoded again
-            for each read. Only the first read after a write takes the copy that is kept here.
+        value: the decoded value, or ABSENT for a missing key. Reads share an immutable value. A
+            mutable value is handed out only to the first read after a write; later reads decode
+            ``row`` again.
         fresh: whether ``value`` may be returned without decoding ``row``.
-        dirty: whether the current epoch changed the entry.
-        mark: the key's type hint, which is written at the start of the row. Usually empty.
-        owner: the result of `get_key_classes` for the key that created the row. None if the row was
-            read from the store.
+        dirty: whether the current transaction changed the entry.
+        mark: the key's type hint, which is stored in front of the encoded value. Usually empty.
+        owner: the classes of the key that created the entry (see `get_key_classes`). None if the
+            entry was read from the store.
     """
 
     __slots__ = ("dirty", "fresh", "mark", "owner", "row", "store_key", "value")

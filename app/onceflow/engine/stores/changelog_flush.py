@@ -1,7 +1,7 @@
-"""Prepares the table changes of an epoch (one Kafka transaction) for the commit.
+"""Writes a transaction's table changes to the changelog topics, just before the commit.
 
-This step is called *sealing*. It produces one changelog record per changed key, and collects the
-rows for the state stores. Tables and columnar aggregates take part by implementing
+One changelog record is produced per changed key. The same changes are collected for the local state
+stores. The code calls this step *sealing*. Tables and columnar aggregates take part by implementing
 `EpochChangeSource`. A store's next changelog offset comes from the delivery report of the last
 record in its changelog partition.
 """
@@ -22,13 +22,15 @@ if TYPE_CHECKING:
 
 
 class PartitionRowChanges:
-    """The changes of one table partition in an epoch, as columns.
+    """The changes that one transaction makes to a table partition, as parallel lists.
 
     Fields:
-        store_keys, values: rows for the store, None for a deleted one.
-        deleted_ranges: store keys ``[start, stop)`` to delete before the rows are written.
-        changelog_keys: keys of the changelog records.
-        changelog_values: values of the changelog records; None if they equal ``values``.
+        store_keys, values: the encoded entries to write to the state store. A value of None deletes
+            the key.
+        deleted_ranges: the store key ranges ``[start, stop)`` to delete before the entries are
+            written.
+        changelog_keys: the keys of the changelog records.
+        changelog_values: the values of the changelog records; None if they equal ``values``.
         ttl_index_keys: the entries to add to the table's TTL index; see `TableChanges`.
     """
 
@@ -53,7 +55,7 @@ class PartitionRowChanges:
         return len(self.changelog_keys)
 
     def add(self, store_key: bytes, changelog_key: bytes, row: bytes) -> None:
-        """Add a row."""
+        """Add an encoded value to be written to the state store and to the changelog."""
         if self.changelog_values is not None:
             self.changelog_values = [*self.changelog_values, row]
         self.store_keys = [*self.store_keys, store_key]
@@ -66,7 +68,7 @@ class PartitionRowChanges:
 
 
 class EpochChangeSource(Protocol):
-    """A table or columnar aggregate whose changes are committed with each epoch."""
+    """A table or columnar aggregate whose changes are committed with each transaction."""
 
     @property
     def name(self) -> str:
@@ -79,7 +81,7 @@ class EpochChangeSource(Protocol):
         ...
 
     def seal(self) -> dict[int, PartitionRowChanges]:
-        """Return the changed rows per partition number."""
+        """Return the entries that the current transaction changed, by partition number."""
         ...
 
 
@@ -87,10 +89,11 @@ class EpochStoreChanges:
     """The changes that one epoch (one Kafka transaction) makes to the state stores.
 
     Fields:
-        changes: the rows to apply, by (table, partition number).
-        positions: the changelog offset after the epoch, by (table, partition number). Delivery
-            reports fill this on the transaction thread, before the commit returns.
-        is_committed: whether Kafka has committed the epoch and ``changes`` contains the offsets.
+        changes: maps (table, partition number) to the changes to apply.
+        positions: maps (table, partition number) to the next changelog offset. Delivery reports
+            fill this dict on the transaction thread, before the commit returns.
+        is_committed: whether Kafka has committed the transaction and ``changes`` contains the
+            offsets.
     """
 
     __slots__ = ("changes", "is_committed", "positions", "records")
@@ -119,12 +122,14 @@ class EpochStoreChanges:
 async def produce_epoch_changelogs(
     sources: Iterable[EpochChangeSource], transaction: TransactionalProducer
 ) -> EpochStoreChanges:
-    """Produce the changelog records of all changes into the open transaction.
+    """Produce the changelog records of all changed tables in the open transaction.
+
+    Return the changes, which are applied to the state stores after the commit.
 
     Raises:
-        TransactionAborted: the producer's queue did not drain; the epoch is aborted and
-            reprocessed.
-        SerializationError: a row is too large for Kafka; the epoch is aborted.
+        TransactionAborted: the producer's queue did not drain. The transaction is aborted and its
+            input is reprocessed.
+        SerializationError: an entry is too large for Kafka. The transaction is aborted.
     """
     sealed = EpochStoreChanges()
     for source in sources:
@@ -194,7 +199,7 @@ async def produce_records_with_retry(
     values: Sequence[bytes | None],
     timestamps_ms: Sequence[int] | None = None,
 ) -> None:
-    """Produce columns of records, polling the producer while its queue is full.
+    """Produce one record per key and value, waiting while the producer's queue is full.
 
     Raises:
         TransactionAborted: the queue did not drain in time, because the broker is unavailable.

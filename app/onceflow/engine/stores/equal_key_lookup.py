@@ -1,11 +1,11 @@
-"""Finds a table entry whose key equals a given key but has a different JSON encoding.
+"""Finds a stored table key that equals a given key but has a different JSON encoding.
 
-For example, ``1`` and ``1.0`` are equal keys. Their encodings are called *spellings*. As in a
-`dict`, an entry keeps the spelling of the key that created it. Faust and earlier releases therefore
-write and look up the same bytes.
+For example, ``1`` and ``1.0`` are equal keys with different encodings. As in a `dict`, an entry
+keeps the form of the key that created it. Faust and earlier releases therefore write and look up
+the same bytes.
 
-If a key has no entry under its own spelling, the sorted store keys are searched like a trie. For
-each part of the key, the search follows only the spellings that occur in a store key. That takes a
+If a key is not found under its own encoding, the sorted store keys are searched like a trie. For
+each part of the key, the search follows only the encodings that occur in the store. That takes a
 few seeks and needs no index.
 """
 
@@ -57,17 +57,18 @@ The cache takes about 2 MB. It helps because keys often share a timestamp, such 
 """
 
 _KEYS_SURVEYED: Final = 256
-"""How many stored keys are scanned during each lookup of an integer key.
+"""The batch size of the scan for stored keys that could equal an integer, like ``1.0``.
 
-The scan looks for floats, booleans and decimals that could equal an integer. It takes about 0.2 ms.
+The scan looks for floats, booleans and decimals. Each failed lookup of an integer key scans one
+more batch, which takes about 0.2 ms.
 """
 
 
 def iter_equal_keys(key: Any, head: bytes, seek: Seek) -> Iterator[bytes]:
-    """Yield the stored encodings of keys that are equal to ``key``.
+    """Yield each JSON encoding under which a key equal to ``key`` is stored.
 
-    Each result consists of ``head`` and one JSON encoding of the key, and is a prefix of a store
-    key.
+    For example, the key ``1`` may be stored as ``1.0``. Only store keys that begin with ``head``
+    are searched. Each result is ``head`` plus the encoding, and is a prefix of a store key.
     """
     for text in _iter_equal_key_encodings(expand_faust_model_key(key), head, seek):
         if seek(text, text + END) is not None:
@@ -167,7 +168,7 @@ def _get_cached_decimal_encodings(number: Decimal) -> tuple[bytes, ...]:
 
 
 def _iter_equal_decimal_encodings(number: Decimal) -> Iterator[bytes]:
-    """Yield the JSON of the decimals that are equal to a number."""
+    """Yield the JSON of each decimal that equals a number: ``"1.5"``, ``"1.50"`` and so on."""
     sign, digits, exponent = cast("tuple[int, tuple[int, ...], int]", number.as_tuple())
     if not number:
         for each in range(-DIGITS_MAX, DIGITS_MAX):
@@ -216,9 +217,9 @@ def _iter_json_values_after_prefix(head: bytes, seek: Seek) -> Iterator[bytes]:
 
 
 def iter_equal_set_prefixes(key: Any, bounds: bytes, seek: Seek) -> Iterator[bytes]:
-    """Yield the store key prefix of each set whose key equals ``key``.
+    """In a set table, yield the store key prefix of each set whose key equals ``key``.
 
-    Only the window with the given ``bounds`` is searched.
+    Only the window with the encoded ``bounds`` is searched.
     """
     start = len(build_set_key_prefix(b"", bounds))
     found = seek(bounds, bounds + END)
@@ -231,24 +232,25 @@ def iter_equal_set_prefixes(key: Any, bounds: bytes, seek: Seek) -> Iterator[byt
 
 
 def has_same_quote_count(text: bytes, other: bytes) -> bool:
-    """Return whether two JSON texts contain the same number of quotes.
+    """Return whether two JSON texts contain the same number of quote characters.
 
-    If they do not, a quoted number in one of them may be a string rather than a decimal.
+    A difference means that two keys may not be equal: ``1`` equals the decimal ``"1"``, but not the
+    string ``"1"``.
     """
     return text.count(b'"') == other.count(b'"')
 
 
 def committed_key_seeker(store: TaskStore, table: str) -> Seek:
-    """Return a `Seek` function over the committed keys of a table."""
+    """Return a function that finds a table's first committed key in ``[start, stop)``."""
     return lambda start, stop: next(store.scan_keys(table, start, stop), None)
 
 
 class SortedKeyView:
     """A sorted view of a table partition's keys, both stored and cached.
 
-    Integer keys are common, but few tables mix them with float or decimal keys such as ``1.0``. The
-    view therefore scans the store a little at a time. If the whole scan finds no such key, lookups
-    of integers stop searching for other encodings.
+    The view is used to find equal keys with different encodings, such as ``1`` and ``1.0``. Few
+    tables mix integer keys with float or decimal keys, so the view scans the store for such keys, a
+    little at a time. If the scan finds none, integer lookups stop searching for other encodings.
     """
 
     def __init__(
@@ -258,7 +260,7 @@ class SortedKeyView:
         self._cells, self._head_bytes = cells, head_bytes
         self._sorted: list[bytes] = []
         self._newest: tuple[bytes, object] | None = None
-        """The cache entry last added to ``_sorted``, used to detect a cleared cache."""
+        """The newest cache entry in ``_sorted``. If the cache lacks it, the cache was cleared."""
         self._is_mixed = False
         self._survey_position: bytes | None = b""
         """The next key in the scan for float and decimal keys; None once the scan is complete."""
@@ -278,16 +280,16 @@ class SortedKeyView:
         return self._is_mixed or self._survey_position is not None
 
     def record_cached_key(self, store_key: bytes) -> None:
-        """Check whether a newly cached key may be another encoding of an integer.
+        """Remember whether a newly cached key could equal an integer, as ``1.0`` does.
 
-        The pass over the store could miss this key, because a cached entry can outlive its stored
-        row.
+        The scan of the store could miss such a key, because an entry can stay cached after it is
+        deleted from the store.
         """
         if self._survey_position is not None and not self._is_mixed:
             self._is_mixed = _MAY_BE_INTEGER.search(store_key[self._head_bytes :]) is not None
 
     def seek(self, start: bytes, stop: bytes) -> bytes | None:
-        """Return the first key in a range."""
+        """Return the first stored or cached key in ``[start, stop)``, or None."""
         self._update_sorted_cached_keys()
         index = bisect_left(self._sorted, start)
         if index < len(self._sorted) and self._sorted[index] < stop:

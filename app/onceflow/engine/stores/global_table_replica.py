@@ -1,15 +1,16 @@
 """Keeps a local replica of each GlobalTable by reading the table's changelog.
 
 One read_committed consumer reads all partitions of these changelogs. Each table has a store with
-one column family per partition, so each partition has its own offset. A store is reused after the
-same checks as for a task's store: application, cluster, topic id, age and offset.
+one column family per partition, so each partition has its own offset. An existing store is reused
+only if its application, cluster, topic id, age and offset pass the same checks as a task's store.
 
-The replica also covers this worker's own partitions. The worker writes each committed epoch to both
-the task's store and the replica. A partition that moves to another worker therefore never appears
-to go back in time. Reads of the replica skip the partitions that are open on this worker.
+The replica also covers the partitions assigned to this worker. The worker writes each committed
+transaction to the task's store and to the replica. When a partition moves to another worker, its
+entries therefore never appear to go back in time. Reads of the replica skip the partitions that are
+open on this worker.
 
-INV-STATE-1 holds because the replica receives only committed records and committed epochs. Polling
-blocks, so it runs on a thread. The stores are used only on the event loop.
+INV-STATE-1 holds because the replica receives only committed data. Polling blocks, so it runs on a
+thread. The stores are used only on the event loop.
 """
 
 from __future__ import annotations
@@ -58,7 +59,10 @@ class ReplicaSpec(NamedTuple):
 
 
 class GlobalTableReplica:
-    """The replica of one GlobalTable: a column family and a loader per partition."""
+    """This worker's local copy of all partitions of one GlobalTable.
+
+    Each partition is stored in a separate RocksDB column family.
+    """
 
     def __init__(self, spec: ReplicaSpec, store: TaskStore) -> None:
         self.spec = spec
@@ -68,7 +72,7 @@ class GlobalTableReplica:
         self._read_cache: dict[bytes, tuple[int, bytes] | None] = {}
 
     def log_rebuilt_partitions(self) -> None:
-        """Log which partitions start empty, and why."""
+        """Log each partition whose local data was discarded and must be restored, and why."""
         for number, reason in self.store.rebuild_reasons.items():
             log.warning(
                 LogEvent.STORE_REBUILT,
@@ -84,7 +88,10 @@ class GlobalTableReplica:
         return self.store.changelog_position(str(number)) or 0
 
     def get(self, store_key: bytes, skipped: Container[int]) -> bytes | None:
-        """Return a key's row from the first partition that has it, ignoring ``skipped``."""
+        """Return a key's encoded value, or None. The partitions in ``skipped`` are ignored.
+
+        If several partitions have the key, the first partition wins.
+        """
         try:
             known = self._read_cache[store_key]
         except KeyError:
@@ -106,7 +113,7 @@ class GlobalTableReplica:
         return None
 
     def scan(self, skipped: Container[int]) -> Iterator[tuple[bytes, bytes]]:
-        """Iterate over the rows of all partitions except those ``skipped``."""
+        """Yield the encoded keys and values of all partitions that are not in ``skipped``."""
         for number in self.numbers:
             if number not in skipped:
                 yield from self.store.scan(str(number))
@@ -140,11 +147,11 @@ class GlobalTableReplica:
     def apply_local_commit(
         self, number: int, before: int, change: TableChanges, now_ms: int
     ) -> None:
-        """Apply the changes that this worker committed to one of its own partitions.
+        """Write changes that this worker has just committed directly into the replica.
 
-        ``before`` is the changelog offset of the task's store before the commit. If the replica has
-        not reached that offset, nothing is written. The changelog reader will deliver the same
-        changes later.
+        ``before`` is the partition's changelog offset before the commit. If the replica has not
+        reached that offset, nothing is written. The changelog reader then delivers the same changes
+        later.
         """
         position = change.position
         invariant(
@@ -156,12 +163,12 @@ class GlobalTableReplica:
             self.clear_read_cache()
 
     def clear_read_cache(self) -> None:
-        """Clear cached reads, after rows changed or local partitions were opened or closed."""
+        """Clear the read cache. Call this when entries or this worker's partitions change."""
         self._read_cache.clear()
 
 
 class GlobalReplicaManager:
-    """All replicas of a worker, by table name, and the reader that they share."""
+    """Keeps a worker's GlobalTable replicas up to date, using one changelog consumer."""
 
     def __init__(
         self,
@@ -169,7 +176,7 @@ class GlobalReplicaManager:
         clients: KafkaClients,
         fail: Callable[[BaseException | None], None],
     ) -> None:
-        """Create the manager. ``fail`` is called to end the worker if the tailing task stops."""
+        """Create the manager. ``fail`` stops the worker if reading the changelogs fails."""
         self._stores = stores
         self._clients = clients
         self._fail = fail
@@ -180,14 +187,17 @@ class GlobalReplicaManager:
         self._tail_task: asyncio.Task[None] | None = None
         self._progress = asyncio.Event()
         self._stored_to: dict[Partition, int] = {}
-        """Offsets up to which the stores are written; the reader may be ahead."""
+        """Maps each changelog partition to the offset up to which its replica is written.
+
+        The consumer may have read further.
+        """
         self._heartbeat_s = 0.0
         self.complete_ms: int | None = None
         """When the replicas were last fully caught up; None if they never were."""
 
     @property
     def partitions(self) -> list[Partition]:
-        """The changelog partitions that are followed."""
+        """The changelog partitions of all global tables."""
         return [
             Partition(topic, number)
             for topic, replica in self._by_topic.items()
@@ -249,9 +259,10 @@ class GlobalReplicaManager:
             self._fail(tail.exception())
 
     def _record_caught_up(self, reader: ChangelogReader) -> None:
-        """Mark the stores as caught up with their changelogs, about once an hour.
+        """If the replicas have caught up with their changelogs, record the current time.
 
-        A store without a recent mark is discarded when it is next opened.
+        About once an hour, the time is also written to the stores. A store without a recent time is
+        discarded when it is next opened.
         """
         if reader.count_remaining():
             return
@@ -292,7 +303,7 @@ class GlobalReplicaManager:
             replica.apply_local_commit(number, before, change, wall_ms())
 
     def on_partitions_changed(self) -> None:
-        """Clear cached reads, because partitions were opened or closed here."""
+        """Clear the replicas' read caches after this worker gains or loses partitions."""
         for replica in self.by_table.values():
             replica.clear_read_cache()
 

@@ -1,17 +1,17 @@
-"""Warns if reads and writes of a table use different keys or partitions, so that values seem lost.
+"""Warns about partitioning and key type mistakes that make table values seem lost.
 
-- Records of several partitions write one key, such as ``totals["all"]``: each partition has a value
-  of its own, which counts only a part of the records (`MultiPartitionKeyDetector`).
-- A record looks up a key whose row is in another partition, which it does not see
+- Several partitions write the same key, such as ``totals["all"]``. Each partition then has a
+  separate, partial value (`MultiPartitionKeyDetector`).
+- An agent looks up a key that is stored in another partition, and does not find it
   (`MisroutedReadDetector`).
-- An agent iterates over a table and sees only some of its entries (`MisroutedReadDetector`).
-- The producer of a topic partitions keys differently from Java's partitioner and ours, so related
-  records end up in two partitions (`warn_if_keys_in_wrong_partition`).
-- The application's keys differ in type from the stored keys: a topic's keys are bytes without a
-  ``key_type``, and strings or numbers with one (`warn_if_key_type_changed`).
+- An agent iterates over a table and sees only one partition (`MisroutedReadDetector`).
+- A topic's producer uses a different partitioner than Java and onceflow do. Related records then
+  end up in different partitions (`warn_if_keys_in_wrong_partition`).
+- The application's keys have a different type than the stored keys. For example, adding a
+  ``key_type`` changes a topic's keys from bytes to strings (`warn_if_key_type_changed`).
 
-Only the first such key or scan is logged per table. Lookups are not slowed down: a missed key
-leaves a cell behind, and the most recent of these cells are checked after the epoch.
+Only the first such key or scan is logged per table. Lookups are not slowed down. A failed lookup
+leaves a cache entry, and the newest of these entries are checked after the commit.
 """
 
 from __future__ import annotations
@@ -88,15 +88,16 @@ _REPARTITION_ADVICE: Final = (
 )
 
 PLACEMENT_SAMPLE_SIZE: Final = 64
-"""The number of record keys sampled to detect a producer with another partitioner. With two
-partitions, the check misses such a producer once in 10^19 topics.
+"""The number of record keys sampled to detect a producer with a different partitioner.
+
+With two partitions, the chance of missing such a producer is 1 in 10^19.
 """
 
 
 def iter_misplaced_records(
     run: RecordRun, count: int, first: int | None = None
 ) -> Iterator[tuple[int, int]]:
-    """Yield the polled records whose keys hash to a partition other than their own.
+    """Yield the polled records that are not in the partition that their key hashes to.
 
     A key with a Schema Registry prefix may be hashed with or without the prefix, because producers
     differ.
@@ -139,17 +140,21 @@ def warn_if_keys_in_wrong_partition(run: RecordRun, count: int) -> None:
 
 
 _SEARCHES_MAX: Final = 64
-"""The maximum number of store reads spent on diagnosing failed lookups.
+"""The maximum number of store reads spent searching other partitions for missing keys.
 
-The limit applies per table and epoch. Each read takes a few microseconds.
+The limit applies per table and transaction. Each read takes a few microseconds.
 """
 
 _CELLS_MAX: Final = 8
-"""How many recent lookups are checked for missing keys, per partition and epoch."""
+"""The number of newest cache entries that are checked for failed lookups at a commit.
+
+The limit applies per partition.
+"""
 
 _ROWS_COMPARED: Final = 16
-"""The number of rows sampled to check that a table is partitioned by its keys. The check passes by
-chance for at most 1 in 65,000 tables.
+"""The number of entries sampled to check that a table is partitioned by key hash.
+
+A table that is partitioned differently passes with a probability of at most 1 in 65,000.
 """
 
 _LOOKUP_ADVICE: Final = (
@@ -164,7 +169,7 @@ class MisroutedReadDetector:
     def __init__(self) -> None:
         self._has_warned_lookup = self._has_warned_scan = False
         self._is_keyed_by_records = True
-        """Whether entries are in the partitions that their keys hash to, as far as is known."""
+        """False once an entry was found outside the partition that its key hashes to."""
         self._seen: dict[int, int] = {}
         """The number of cache entries that each partition had at the last check."""
 
@@ -193,14 +198,14 @@ class MisroutedReadDetector:
     ) -> None:
         """Warn if a key that a lookup did not find is stored in another partition.
 
-        The lookups of the epoch that has just committed are checked.
+        The check covers the lookups of the transaction that has just committed.
 
         Args:
-            parts: the table's partitions on this worker, before their changes are marked as
-                committed.
+            parts: the table's partitions on this worker. Their changes must not be marked as
+                committed yet.
             count: the table's partition count.
-            missed: returns the store keys that were looked up and not found in a partition. With
-                None, these keys are taken from the partition's cache.
+            missed: takes a partition, and returns the store keys of its failed lookups. With None,
+                these keys are taken from the partition's cache.
         """
         if self._has_warned_lookup:
             return
@@ -234,7 +239,7 @@ class MisroutedReadDetector:
         part: TablePartition,
         store_key: bytes,
     ) -> None:
-        """Warn if a missed key hashes to a partition on another worker."""
+        """Warn if a key that was not found hashes to a partition on another worker."""
         key = _extract_record_key(part, store_key)
         chosen = partition_for(key, count)
         if chosen is None or chosen in parts:
@@ -273,7 +278,10 @@ _TEXT, _BEHIND_TEXT = b'"', b"#"
 """The key range of JSON strings: the opening quote, and the byte after it."""
 
 _COMPOSITE_PREFIXES: Final = (b"[", b"{", b"null")
-"""The prefixes of composite keys and metadata keys, which cannot be record keys."""
+"""The first bytes of table keys that cannot be record keys: arrays, objects and null.
+
+Composite keys and metadata keys begin with these bytes.
+"""
 
 
 def warn_if_key_type_changed(
@@ -309,7 +317,10 @@ def warn_if_key_type_changed(
 
 
 def _sample_keys_by_type(keys: list[bytes]) -> dict[bool, bytes]:
-    """Return at most one string key and one other key, indexed by whether the key is a string."""
+    """Return one sample key of each type: ``{True: string key, False: other key}``.
+
+    A type is omitted if no key has it. Composite keys are ignored.
+    """
     return {
         key.startswith(_TEXT) and not key.startswith(BYTES_REPR_PREFIXES): key
         for key in keys

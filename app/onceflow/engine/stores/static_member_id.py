@@ -5,12 +5,12 @@ process with the same id gets these partitions without a rebalance. The id is th
 to the state of the partitions, in a file that the worker locks. Workers that share a directory each
 have their own id.
 
-Two live members must not share an id, because Kafka fences the first when the second joins. The
-file therefore records where it was created, and a copy of the directory generates a new id.
+Two live members must not share an id, because Kafka would fence the older member. The file
+therefore records its host and inode, and a worker in a copied directory generates a new id.
 
-The group ignores the subscription of a returning member. The member gets the previous process's
-assignment, even if the topics now have more partitions. The file therefore also records the topics
-and their partition counts, even if the id comes from the settings.
+A returning member gets its previous assignment, even if its topics or their partition counts have
+changed. To detect such a change, the file also records the topics and their partition counts. This
+is also done for an id from the settings.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ _GENERATED_PREFIX = "worker-"
 
 
 class _MemberIdFile(Struct):
-    """The contents of a member id file.
+    """The contents of the file that stores a worker's static member id.
 
     Attributes:
         made: the application, host and inode for which the id was generated; "" for an id from the
             settings.
-        topics: the subscription that the group knows, with partition counts. Empty before the first
-            join, and None while it changes.
+        topics: maps each subscribed topic to its partition count. Empty before the member first
+            joins the group, and None while the subscription is changing.
     """
 
     made: str
@@ -44,7 +44,7 @@ class _MemberIdFile(Struct):
 
 
 class StaticMemberId:
-    """A worker's static member id, locked until ``release``."""
+    """A worker's ``group.instance.id``, reserved by a file lock until ``release``."""
 
     def __init__(self, directory: Path, app: str) -> None:
         self._directory = directory / "names"
@@ -53,9 +53,11 @@ class StaticMemberId:
         self._contents = _MemberIdFile("", {})
 
     def acquire(self, configured_id: str | None) -> str | None:
-        """Lock and return a member id: ``configured_id``, or an unused one from the directory.
+        """Choose this worker's static member id, lock its file, and return the id.
 
-        If the directory cannot store ids, return ``configured_id``, which may be None.
+        ``configured_id`` is used if it is given. Otherwise an unused id is taken from the data
+        directory, or a new id is generated. If the directory cannot store ids, return
+        ``configured_id``, which may be None.
         """
         with suppress(OSError):
             self._directory.mkdir(parents=True, exist_ok=True)

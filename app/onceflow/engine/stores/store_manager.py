@@ -4,16 +4,16 @@ A store is reused only if it was filled from the current changelog topics. The i
 and the topics are therefore read first.
 
 The changelog configurations are checked before any state is used, because a restore cannot detect
-missing records. A changelog that another program created may delete rows by age, or may compact set
-operations. For example, stock Faust creates the changelogs of windowed tables with
+missing records. A changelog that another program created may delete records by age, or may compact
+a set table's operations. For example, stock Faust creates the changelogs of windowed tables with
 ``compact,delete``. A topic that is certain to lose state is rejected. If a topic may lose state
 later, the command that fixes it is logged.
 
 *Liveness files* next to the stores show which workers died and may have left a transaction open.
 Each worker creates such a file before its first transaction, and locks the file until its process
-ends. Normally the metadata of a committed offset (the commit marker) names the previous worker. But
-a worker that is killed in its first transaction has committed nothing. Without the file, the next
-worker would wait half a minute for Kafka to end that transaction.
+ends. Normally a worker finds its predecessor in the metadata of the committed offsets. But a worker
+that is killed in its first transaction has committed nothing. Without the file, the next worker
+would wait half a minute for Kafka to end that transaction.
 """
 
 from __future__ import annotations
@@ -83,7 +83,11 @@ class StoreManager:
         topic_creator: TopicCreator,
         sources: Callable[[], Sequence[ChangelogBackedState]],
     ) -> None:
-        """Create the manager. ``topic_creator`` later receives the changelogs' settings."""
+        """Create the manager.
+
+        When the changelog topic configs are fetched later, they are also passed to
+        ``topic_creator``.
+        """
         self.restored = 0
         self._context = context
         self._sources = sources
@@ -106,7 +110,7 @@ class StoreManager:
 
     @cached_property
     def liveness_files(self) -> WorkerLivenessFiles:
-        """The liveness files of the workers that have used this directory."""
+        """The lock files that show which workers have died in this data directory."""
         return WorkerLivenessFiles(self.directory, self._context.app.conf.id)
 
     @cached_property
@@ -182,7 +186,11 @@ class StoreManager:
         )
 
     def _compute_open_files_per_store(self) -> int:
-        """Return how many table files a store may keep open; too few make look-ups slow."""
+        """Return how many RocksDB files each store may keep open.
+
+        This also raises the process's open file limit. A warning is logged if the limit stays too
+        low, because lookups are then slow.
+        """
         allowed, needed = raise_open_file_limit(), min_open_file_limit(self._stores_max)
         if allowed < needed:
             log.warning(
@@ -200,7 +208,11 @@ class StoreManager:
             StoreDirectory(path).remove()
 
     def update_metrics(self, index_bytes: int) -> None:
-        """Measure memory and free disk space; warn when the stores' indexes outgrow the cache."""
+        """Update the metrics for free disk space and RocksDB cache size.
+
+        Log a warning if the RocksDB indexes (``index_bytes``) use more than half of the memory
+        budget.
+        """
         if self.directory.exists():
             free_bytes = shutil.disk_usage(self.directory).free
             self._context.metrics.update(metric_definitions.DATA_DIRECTORY_FREE, free_bytes)
@@ -241,10 +253,11 @@ def validate_changelog_configs(
 ) -> int:
     """Validate all changelog configs, and return the shortest ``delete.retention.ms``.
 
-    ``bootstrap`` names the brokers in the commands that messages suggest.
+    ``bootstrap`` is the broker address for the commands that the messages suggest.
 
     Raises:
-        TopologyError: a log of set operations is compacted, so that members are lost or come back.
+        TopologyError: a set table's changelog is compacted. A restore could then lose set members,
+            or bring back removed members.
     """
     retentions_ms: list[int] = []
     for source in sources:
@@ -307,7 +320,10 @@ _TEMP_PREFIX = "."
 
 
 class WorkerLivenessFiles:
-    """Lock files that show which workers of an application have died in a data directory."""
+    """Detects dead workers by means of one lock file per worker in the data directory.
+
+    A worker locks its file while it runs, so an unlocked file belongs to a dead worker.
+    """
 
     def __init__(self, directory: Path, app: str) -> None:
         self._directory = directory / "lives"
@@ -315,7 +331,10 @@ class WorkerLivenessFiles:
         self._own: tuple[Path, int] | None = None
 
     def register(self, own: Incarnation) -> None:
-        """Create this worker's file. Call this before its first transaction with partitions."""
+        """Create and lock the file that shows that this worker is alive.
+
+        Call this before the worker's first transaction with assigned partitions.
+        """
         if self._own is None:
             with suppress(OSError):  # without the file its successor waits, and nothing is lost
                 self._own = self._create_locked_file(own)
@@ -334,13 +353,19 @@ class WorkerLivenessFiles:
         return path, file
 
     def unregister(self) -> None:
-        """Remove this worker's file, once it has no open transaction and will start none."""
+        """Delete this worker's lock file, so that no later worker needs to fence this worker.
+
+        Call this only when the worker has no open transaction and will not start another.
+        """
         if self._own is not None:
             self.remove_files([Incarnation(self._own[0].name)])
             self.release()
 
     def release(self) -> None:
-        """Unlock this worker's file, so that its successor treats it as dead and fences it."""
+        """Unlock this worker's file without deleting it.
+
+        The next worker then treats this worker as dead and fences it.
+        """
         if self._own is not None:
             os.close(self._own[1])
             self._own = None

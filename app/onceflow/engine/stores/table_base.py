@@ -1,11 +1,13 @@
-"""The base class of all tables: partitions whose writes belong to commit epochs.
+"""The base classes of all tables, whose writes are committed in Kafka transactions.
 
-A write needs a current record, which determines the partition and shows whether the attempt was
-aborted. Outside of records, tables show committed state only. Changelog names, keys and values are
-Faust's, so that programs can move from Faust to onceflow and back with their state.
+A table can be written only while a record is being processed. That record determines the partition,
+and shows whether its transaction was aborted. At other times, reads return only committed state.
+Changelog names, keys and values use Faust's format, so programs can move from Faust to onceflow and
+back with their state.
 
-A table's `TableKindBehavior` defines the stored data and when it is due. Each kind is a module of
-its own, which imports this one; `table.Table` has the methods by which users choose one.
+A `TableKindBehavior` defines what each kind of table stores, and when its entries expire or fire.
+Each kind has a separate module, which imports this module. Users choose a kind with the methods of
+`table.Table`.
 """
 
 from __future__ import annotations
@@ -65,17 +67,20 @@ if TYPE_CHECKING:
 
 
 class TableMapping(FaustTable[K, V]):
-    """The mapping interface of a table, implemented over its partitions."""
+    """Implements a table's dict interface on top of its partitions."""
 
     parts: dict[int, TablePartition]
 
     @abstractmethod
     def part_for_write(self) -> TablePartition:
-        """Return the partition that the current record may write, or raise."""
+        """Return the table partition for the record being processed, in order to write it.
+
+        Raise an error if writing is not allowed now.
+        """
 
     @abstractmethod
     def part_for_read(self) -> TablePartition | None:
-        """Return the current record's partition, or None outside of records."""
+        """Return the table partition for the record being processed; None without a record."""
 
     def found(self, key: Any) -> Any:
         """Return the value of ``key``, including uncommitted writes; ABSENT if it is missing."""
@@ -220,7 +225,10 @@ class TableMapping(FaustTable[K, V]):
 
 
 def parse_duration_ms(table: str, **argument: Any) -> int:
-    """Convert a duration, passed as a single keyword argument, to milliseconds."""
+    """Convert a duration to milliseconds, as in ``parse_duration_ms(table, grace=10)``.
+
+    The keyword and the table name appear in the `ConfigError` for an invalid duration.
+    """
     [(name, value)] = argument.items()
     try:
         return round(want_seconds(value) * 1000)
@@ -241,7 +249,7 @@ def check_merge_is_callable(table: str, merge: Any) -> None:
 
 
 def resolve_late_topic(app: AppT, late: Any, table: str) -> str:
-    """Return the name of the topic that was given as ``late=``."""
+    """Return the name of the topic for late records, given the ``late=`` argument."""
     try:
         return (app.topic(late) if isinstance(late, str) else late).get_topic_name()
     except (AttributeError, NotImplementedError, ValueError) as error:
@@ -269,7 +277,10 @@ _KEYS_FROM = {StoreKeyLayout.PLAIN: 0, StoreKeyLayout.WINDOWED: BOUNDS_BYTES}
 
 
 class WindowClosingPolicy(Protocol):
-    """A rule for when entries close permanently; see `decisions.event_time.grace_period`."""
+    """The rule for when a table's windows close permanently.
+
+    See `decisions.event_time.grace_period`.
+    """
 
     @property
     def grace_ms(self) -> int:
@@ -278,15 +289,17 @@ class WindowClosingPolicy(Protocol):
 
 
 class TableKindBehavior(NamedTuple):
-    """The behaviour that differs between kinds of table. The defaults describe a plain table.
+    """The parts that differ between kinds of table, such as plain, windowed and set tables.
+
+    The defaults describe a plain table.
 
     Fields:
-        part: creates a partition from the table's codec, a partition number and a store.
-        codec: creates the table's row codec from the plain codec.
+        part: creates a table partition from the table's codec, a partition number and a store.
+        codec: takes the codec of a plain table, and returns the codec for this kind.
         layout: the mapping from changelog keys to store keys.
-        time_source: the time source by which rows become due; None if they never do.
-        grace: decides which windows are closed at a watermark; None if none ever close.
-        due: the `DueEntryCollector` subclass that finds a partition's due rows.
+        time_source: the clock by which entries expire or fire; None if they never do.
+        grace: decides which windows are closed at a watermark; None if windows never close.
+        due: the `DueEntryCollector` subclass that finds the entries to expire or fire.
         text_of: extracts the user's key from a changelog key, for log messages.
         window_type: describes the windows to queries and operational tools.
         ttl_ms: the lifetime of an entry after its last write; None if the table has no TTL.
@@ -304,30 +317,33 @@ class TableKindBehavior(NamedTuple):
 
 
 class StoredTable(TableMapping[K, V]):
-    """A Faust table whose writes belong to epochs.
+    """A Faust table whose writes are committed in the same transaction as their input.
 
     Attributes:
-        kind: the kind of table, which defines its data and when that is due.
-        windows: the windows in which a record counts; None if the table has none.
+        kind: the kind of table. It defines what is stored, and when entries expire or fire.
+        windows: the table's tumbling or hopping windows; None if the table has no windows.
         key_index_table: the key index of a windowed table with ``key_index=True``.
-        test_partition: the partition that records without an offset write, under
-            `agent.test_context`.
-        split_keys: warns of keys that several partitions write; None if they may do so.
-        misrouted_reads: warns of lookups that miss an entry held by another partition.
-        late: the topic of records that are late for windows; None if they are only counted.
-        callback: name of the callback for windows or timers.
-        alike: topics that are created with as many partitions as the table has.
-        rows: the topic of the rows that the callback yields for sinks; None if it has no sinks.
-        firing_rank: among entries with the same due time, tables with a lower rank fire first.
+        test_partition: the partition that is used under `agent.test_context`, where records have no
+            offset.
+        split_keys: warns if several partitions write the same key; None if this check is disabled.
+        misrouted_reads: warns if a lookup misses an entry that is stored in another partition.
+        late: the topic that receives late records; None if late records are only counted.
+        callback: the name of the window or timer callback, for error messages.
+        alike: the topics that are created with the same partition count as the table.
+        rows: the topic that carries the rows that the callback yields for sinks; None without
+            sinks.
+        firing_rank: orders callbacks that are due at the same time. Lower ranks fire first.
         materialized_topics: the topics from which the table is materialized.
-        follower: the name of the agent that materializes the table; no other agent may write it.
+        follower: the name of the agent that materializes the table. No other agent may write the
+            table.
         get_source_codecs: returns the codecs of the materialized topics.
-        apply_changes: writes a batch of changes into a partition.
+        apply_changes: writes a batch of records from a materialized topic into a partition.
         materialized_key_type: the key type of the materialized topics; None if it is unknown.
-        is_foreign_key_target: whether a foreign-key join expects entries in the partitions that
-            their keys hash to.
-        fed_by: the topics whose records change the table, overriding code analysis; or None.
-        unmatched_join: the join whose unmatched records these timers emit.
+        is_foreign_key_target: whether a foreign-key join looks up keys in this table. Each entry
+            must then be in the partition that its key hashes to.
+        fed_by: the topics whose records change the table. With None, the topics are found by
+            analyzing the agents' code.
+        unmatched_join: if this table holds the timers of an outer join, that join's buffer table.
     """
 
     kind = TableKindBehavior()
@@ -367,7 +383,7 @@ class StoredTable(TableMapping[K, V]):
         self.sender, self._stores = get_sender(app), get_store_manager(app)
         self._verified_topics: set[str] = set()
         self._unchecked_partitions: set[int] = set()
-        """The partitions whose keys were not yet compared with those that are stored."""
+        """The partitions that have not yet been checked for a change of key type."""
         self.windows: HoppingWindows | None = None
         self.key_index_table: StoredTable | None = None
         self.split_keys: MultiPartitionKeyDetector | None = MultiPartitionKeyDetector(self.name)
@@ -376,7 +392,7 @@ class StoredTable(TableMapping[K, V]):
         self.late: str | None = None if late is None else resolve_late_topic(app, late, str(name))
 
     def set_kind(self, kind: TableKindBehavior) -> None:
-        """Change the table's kind."""
+        """Change the kind of this table, for example from plain to windowed."""
         if self.kind.ttl_ms is not None:
             raise ConfigError(
                 f"Table {self.name}: ttl= applies only to plain tables, not to windowed or "
@@ -422,10 +438,12 @@ class StoredTable(TableMapping[K, V]):
             )
 
     def reset_state(self) -> None:
-        """Delete the local stores of all tables (``faust reset``); the next start restores them.
+        """Delete the local stores of all tables (``faust reset``).
+
+        The next start restores the stores from the changelogs.
 
         Raises:
-            ConfigError: a worker has them open.
+            ConfigError: a running worker has the stores open.
         """
         self._stores.delete_all_stores()
 
@@ -441,7 +459,7 @@ class StoredTable(TableMapping[K, V]):
         await self.changelog_topic.maybe_declare()
 
     def _should_expire_keys(self) -> bool:
-        """Disable Faust's wall-clock cleaner, because epochs handle expiry."""
+        """Return False, to disable Faust's window cleanup. onceflow expires windows itself."""
         return False
 
     @property
@@ -473,10 +491,10 @@ class StoredTable(TableMapping[K, V]):
         return self.kind.codec(UnwindowedTableCodec(self))
 
     def _new_changelog_topic(self, **options: Any) -> TopicT:
-        """Describe the changelog topic: compacted only, with broker (log append) timestamps.
+        """Declare the changelog topic, with compaction and log append timestamps.
 
-        Windows are deleted by tombstones. Deletion by time stays off: it could delete live rows,
-        because their event times may be old.
+        Expired windows are deleted by tombstones. Time-based retention stays off, because it could
+        delete entries that are still in use.
         """
         del options
         return self._declare_changelog_topic({}, compacting=True, deleting=False)
@@ -506,7 +524,10 @@ class StoredTable(TableMapping[K, V]):
     # -- partition selection --
 
     def part_for_write(self) -> TablePartition:
-        """Return the partition that the current record may write."""
+        """Return the table partition for the record being processed, in order to write it.
+
+        Raise an error if writing is not allowed now, for example outside an agent.
+        """
         reference = get_current_ref(None)
         record: Any = reference() if reference is not None else None
         if record.__class__ is not RecordEvent:
@@ -573,11 +594,13 @@ class StoredTable(TableMapping[K, V]):
             )
 
     def part_for_read(self) -> TablePartition | None:
-        """Return the current record's partition, or None outside of records.
+        """Return the table partition for the record being processed; None without a record.
 
         Raises:
-            ConfigError: an ``ahead=`` or ``time=`` function would get a wrong result.
-            WrongThreadError: another thread reads it for a record.
+            ConfigError: an async I/O (``ahead=``) or timestamp (``time=``) function may not read
+                this table.
+            WrongThreadError: a record is being processed, but the caller is not on the event loop's
+                thread.
         """
         reference = get_current_ref(None)
         record: Any = reference() if reference is not None else None
@@ -660,7 +683,10 @@ class StoredTable(TableMapping[K, V]):
         return self._windowed_timestamp(key, self._relative_now())
 
     def open_part(self, number: int, store: Any) -> TablePartition:
-        """Open a partition after its task was opened and restored."""
+        """Open a table partition on a restored state store.
+
+        Raise `ConfigError` if a different kind of table wrote the stored entries.
+        """
         part = self.kind.part(self.create_codec(), number, store)
         if is_written_by_other_table_kind(part, self.layout):
             raise ConfigError(
@@ -674,7 +700,7 @@ class StoredTable(TableMapping[K, V]):
         return part
 
     def close_part(self, number: int) -> None:
-        """Stop serving a partition."""
+        """Remove a partition from the table's open partitions on this worker."""
         self.parts.pop(number, None)
 
     @property
@@ -689,7 +715,7 @@ class StoredTable(TableMapping[K, V]):
 
     @property
     def callback_delay_ms(self) -> int:
-        """The event-time delay between an entry's time and its callback."""
+        """The event time between a window's end and its callback: the grace period, or 0."""
         return 0 if self.grace is None else self.grace.grace_ms
 
     @property
@@ -699,17 +725,23 @@ class StoredTable(TableMapping[K, V]):
 
     @cached_property
     def callback_references(self) -> ObjectsUsedByCode:
-        """The objects that the callback's code references."""
+        """The objects, such as topics and tables, that the window or timer callback uses."""
         callback = self._on_window_close
         found = ObjectsUsedByCode() if callback is None else find_objects_used_by(callback)
         return found if self.rows is None else replace(found, objects=[*found.objects, self.rows])
 
     def set_callback(self, name: str, function: Any) -> None:
-        """Set the function to call for due entries, and the name under which errors refer to it."""
+        """Set the function that is called when an entry expires or fires.
+
+        ``name`` is the callback's name in error messages.
+        """
         self.callback, self._on_window_close = name, function
 
     def route_callback_rows(self, rows: TopicT, send: Any) -> None:
-        """Make the callback's result rows go to the topic ``rows``, by installing ``send``."""
+        """Replace the table's callback with its wrapper ``send``.
+
+        The wrapper sends the sink rows that the callback yields to the topic ``rows``.
+        """
         self.rows = rows
         update_wrapper(send, self.callback_function)
         self._on_window_close = send
@@ -724,7 +756,10 @@ class StoredTable(TableMapping[K, V]):
         return self._on_window_close is not None
 
     def seal(self) -> dict[int, PartitionRowChanges]:
-        """Return the changed rows of the epoch per partition."""
+        """Return the entries that the current transaction changed, by partition number.
+
+        This also warns if the key type has changed, or if several partitions write the same key.
+        """
         changed = {n: part for n, part in self.parts.items() if part.has_rows}
         sealed = {number: part.seal() for number, part in changed.items()}
         if self._unchecked_partitions and self.split_keys is not None and self.layout in _KEYS_FROM:
@@ -737,17 +772,17 @@ class StoredTable(TableMapping[K, V]):
         return sealed
 
     def is_dirty(self) -> bool:
-        """Return whether the epoch changed anything."""
+        """Return whether the table has changes to commit."""
         return any(part.is_dirty for part in self.parts.values())
 
     def settle(self) -> None:
-        """Mark the epoch's changes as committed."""
+        """Mark the table's pending changes as committed, after the transaction commits."""
         if self.split_keys is not None and self.layout is StoreKeyLayout.PLAIN:
             self.misrouted_reads.check_missed_keys(self.parts, self.partition_count)
         for part in self.parts.values():
             part.on_commit()
 
     def drop(self) -> None:
-        """Drop the epoch's changes."""
+        """Discard the table's uncommitted changes, after the transaction aborts."""
         for part in self.parts.values():
             part.on_abort()

@@ -1,11 +1,12 @@
 """Encodes table keys and values as Faust does, and decodes them to their original types.
 
-The store key of a table without windows is Faust's changelog key. Faust writes keys of bytes as
-they are and others as JSON, so ``b"17"`` and ``17`` give the same bytes. Where bytes are ambiguous,
-a type hint before the row's value records the key's type (see `typed_json`).
+In a table without windows, the store key is Faust's changelog key. Faust writes a bytes key
+unchanged and other keys as JSON, so ``b"17"`` and ``17`` have the same encoding. For such ambiguous
+keys, a type hint in front of the stored value records the key's type (see `typed_json`).
 
-Inside of other JSON, as in the keys of windows and sets, Faust writes bytes as their Python repr,
-``"b'ann'"``. Earlier versions wrote the raw bytes there; such rows are still found.
+In windowed tables and set tables, the key is embedded in a larger JSON value. There Faust writes
+bytes as their Python repr, such as ``"b'ann'"``. Earlier onceflow versions wrote the raw bytes
+instead. Their entries are still found.
 """
 
 from __future__ import annotations
@@ -54,7 +55,10 @@ _BYTES_MARK = encode_hint(_BYTES)
 
 
 class _TableWithCloseCallback(Protocol):
-    """The one method that a codec needs from `StoredTable` and that Faust's tables lack."""
+    """A table that can report whether it has an ``on_window_close`` callback.
+
+    `StoredTable` has this method, but Faust's tables do not.
+    """
 
     def closes_windows(self) -> bool: ...
 
@@ -107,11 +111,11 @@ class UnwindowedTableCodec:
         return encoded
 
     def variety(self, key: Any) -> KeyEncodingCount:
-        """Return how many different JSON encodings the keys equal to this key can have."""
+        """Classify a key by whether equal keys can be encoded differently, like 1 and 1.0."""
         return count_equal_key_encodings(key) if self._json_keys else KeyEncodingCount.ONE
 
     def legacy_key(self, key: Any) -> bytes | None:
-        """Return None, because plain keys have no legacy encoding."""
+        """Return None, because earlier onceflow versions encoded these keys the same way."""
         del key
 
     def changelog_key(self, store_key: bytes) -> bytes:
@@ -123,7 +127,11 @@ class UnwindowedTableCodec:
         return store_keys.copy()
 
     def key_type_hint(self, key: Any) -> bytes:
-        """Return the type hint to store before the key's value; "" if the key's bytes suffice."""
+        """Return the bytes that record a key's Python type, to store in front of its value.
+
+        The result is empty if the key can be decoded without a hint. Raise `SerializationError` if
+        a key of the declared type would be decoded as a different key.
+        """
         if not self.marks_keys:
             if has_fields(self._key_type):
                 if is_compared_by_fields(key) or is_named_tuple(key.__class__):
@@ -156,7 +164,10 @@ class UnwindowedTableCodec:
         return _BYTES_MARK
 
     def _check_key_round_trip(self, key: Any) -> None:
-        """Reject a key that iteration and callbacks would decode as a different key."""
+        """Raise `SerializationError` if encoding and decoding would change a key.
+
+        Iteration and callbacks would otherwise receive the wrong key.
+        """
         try:
             returned = self._decode_key(self.store_key(key))
         except KeyDecodeError as error:
@@ -174,7 +185,10 @@ class UnwindowedTableCodec:
         )
 
     def decode_key(self, store_key: bytes, row: bytes = b"") -> Any:
-        """Decode the key of a row; a JSON list becomes a tuple again."""
+        """Decode a store key. A JSON list becomes a tuple again.
+
+        ``row`` is the stored value, which may begin with a hint about the key's type.
+        """
         if not self._takes_bytes:
             return _to_hashable(self._decode_key(store_key))
         hint = read_leading_hint(row)
@@ -201,7 +215,7 @@ class UnwindowedTableCodec:
         return key if key.__class__ is bytes and self._takes_bytes else None
 
     def decode_inner_key(self, inner: bytes, row: bytes = b"") -> Any:
-        """Decode the output of `encode_inner_key`."""
+        """Decode a key that was embedded in a larger JSON value by `encode_inner_key`."""
         found = unquote_raw_bytes(inner) if self._takes_bytes else inner
         return self.decode_key(inner, row) if found is inner else found
 
@@ -216,7 +230,7 @@ class UnwindowedTableCodec:
         return b"null" if encoded is None else encoded
 
     def decode_member(self, text: bytes) -> Any:
-        """Decode the output of `encode_member`."""
+        """Decode a member of a set in a set table."""
         found = unquote_raw_bytes(text) if self._value_type is None else text
         return _to_hashable(self.decode_value(text)) if found is text else found
 

@@ -1,14 +1,15 @@
 """Detects state that was written by a different kind of table with the same name.
 
-Rows do not record their table's kind, because changelogs use Faust's format. The store keys reveal
-the kind instead: a window's key contains its bounds, and a set's key contains a length field.
-Checking the first and the last row is enough.
+For example, a windowed table may have been changed to a plain table. Entries do not record their
+table's kind, because changelogs use Faust's format. The store keys reveal the kind instead: a
+window's key contains its bounds, and a set's key contains a length field. Checking the first and
+the last entry is enough.
 
-Earlier versions had no such check, so some stores contain rows of two kinds. Such a store is
-accepted if it has rows of the table's own kind.
+Earlier versions had no such check, so a store may contain entries of two kinds. Such a store is
+accepted if it has entries of the table's current kind.
 
-One case cannot be detected: a table without windows that is restored from the changelog of a
-windowed table. A program may legitimately use window keys in a plain table.
+One case cannot be detected: a plain table that is restored from the changelog of a windowed table.
+A program may legitimately use window keys in a plain table.
 """
 
 from __future__ import annotations
@@ -39,16 +40,17 @@ _WINDOW_METADATA_KEYS: Final = (
     to_changelog_key(GRACE_KEY),  # as a plain table restores it
     of_aggregates.NUMBERS_KEY,
 )
-"""The keys of metadata rows that only windowed tables and aggregates have."""
+"""The store keys of metadata entries that only windowed tables and aggregates have."""
 
 _GRACE: Final = re.compile(rb"\[\d+,(\d+|null)\]")
-"""Matches the row in which a session aggregate records its closed windows.
+"""Matches the stored value in which a session aggregate records its closed windows.
 
-The value must be checked, because another table may have an entry with the same key.
+The entry's key alone does not identify a session aggregate, because another table may use the same
+key.
 """
 
 _ROWS_FROM_RESTORED: Final = to_changelog_key(ROWS_FROM)[1:]
-"""The suffix of timer keys in a plain table that was restored from a timer changelog."""
+"""The suffix that timer keys have when their changelog is restored into a plain table."""
 
 _LENGTH: Final = b"\0\0"
 """The two zero bytes that identify a store key of a windowed set table.
@@ -57,7 +59,7 @@ In such a key, the window bounds are followed by a length field, which begins wi
 """
 
 _SHORT_S, _LONG_S = 1e-3, 1e20
-"""The range of nonzero window bounds. Other keys, decoded as bounds, fall outside it."""
+"""The smallest and largest plausible magnitude of a nonzero window bound, in seconds."""
 
 _DATES_S = 1e12
 """An upper limit for plausible timestamps in seconds."""
@@ -101,7 +103,10 @@ def _may_start_with_window_bounds(key: bytes) -> bool:
 
 
 def _is_row_of_other_window_kind(part: TablePartition, key: bytes) -> bool:
-    """Return whether a row with window bounds belongs to a different kind of windowed table."""
+    """Return whether a stored entry was written by a different kind of time-based table.
+
+    Windowed tables, versioned tables and timers all have keys that begin with window bounds.
+    """
     if is_version_node_key(key) != (part.rows_from == HEADS_FROM):
         return True
     if key > AFTER_WINDOWS_KEY:
@@ -122,7 +127,7 @@ def _is_row_of_other_window_kind(part: TablePartition, key: bytes) -> bool:
 
 
 def _has_window_metadata(store: TaskStore, table: str) -> bool:
-    """Return whether there are rows that only windows and timers have."""
+    """Return whether a table's store has entries that only windows and timers create."""
     last = store.last_key(table) or b""
     return (
         any(store.get(table, each) is not None for each in _WINDOW_METADATA_KEYS)
@@ -143,7 +148,7 @@ def _has_window_prefix(key: bytes) -> bool:
 
 
 def _is_set_member_row(key: bytes, row: bytes | None) -> bool:
-    """Return whether a row is a member of a set."""
+    """Return whether a stored key and value look like a member entry of a set table."""
     _, inner, member = split_member_key(key, windowed=False)
     try:
         return row == PRESENT and bool((parse_strict_json(inner), parse_strict_json(member)))

@@ -38,10 +38,10 @@ class Found(Generic[V_co]):
     """The result of `Table.lookup`. It is false if the key has no entry.
 
     Attributes:
-        rows: The key's entries as `FoundRow` objects: one per window or set member, and per
-            partition that holds the key.
-        after: The input positions that the result includes. Pass this string to the next query to
-            get a result that is at least as recent (monotonic reads).
+        rows: The key's entries as `FoundRow` objects. A key has several entries if it has several
+            windows or set members, or if several partitions hold the key.
+        after: The input offsets that the result reflects. Pass this string to the next query to get
+            a result that is at least as recent (monotonic reads).
         value: The value of the first entry, or None if there is no entry.
     """
 
@@ -81,7 +81,7 @@ class LookupClient:
     look_up: Callable[[LookupMixin, LookupRequest], Awaitable[Found]]
 
     async def fetch(self, source: LookupMixin, request: LookupRequest) -> Found:
-        """Return the rows of a table or aggregate that a query asks for."""
+        """Run an interactive query on a table or aggregate, and return the matching entries."""
         if self.loop.is_other_thread:
             return await self.loop.run(self.look_up, source, request)
         return await self.look_up(source, request)
@@ -101,7 +101,7 @@ class WindowWrapperLookupMixin:
 
     @property
     def lookup(self) -> Callable[..., Awaitable[Found]]:
-        """The table's `LookupMixin.lookup`."""
+        """The underlying table's method for interactive queries, `LookupMixin.lookup`."""
         return self.table.lookup
 
 

@@ -1,11 +1,12 @@
 """One partition of a table: a write-back cache over the committed state store.
 
-A *cell* is the cache entry of one key. Before a commit, each changed cell becomes one changelog
-record and one store row, however often it was written. An abort drops all cells.
+The code calls a key's cache entry a *cell*, and an encoded value a *row*. Before a commit, each
+changed key becomes one changelog record and one store write, however often the key was written. An
+abort clears the cache.
 
-A mutable value is encoded as soon as it is set. An encoding error therefore fails the right record,
-and later changes to the object have no effect. Numbers and booleans are encoded just before the
-commit, because that cannot fail.
+A mutable value is encoded as soon as it is set. An encoding error therefore fails the record that
+caused it, and later changes to the object have no effect. Numbers and booleans are encoded just
+before the commit, because encoding them cannot fail.
 """
 
 from __future__ import annotations
@@ -63,8 +64,9 @@ _CELL_BYTES = 350
 """The memory used by one cache entry and its key, excluding the encoded value."""
 
 _PREFETCH_MIN, _PREFETCH_MAX = 64, 1_024
-"""The number of records whose rows are prefetched together. Larger batches cost less per row, so
-the number doubles while the agent uses all prefetched rows.
+"""The minimum and maximum number of records whose table entries are read in one batch.
+
+Larger batches cost less per entry, so the size doubles while the agent uses all prefetched entries.
 """
 
 _PREFETCH_SLOW_S = 0.003
@@ -80,7 +82,7 @@ _IMMUTABLE_MEMBERS: frozenset[type[Any]] = _IMMUTABLE | {type(None)}
 _JSON_NATIVE_TYPES: frozenset[type[Any]] = frozenset({int, str})
 """Key classes that can be decoded from their bytes without a type hint."""
 _QUOTES = {0: b"", 2: b'"'}
-"""The quote around a record key in a store key, by how many bytes the quoting adds."""
+"""Maps the extra length of a JSON-encoded key (0 or 2 bytes) to its quote character."""
 _WITHOUT_NAN: frozenset[type[Any]] = frozenset({str, bytes})
 """Classes whose values still equal themselves after decoding. A float NaN would not."""
 
@@ -90,10 +92,10 @@ class TableCodec(Protocol):
 
     Attributes:
         name: the table's name in the store.
-        windowed: whether keys are (key, (start, end)).
-        marks_keys: whether the table has no key type, and stores type hints for its keys in its
-            rows.
-        stable: classes whose values come out of `decode_value` equal and of the same class.
+        windowed: whether keys have the form (key, (start, end)).
+        marks_keys: whether a hint about the key's type is stored with the value. This is needed if
+            the table declares no key type.
+        stable: the classes whose values are unchanged by encoding and decoding.
     """
 
     name: str
@@ -106,7 +108,10 @@ class TableCodec(Protocol):
         ...
 
     def variety(self, key: Any, /) -> KeyEncodingCount:
-        """Return the number of ways to encode keys equal to this one, ignoring the window."""
+        """Classify a key by whether equal keys can be encoded differently, like 1 and 1.0.
+
+        The key's window is ignored.
+        """
         ...
 
     def legacy_key(self, key: Any) -> bytes | None:
@@ -114,7 +119,7 @@ class TableCodec(Protocol):
         ...
 
     def key_type_hint(self, key: Any) -> bytes:
-        """Return the row prefix from which `decode_key` restores the key's type."""
+        """Return the bytes that record a key's Python type, to store in front of its value."""
         ...
 
     def changelog_key(self, store_key: bytes) -> bytes:
@@ -126,7 +131,7 @@ class TableCodec(Protocol):
         ...
 
     def decode_key(self, store_key: bytes, row: bytes = b"") -> Any:
-        """Decode a store key. ``row`` may begin with the key's type hint."""
+        """Decode a store key. ``row`` is the stored value, which may record the key's type."""
         ...
 
     def encode_value(self, value: Any) -> bytes:
@@ -147,46 +152,60 @@ class KeyConflict(SerializationError):  # noqa: N818 - named like the other erro
 
 
 class TablePartition(ExpiringPartition):
-    """One partition of a table: a write-back cache of cells over the task's store.
+    """One partition of a table: a write-back cache in front of the state store.
 
     Fields:
-        prefetched: rows prefetched from the store, by key prefix; discarded when the epoch ends.
-        prefetch_size: the number of records in the next prefetch, if all these rows get used.
-        changed_bytes: approximate size of the epoch's changed keys and encoded values.
-        cells: the cells by the key that the agent passed; several keys may share one (see
-            `cell_to_write`).
-        panes: cells of recent windows by pane and key, for `WindowSet`.
-        by_store_key: the same cells by store key. Invariant: one per key, so that no key has two
-            values in an epoch.
+        prefetched: the encoded values read in advance, grouped by key prefix. They are discarded
+            when the transaction ends.
+        prefetch_size: the number of records in the next prefetch, if the current prefetch is used
+            up.
+        changed_bytes: the approximate size of the uncommitted keys and encoded values.
+        cells: maps the keys that the agent passed to their cache entries. Several keys may share an
+            entry (see `cell_to_write`).
+        panes: the cache entries of recent windows, by time slice and key. `WindowSet` uses them.
+        by_store_key: maps store keys to cache entries. Each store key has one entry, so that no key
+            has two values in a transaction.
         store_keys: a sorted view of the stored and cached keys.
-        dirty: cells that the epoch changed.
-        row_bytes: size of the rows that were read or sealed since the cells were last cleared.
-        saved: the previous contents of cells changed since the savepoint; None if there is no
-            savepoint.
-        stream_time: largest event time written so far, seconds; -inf before the first.
-        settled_time: ``stream_time`` as of the last committed epoch.
+        dirty: the cache entries that the current transaction changed.
+        row_bytes: the size of the encoded values read or written since the cache was last cleared.
+        saved: the previous contents of the cache entries changed since the savepoint; None without
+            a savepoint.
+        stream_time: the largest event time written so far, in seconds; -inf before the first write.
+        settled_time: the value of ``stream_time`` at the last commit.
         expiry: finds expired windows.
-        expired: rows of expired windows that the epoch deletes.
+        expired: the keys of the expired windows that the current transaction deletes.
         head_bytes: the length of the prefix that precedes the table key in a store key.
-        grace: decides which rows have expired at a watermark; None if none ever do.
-        closed: persists the time up to which windows are permanently closed; None if none ever are.
+        grace: decides which entries have expired at a watermark; None if entries never expire.
+        closed: persists the time up to which windows are permanently closed; None if windows never
+            close.
     """
 
     rows_from: bytes | None = None
     """The store key at which the table's entries begin; None if they begin at the start."""
     has_blocks = False
-    """Whether rows are time blocks rather than windows. Time blocks have no callback."""
+    """Whether each entry holds a time span of values rather than one window.
+
+    Sliding windows are stored this way. Such entries have no close callback.
+    """
     has_contents = False
     """Whether values are structured objects that are never mutated, so reads share them."""
     index_entry_value: bytes | None = None
-    """The value stored in each timer index entry; None if this table kind has no index.
+    """The constant value of the entries in this table's due-time index.
 
-    The value identifies the table kind, so every row needs an index entry.
+    It is None if the table has no such index.
+
+    The value identifies the kind of table, so every table entry needs an index entry.
     """
     overwritten: deque[Any]
-    """Only in tables with ``on_expire``: the callback arguments of replaced, expired entries."""
+    """The pending ``on_expire`` arguments for expired entries that were overwritten.
+
+    Only tables with an ``on_expire`` callback have this attribute.
+    """
     is_plain = True
-    """Whether a key has one value, which `write` sets. `StoredTable` has fast paths for this."""
+    """Whether each key has a single value that `write` sets directly.
+
+    `StoredTable` uses fast paths for such partitions.
+    """
     is_undoable = True
     """Whether savepoints are supported. Subclasses must opt in.
 
@@ -241,7 +260,7 @@ class TablePartition(ExpiringPartition):
         self.closed: WindowCloseTimeStore | None = None
 
     def cell_to_write(self, key: Any) -> TableCacheEntry:
-        """Return the cell for a write of ``key``, reading the store if it is not cached.
+        """Return the cache entry through which to write ``key``, loading it if necessary.
 
         Raises:
             KeyConflict: the entry belongs to a different key with the same JSON.
@@ -257,7 +276,10 @@ class TablePartition(ExpiringPartition):
         return cell
 
     def cell_to_read(self, key: Any) -> TableCacheEntry:
-        """Return the cell of ``key``, or of a key with the same JSON (a `UUID` and its string)."""
+        """Return the cache entry from which to read ``key``, loading it if necessary.
+
+        The entry may belong to another key with the same JSON, such as a `UUID` and its string.
+        """
         cls = key.__class__
         index = key if cls is str else (int, key) if cls is int else self._build_cache_key(key)
         cell = self.cells.get(index)
@@ -279,7 +301,11 @@ class TablePartition(ExpiringPartition):
         return store_key if cls is bytes else (store_key, get_key_classes(inner))
 
     def _find_cache_entry(self, key: Any) -> tuple[TableCacheEntry, bytes | None]:
-        """Return a key's cache entry, and its type hint if the entry is for another key type."""
+        """Find or create a key's cache entry, and return ``(entry, hint)``.
+
+        ``hint`` is normally None. If the entry was created for a key of another type with the same
+        JSON, ``hint`` is the type hint of ``key``.
+        """
         codec = self.codec
         store_key, inner = codec.store_key(key), key[0] if codec.windowed else key
         cls = inner.__class__
@@ -326,8 +352,9 @@ class TablePartition(ExpiringPartition):
         return cell
 
     def _reassign_cache_entry_to_key(self, cell: TableCacheEntry, key: Any, mark: bytes) -> None:
-        """Reuse a cache cell for a key of another type that has the same JSON. Raise `KeyConflict`
-        if the cell holds the entry of a different key.
+        """Give a cache entry to a key of another type that has the same JSON.
+
+        Raise `KeyConflict` if the entry holds the value of a key that is not equal to ``key``.
         """
         is_empty = cell.fresh and cell.value is ABSENT
         if not is_empty and (cell.mark or cell.owner is not None):
@@ -345,7 +372,11 @@ class TablePartition(ExpiringPartition):
         self.panes = {}
 
     def _find_alternate_store_key(self, key: Any, store_key: bytes) -> bytes:
-        """Return the store key to use for a key that has no row under its own encoding."""
+        """Return the store key to use for a key that was not found under ``store_key``.
+
+        The entry may exist in the encoding of an earlier onceflow version, or under an equal key
+        such as 1.0 for 1. Otherwise return ``store_key``.
+        """
         # A row that an earlier version wrote keeps its key until it is deleted.
         former = self.codec.legacy_key(key)
         if former is not None and self._read_stored_row(former) is not None:
@@ -355,12 +386,14 @@ class TablePartition(ExpiringPartition):
     def find_equal_key(
         self, key: Any, store_key: bytes, seek: Seek, mark_at: Callable[[bytes], bytes | None]
     ) -> bytes:
-        """Return the store key of an equal key, or else the key's own.
+        """Return the store key of an existing key that equals ``key``, such as 1.0 for 1.
+
+        Return ``store_key`` if there is no such key.
 
         Args:
             key: the key that the agent passed.
-            store_key: the key's own store key.
-            seek: searches the store keys.
+            store_key: the normal encoding of ``key``.
+            seek: returns the first store key in a range.
             mark_at: returns the type hint stored under a store key; None if there is no such key.
         """
         codec = self.codec
@@ -393,7 +426,10 @@ class TablePartition(ExpiringPartition):
         )
 
     def find_cache_entry_by_store_key(self, store_key: bytes) -> TableCacheEntry | None:
-        """Return a row's cell, or None without creating a cell if the row does not exist."""
+        """Return a store key's cache entry, loading it from the store if necessary.
+
+        If the key is neither cached nor stored, return None and cache nothing.
+        """
         cell = self.by_store_key.get(store_key)
         if cell is None:
             row = self.store.get(self.codec.name, store_key)
@@ -405,7 +441,10 @@ class TablePartition(ExpiringPartition):
         return cell
 
     def _read_stored_row(self, store_key: bytes) -> bytes | None:
-        """Return a stored row; None if it is missing, or its window expires in this epoch."""
+        """Return a key's encoded value from the store, or None if the key is missing.
+
+        A window that the current transaction deletes as expired counts as missing.
+        """
         if store_key < self.expired.stop:
             return None
         rows = self.prefetched.get(store_key[: self.head_bytes])
@@ -413,7 +452,10 @@ class TablePartition(ExpiringPartition):
         return self._read_with_prefetch(store_key) if row is ABSENT else row
 
     def _read_with_prefetch(self, store_key: bytes) -> bytes | None:
-        """Read a row. If its key is the current record's key, prefetch later records' rows."""
+        """Read a key's encoded value from the store, and prefetch values for later records.
+
+        Prefetching happens only if the key is the current record's key.
+        """
         reference = get_current_ref(None)
         record: Any = None if reference is None else reference()
         if record.__class__ is RecordEvent:
@@ -466,7 +508,7 @@ class TablePartition(ExpiringPartition):
         return cell.value if cell.fresh else self.decode_cell(cell)
 
     def decode_cell(self, cell: TableCacheEntry) -> Any:
-        """Decode a cell's row, and cache the value if it is immutable."""
+        """Decode and return a cache entry's value. An immutable value stays cached."""
         row = cell.row
         if row is None:
             return ABSENT
@@ -485,10 +527,10 @@ class TablePartition(ExpiringPartition):
         return value
 
     def write(self, cell: TableCacheEntry, value: Any) -> None:
-        """Set a cell's value; mutable values are encoded at once.
+        """Set a cache entry's value. A mutable value is encoded immediately.
 
         Raises:
-            Exception: from the table's serializer; the current record fails.
+            Exception: the table's serializer failed, so the current record fails.
         """
         if self.saved is not None:
             self.saved.setdefault(cell, (cell.row, cell.value, cell.fresh))
@@ -517,7 +559,7 @@ class TablePartition(ExpiringPartition):
             self.changed_bytes += len(cell.store_key)
 
     def delete(self, cell: TableCacheEntry) -> None:
-        """Remove a cell's key."""
+        """Mark a cache entry's key as deleted in the current transaction."""
         self.set_value_without_encoding(cell, ABSENT)
 
     def set_value_without_encoding(self, cell: TableCacheEntry, content: Any) -> None:
@@ -531,7 +573,10 @@ class TablePartition(ExpiringPartition):
             self.changed_bytes += len(cell.store_key)
 
     def seal(self) -> PartitionRowChanges:
-        """Return one row per changed key. They stay cached until `on_commit` or `on_abort`."""
+        """Return all changes to commit, including the deletions of expired windows.
+
+        The changed entries stay cached until `on_commit` or `on_abort`.
+        """
         rows = self.changed_rows()
         if self.expired.keys:
             self.expired.add_to(rows, self.codec.changelog_key)
@@ -540,7 +585,7 @@ class TablePartition(ExpiringPartition):
         return rows
 
     def changed_rows(self) -> PartitionRowChanges:
-        """Return the rows that the epoch wrote or deleted."""
+        """Return the encoded entries that the current transaction wrote or deleted."""
         rows, dirty = PartitionRowChanges(), self.dirty
         rows.store_keys = [cell.store_key for cell in dirty]
         rows.changelog_keys = self.codec.changelog_keys(rows.store_keys)
@@ -549,7 +594,7 @@ class TablePartition(ExpiringPartition):
         return rows
 
     def read_changes(self, store_keys: list[bytes]) -> list[TableValueChange]:
-        """Return each key's row as of the last commit and as of now."""
+        """Return the last committed and the current encoded value of each key."""
         if not store_keys:
             return []
         found = self.store.get_many(self.codec.name, store_keys)
@@ -566,17 +611,17 @@ class TablePartition(ExpiringPartition):
 
     @property
     def is_dirty(self) -> bool:
-        """Whether the epoch changed anything, or expired windows wait to be deleted."""
+        """Whether there are uncommitted changes, or expired windows left to delete."""
         return bool(self.dirty or self.expired.keys or self.expiry.backlog)
 
     @property
     def has_rows(self) -> bool:
-        """Whether the epoch has anything to store."""
+        """Whether the current transaction writes or deletes any entry of this partition."""
         return bool(self.dirty or self.expired.keys)
 
     @property
     def event_time_s(self) -> float | None:
-        """The newest event time of the windows, in Unix time; None without windows."""
+        """The newest event time written to a window, in Unix seconds; None if there is none."""
         return None if self.stream_time == float("-inf") else self.stream_time
 
     @property
@@ -585,7 +630,7 @@ class TablePartition(ExpiringPartition):
         return None if self.event_time_s is None else round(self.event_time_s * 1000)
 
     def on_commit(self) -> None:
-        """Mark the epoch's changes as committed. The cells stay cached, up to a limit."""
+        """Mark the pending changes as committed. The entries stay cached, up to a limit."""
         for cell in self.dirty:
             cell.dirty = False
             if not cell.fresh:
@@ -601,27 +646,27 @@ class TablePartition(ExpiringPartition):
         self.clear_epoch_state()
 
     def clear_epoch_state(self) -> None:
-        """Clear a subclass's per-epoch state. Called after both commits and aborts."""
+        """A hook for subclasses to clear per-transaction state after a commit or abort."""
 
     @property
     def cached_bytes(self) -> int:
-        """The approximate memory used by cached rows."""
+        """The approximate memory used by this partition's cache."""
         return self.row_bytes + _CELL_BYTES * len(self.by_store_key)
 
     def evict_cache(self) -> None:
-        """Evict all cached rows. Call this only between epochs."""
+        """Empty the cache, including a subclass's state. Call this only between transactions."""
         self.clear_cache_entries()
         self.clear_epoch_state()
 
     def clear_cache_entries(self) -> None:
-        """Free all cells; rows are reread on demand. Call this only between epochs."""
+        """Remove all cache entries. Call this only between transactions."""
         self.cells.clear()
         self.by_store_key.clear()
         self.row_bytes = 0
         self.panes = {}  # not cleared: `WindowSet.current` compares by identity
 
     def on_abort(self) -> None:
-        """Drop all cells, because the epoch was aborted."""
+        """Discard the uncommitted changes and the cache, after the transaction aborts."""
         self.clear_cache_entries()
         self.dirty.clear()
         self.changed_bytes = 0
@@ -639,7 +684,11 @@ class TablePartition(ExpiringPartition):
         """Set the watermark that decides which records are late. Most table kinds ignore it."""
 
     def lateness_watermark_ms(self, watermark_ms: int | None) -> int | None:
-        """Return the watermark that decides which records are late, given the task's watermark."""
+        """Return the watermark to use when deciding whether a record is late.
+
+        It is normally ``watermark_ms``. It is later if this partition has already closed later
+        windows.
+        """
         return (
             watermark_ms if self.closed is None else self.closed.lateness_watermark_ms(watermark_ms)
         )
@@ -650,7 +699,10 @@ class TablePartition(ExpiringPartition):
             self.closed.record_closed(watermark_ms)
 
     def horizon_key(self, watermark_ms: int | None) -> bytes:
-        """Return the store key below which all windows are closed at a watermark."""
+        """Return the store key that separates closed from open windows at a watermark.
+
+        All smaller keys belong to closed windows.
+        """
         if watermark_ms is None or self.grace is None:
             return b""
         return expired_key_range(self.codec.name, self.grace.bounds(watermark_ms).first_open_s)[1]
@@ -682,18 +734,21 @@ class TablePartition(ExpiringPartition):
         return ABSENT if row is None else self.codec.decode_value(row)
 
     def items(self) -> Iterator[tuple[Any, Any]]:
-        """Iterate over (key, value) pairs: the stored rows overlaid with the epoch's changes."""
+        """Iterate over the (key, value) pairs, including uncommitted changes."""
         return self.iter_pairs(self.iter_rows())
 
     def iter_pairs(self, rows: Iterable[tuple[bytes, bytes, Any]]) -> Iterator[tuple[Any, Any]]:
-        """Convert rows to (key, value) pairs."""
+        """Convert (store key, encoded value, value) tuples to decoded (key, value) pairs."""
         key_of = self.codec.decode_key
         return ((key_of(store_key, row), value) for store_key, row, value in rows)
 
     def iter_committed_rows(
         self, changed: Container[bytes] = ()
     ) -> Iterator[tuple[bytes, bytes, Any]]:
-        """Iterate over (store key, row, value) of the store, except ``changed`` keys."""
+        """Yield (store key, encoded value, value) for each committed entry.
+
+        The keys in ``changed`` are skipped.
+        """
         codec = self.codec
         stop = GRACE_KEY if codec.windowed or self.rows_from is not None else None
         for store_key, row in self.store.scan(codec.name, self.rows_from, stop):
@@ -701,9 +756,9 @@ class TablePartition(ExpiringPartition):
                 yield store_key, row, codec.decode_value(row)
 
     def iter_rows(self) -> Iterator[tuple[bytes, bytes, Any]]:
-        """Iterate over the stored rows, with uncommitted changes applied.
+        """Yield (store key, encoded value, value) per entry, including uncommitted changes.
 
-        For a changed key, the row may consist only of the key's type hint.
+        If a changed value is not encoded yet, the second item holds only the key's type hint.
         """
         changed = {cell.store_key: cell for cell in self.dirty}
         yield from self.iter_committed_rows(changed)
@@ -714,18 +769,24 @@ class TablePartition(ExpiringPartition):
 
 
 def extract_type_hint(row: bytes) -> bytes:
-    """Return the key type hint at the start of a row, or empty bytes if there is none."""
+    """Return the prefix of a stored value that records its key's type, or empty bytes."""
     return b"" if read_leading_hint(row) is None else row[: len(row) - len(row.lstrip())]
 
 
 NO_TYPE_HINT: Final = b" "
-"""A placeholder for a key that is known to need no type hint. Faust's rows never have one."""
+"""A placeholder type hint for a key that is known to need no hint.
+
+An empty hint is ambiguous, because Faust stores no hints for any key.
+"""
 
 
 def find_equal_store_key(
     codec: TableCodec, key: Any, head: bytes, seek: Seek, mark_at: Callable[[bytes], bytes | None]
 ) -> bytes | None:
-    """Return the store key of an equal key; see `TablePartition.find_equal_key`."""
+    """Return the store key of an existing key that equals ``key``, such as 1.0 for 1.
+
+    Return None if there is no such key. See `TablePartition.find_equal_key`.
+    """
     inner = key[0] if codec.windowed else key
     for found in iter_equal_keys(inner, head, seek):
         mark = mark_at(found)
@@ -764,7 +825,10 @@ def create_savepoint(part: TablePartition) -> Savepoint | None:
 
 
 def trim_partition_caches(parts: Iterable[TablePartition], bytes_max: int) -> None:
-    """Evict the caches of the largest partitions until the rest fits. Call this after a commit."""
+    """Empty the largest partition caches until the total size is at most ``bytes_max``.
+
+    Call this after a commit.
+    """
     sizes = {part: cached_bytes for part in parts if (cached_bytes := part.cached_bytes)}
     excess_bytes = sum(sizes.values()) - bytes_max
     for part in sorted(sizes, key=sizes.__getitem__, reverse=True) if excess_bytes > 0 else ():

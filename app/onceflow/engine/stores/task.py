@@ -23,16 +23,19 @@ class Task:
         id: the task's partition number and partition count.
         partitions: the task's input partitions.
         store: the task's state store; None if no table has this partition count.
-        is_running: whether the task processes records. Before that, its state is restored and its
+        is_running: whether the task processes records. False until its state is restored and its
             previous owner is fenced.
         applied_s: when changes were last written to the store, on the monotonic clock.
-        watermarks: the watermarks after the last completed epoch.
-        pending: the watermarks after the epoch that is being committed; None at other times.
-        punctuated: the watermarks at which callbacks ran between the records of the open epoch.
+        watermarks: the watermarks after the last completed transaction.
+        pending: the watermarks that will apply once the commit in progress succeeds; None outside a
+            commit.
+        punctuated: the watermarks at which window and timer callbacks have run in the open
+            transaction.
         checkpointed: the table watermarks last recorded for replay checkpoints; see
             `commit.replay_checkpointer`.
-        read: at the end of a bounded run, the value that ``pending`` has from the records alone.
-        has_due_left: whether the last epoch left some due windows for the next epoch to close.
+        read: at the end of a bounded run, the pending watermarks as derived from the records alone.
+        has_due_left: whether the last transaction left due windows for the next transaction to
+            close.
         has_marked_due: whether ``has_due_left`` is set in the metadata of the committed offsets.
             Downstream tables wait until a commit clears that flag. A commit is therefore needed
             even if no window turns out to be due.
@@ -55,4 +58,4 @@ class Task:
 
 
 OpenTasks: TypeAlias = dict[TaskId, Task]
-"""A worker's open tasks, in the order in which they close their windows."""
+"""Maps task ids to a worker's open tasks. Tasks close their windows in this order."""

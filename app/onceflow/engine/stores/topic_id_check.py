@@ -1,8 +1,8 @@
-"""Detects a change of the Kafka cluster or topics that the local state was built from.
+"""Stops a worker if its local state was built from a different cluster or topic.
 
-Committed offsets and local state are valid only for this cluster and these topics, so their ids are
-stored next to the state stores. If a topic was recreated, its partition count changed, or the
-cluster is a different one, the worker stops. A worker with an empty directory pins the current ids.
+Committed offsets and local state are valid only for one cluster and its topics, so their ids are
+stored next to the state stores. The worker stops if the cluster differs, a topic was recreated, or
+a partition count changed. A worker with an empty data directory stores the current ids.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ _FORMAT = 1
 
 
 class TopicIdGuard:
-    """Verifies the cluster id, topic ids and partition counts against those first seen."""
+    """Checks that the cluster id, topic ids and partition counts have not changed."""
 
     def __init__(self, directory: Path, app: str) -> None:
         self._path = directory / FILE_NAME
         self._app = app
         self._pinned: _StoredClusterAndTopicIds | None = None
-        """The stored ids, cached so that a running worker detects changes even without the file."""
+        """The cluster and topic ids from the file, cached in case the file is deleted."""
 
     def check(
         self,
@@ -42,10 +42,10 @@ class TopicIdGuard:
         topics: Mapping[str, TopicDescription],
         rescaled: Mapping[str, RescaledTopic] | None = None,
     ) -> None:
-        """Check the cluster and topics against the stored ids, and store new topics' ids.
+        """Raise `DataAtRisk` if the cluster, a topic id or a partition count has changed.
 
-        ``rescaled`` holds the topics that gained partitions in a rescale, which also moved the
-        state.
+        The ids of new topics are stored for later checks. The topics in ``rescaled`` may have
+        gained partitions, because a rescale has redistributed their state.
         """
         notice = "No records were processed." if self._pinned is None else _STOPPING_NOTICE
         pinned = self._pinned or _read_stored_topic_ids(self._path)

@@ -95,7 +95,10 @@ def _require_declared_key_type(table: StoredTable, channel: Any) -> None:
 
 
 def _resolve_source_topic_codecs(table: StoredTable, channel: Any) -> TopicCodecs:
-    """Return the codecs of a topic; the table's types apply where the topic declares none."""
+    """Return the codecs for reading the topic from which a table is materialized.
+
+    If the topic declares no key or value type, the table's type is used.
+    """
     codecs: TopicCodecs = channel.codecs
     if not _declares_key_type(channel):
         schema = copy(channel.schema)
@@ -119,7 +122,10 @@ def _check_key_partitioning(table: StoredTable, batch: RecordBatch) -> None:
 
 
 def build_misplaced_key_error(table: StoredTable, key: Any, number: int) -> ConfigError:
-    """Return the error for an entry that a foreign-key join would not find."""
+    """Return the error for a key that is not in the partition that it hashes to.
+
+    A foreign-key join would not find such a key.
+    """
     return ConfigError(
         f"Table {table.name}: the key {key!r:.200} is in partition {number} of the topic that the "
         "table follows, but Kafka's Java partitioner (murmur2) assigns it to a different "
@@ -133,10 +139,10 @@ def build_misplaced_key_error(table: StoredTable, key: Any, number: int) -> Conf
 def write_latest_values(
     table: StoredTable, part: Any, batch: RecordBatch, codecs: TopicCodecs
 ) -> None:
-    """Write the last value of each key; a key without a value is deleted.
+    """Write each key's last value in a batch to the table. A tombstone deletes the key.
 
     Raises:
-        Exception: a record has no key, or cannot be decoded or stored; its batch fails.
+        Exception: a record has no key, or cannot be decoded or stored. The whole batch fails.
     """
     keys = batch.keys
     last = dict(zip(keys, range(len(keys)), strict=True))
@@ -162,7 +168,10 @@ def decode_change_key(table: StoredTable, key: bytes | None, codecs: TopicCodecs
 
 
 def make_agent_wait_for_tables(agent: Any, sources: Iterable[Any], waits: TableWaitTracker) -> None:
-    """Make an agent's records wait for the tables that it lists in ``after=``."""
+    """Make an agent wait for the tables in its ``after=`` option to catch up.
+
+    Raise `ConfigError` if the agent's ``after=`` or ``wait=`` option is invalid.
+    """
     if not isinstance(agent.wait_s, int | float) or not agent.wait_s >= 0:
         raise ConfigError(
             f"Agent {agent.name}: wait={agent.wait_s!r} is not a valid duration. No records were "

@@ -1,13 +1,13 @@
 """Encodes table values of types that Faust cannot decode, such as dataclasses.
 
-Another example is ``list[Order]``. A row holds the public JSON of the value. Queries show that
-JSON, and stock Faust and earlier releases can read it. The row also has a type hint, which converts
-the JSON to the value's internal state (see `typed_json` and `object_state`). The value is restored
-from that state without running any code of its class.
+Another example is ``list[Order]``. A value is stored as its ordinary, public JSON. Queries show
+that JSON, and stock Faust and earlier releases can read it. A hint is stored with the JSON to
+supply the rest of the object's internal state (see `typed_json` and `object_serialization`). The
+value is restored from that state without running any code of its class.
 
-Rows written by Faust or by earlier releases have no type hint. Such a row is decoded by the library
-of the value's class, such as pydantic, provided that the content stays unchanged. Otherwise the row
-is decoded field by field, so it can always be read.
+Values written by Faust or by earlier releases have no such hint. They are decoded by the library of
+their class, such as pydantic, provided that the library does not change their content. Otherwise
+they are decoded field by field, so they can always be read.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ _ORDERED: Final = (list, tuple, deque)
 
 
 class TypedValueCodec:
-    """Encodes and decodes the values of one declared type."""
+    """Encodes and decodes table values of a type that Faust cannot decode, like a dataclass."""
 
     def __init__(self, table: str, kind: Any, form: StateCodec) -> None:
         self._table, self._kind, self.form = table, kind, form
@@ -88,10 +88,12 @@ class TypedValueCodec:
         )
 
     def encode_with_copy(self, value: Any) -> tuple[bytes, None]:
-        """Encode a value, and return ``(row, None)``. This codec never makes a copy.
+        """Encode a value, and return ``(bytes, None)``.
+
+        Other codecs may return a copy of the value as the second item. This codec never does.
 
         Raises:
-            TypeError: the value would not be read back as it is.
+            TypeError: decoding would not restore the value exactly.
         """
         original = value
         if self._is_class and value.__class__ is not self._kind:
@@ -112,16 +114,19 @@ class TypedValueCodec:
         return add_state_hint(row, state, BY_TYPE), None
 
     def _encode_public_json(self, value: Any) -> bytes:
-        """Encode a value as its public JSON only, as earlier releases do. The row gets no hint for
-        restoring the object's internal state.
+        """Encode a value as ordinary JSON, without the object's internal state.
+
+        Earlier releases stored values in this format.
         """
         if self._is_class and not isinstance(value, tuple | ModelT):
             return write_json(to_table_storage_form(value))
         return write_with_type_hint(value)
 
     def _encode_via_library(self, value: Any, error: Exception) -> bytes:
-        """Encode a value that can be restored only by its own class's code. Raise `TypeError` if
-        the value would not be read back unchanged.
+        """Encode a value as ordinary JSON, when its internal state cannot be captured.
+
+        Decoding then relies on the class's library, such as pydantic. Raise `TypeError` if decoding
+        would not restore the value exactly.
         """
         try:
             row = self._encode_public_json(value)
@@ -137,7 +142,7 @@ class TypedValueCodec:
         ) from error
 
     def decode_value(self, row: bytes) -> Any:
-        """Return the value of a row."""
+        """Decode stored bytes into a value of the table's declared type."""
         if row.endswith(WRITE_TIME_SUFFIX):
             row = strip_write_time(row)
         found = apply_stored_state_hint(row, BY_TYPE)
@@ -156,7 +161,10 @@ class TypedValueCodec:
         return _attach_unknown_json_fields(value, data)
 
     def _decode_via_library(self, row: bytes) -> Any:
-        """Decode a row with the class's own library. Return `_UNREAD` if that fails."""
+        """Decode stored bytes with the declared type's library, such as pydantic.
+
+        Return `_UNREAD` if that fails.
+        """
         reader = self._reader
         if reader is None:
             return _UNREAD
@@ -178,10 +186,10 @@ class TypedValueCodec:
             return None
 
     def _choose_closest_value(self, validated: Any, data: Any, row: bytes) -> Any:
-        """Return the decoded value that matches the stored row best.
+        """Choose between two ways of decoding stored JSON: with validation, or without it.
 
-        The candidates are the value that the class's library validated, and a value restored
-        without validation. The validated value wins a tie.
+        ``validated`` comes from the class's library, such as pydantic, whose validators may alter
+        the data. Return the value whose JSON differs least from ``row``. ``validated`` wins a tie.
         """
         changed = (
             math.inf if validated is _UNREAD else self._count_differences_from_row(validated, row)
@@ -198,7 +206,7 @@ class TypedValueCodec:
         return unchecked if is_closer else validated
 
     def _count_differences_from_row(self, value: Any, row: bytes) -> float:
-        """Count the differences between a value's JSON and a row."""
+        """Count the differences between a value's JSON and the stored JSON in ``row``."""
         form = self.form
         has_extras = isinstance(form, ModelStateCodec) and form.layout.has_extras
         if (
@@ -233,10 +241,12 @@ class TypedValueCodec:
             return data
 
     def parse_user_entered_json(self, text: bytes) -> Any:
-        """Parse JSON that an operator entered, in the format that queries return.
+        """Parse JSON that a user entered into a value of the table's declared type.
+
+        The JSON has the same format as the results of state queries.
 
         Raises:
-            ValueError: the JSON does not fit the type, or has a masked secret.
+            ValueError: the JSON does not fit the type, or contains asterisks in place of a secret.
         """
         if _MASK in text:
             message = "it contains a masked secret; enter the secret itself"
@@ -290,9 +300,10 @@ def encode_untyped_row(value: Any) -> bytes:
 
 
 def _attach_unknown_json_fields(value: Any, data: Any) -> Any:
-    """Preserve the stored JSON members for which the value's class has no field.
+    """Copy the JSON fields that a value's class does not declare onto it as attributes.
 
-    These members are set as attributes, also on nested objects. Return the value.
+    These fields from ``data`` would otherwise be lost. Nested objects are handled too. Return the
+    value.
     """
     cls = value.__class__
     inner: Iterable[tuple[Any, Any]] = ()
@@ -348,7 +359,10 @@ def _count_json_differences(presented: Any, stored: Any) -> int:
 
 
 def _build_fallback_json(value: Any) -> Any:
-    """Return JSON data for a value that its library cannot write. Secrets stay masked."""
+    """Convert a value to approximate JSON data, for when its normal serializer fails.
+
+    Secrets stay masked.
+    """
     cls = value.__class__
     if declares_fields(cls):
         state = get_instance_state_accessor(cls).get_state(value).items()
@@ -368,7 +382,7 @@ def _build_fallback_json(value: Any) -> Any:
 
 
 def _is_deep_equal(found: Any, value: Any) -> bool:
-    """Return whether a value was read back intact, including attributes that ``==`` ignores."""
+    """Return whether two values are equal, including attributes that ``==`` ignores."""
     cls = value.__class__
     if isinstance(value, dict):
         members = cast("dict[Any, Any]", value)

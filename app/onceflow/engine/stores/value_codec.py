@@ -36,10 +36,10 @@ class ValueCodec:
     """Encodes and decodes the values of a table.
 
     Attributes:
-        annotation: the table's type as it was declared.
-        value_type: the table's type if it is a scalar or a class with fields, or else None.
-        declared: the codec of a type that Faust cannot decode; None for other tables.
-        stable: classes whose values are decoded equal and of the same class.
+        annotation: the table's declared value type.
+        value_type: the declared type if it is a scalar or a class with fields; otherwise None.
+        declared: the codec for a declared type that Faust cannot decode; None for other tables.
+        stable: the classes whose values are unchanged by encoding and decoding.
     """
 
     def __init__(self, table: Table) -> None:
@@ -109,10 +109,10 @@ _UNUSUAL_NUMBER = re.compile(rb"\d(?:\.0\b|e|\d{18})")
 
 
 def canonicalize_row(row: bytes) -> bytes:
-    """Normalize an encoded value, so that equal values give identical bytes in any type.
+    """Normalize an encoded table value, so that equal values have identical bytes.
 
-    The order of fields and of set members, the spelling of numbers and the names of Faust's models
-    do not count. A row that is not JSON is returned unchanged.
+    The result does not depend on the order of fields or set members, on number formats (1 or 1.0),
+    or on the names of Faust models. A value that is not JSON is returned unchanged.
     """
     row = strip_write_time(row)
     try:
@@ -131,9 +131,10 @@ def canonicalize_row(row: bytes) -> bytes:
 
 
 def _faust_decodable_type(value_type: Any) -> Any:
-    """Return a value type that Faust can decode; None for others, such as ``list[int]``.
+    """Return ``value_type`` if it is a scalar or a class with fields; otherwise None.
 
-    For those other types, stock Faust returns values as they were set, until it restarts.
+    Faust cannot decode other types, such as ``list[int]``. Stock Faust returns such values as they
+    were set, but only until it restarts.
     """
     if value_type in _SCALARS or has_fields(value_type):
         return value_type

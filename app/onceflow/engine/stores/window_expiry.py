@@ -1,12 +1,12 @@
-"""Finds and deletes the expired rows of tables and columnar aggregates.
+"""Finds and deletes the expired entries of tables and columnar aggregates.
 
-At any watermark, all expired rows sort before one store key, called the *horizon*. One store lookup
-therefore shows whether anything has expired, however many keys there are.
+Store keys are sorted by time, so all expired entries come before one key, called the *horizon*. One
+store lookup therefore shows whether anything has expired, however many keys there are.
 
-Each epoch deletes a limited number of the oldest rows, and later epochs delete the rest. This needs
-only the order of the store, so it also works after a restart or on another worker. The changelog
-gets one tombstone per row. The store gets one range delete, so that the next scan need not step
-over deleted rows.
+Each transaction deletes a limited number of the oldest entries, and later transactions delete the
+rest. This relies only on the key order, so it also works after a restart or on another worker. The
+changelog gets one tombstone per entry. The store gets one range delete, so that the next scan need
+not step over deleted entries.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 class ExpiryTimeSource(Enum):
-    """The time source that decides when a table's entries are due."""
+    """The clock that decides when a table's entries expire or fire."""
 
     TASK = "event time of all that the task reads"
     PARTITION = "the newest record that was written into the partition"
@@ -41,7 +41,7 @@ class ExpiryTimeSource(Enum):
 
 
 TIME_SOURCES_BY_CLOCK = {"event": ExpiryTimeSource.TASK, "wall": ExpiryTimeSource.WALL}
-"""The time sources by the name that users pass as ``clock=`` or ``ttl_clock=``."""
+"""Maps each value of the ``clock=`` and ``ttl_clock=`` options to its time source."""
 
 
 class ExpiringPartition:
@@ -57,11 +57,14 @@ class ExpiringPartition:
 
     @abstractmethod
     def horizon_key(self, watermark_ms: int | None) -> bytes:
-        """Return the store key below which all rows are due at a watermark."""
+        """Return the store key that ends the range of entries due at a watermark.
+
+        All entries with smaller keys are ready to expire or fire.
+        """
 
     @abstractmethod
     def has_pending_rows(self, timestamp_ms: int) -> bool:
-        """Return whether a row that starts at or before ``timestamp_ms`` is still stored."""
+        """Return whether a stored window or timer starts at or before ``timestamp_ms``."""
 
     @abstractmethod
     def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
@@ -72,13 +75,13 @@ class ExpiringPartition:
         """
 
     def has_due_rows(self, watermark_ms: int | None) -> bool:
-        """Return whether any stored row is due at a watermark."""
+        """Return whether any stored entry is ready to expire or fire at a watermark."""
         return self.expiry.has_rows_before(self.horizon_key(watermark_ms))
 
     def mark_nothing_due(self, watermark_ms: int | None) -> None:
-        """Record that no row is due at a watermark.
+        """Record that no entry expires or fires up to a watermark.
 
-        Later scans then skip the keys that would be due at this watermark.
+        Later expiry scans then skip that range of keys.
         """
         self.expiry.skip_scans_to(self.horizon_key(watermark_ms))
 
@@ -104,7 +107,7 @@ class EventTimeTable(Protocol):
         ...
 
     def closes_windows(self) -> bool:
-        """Return whether due rows are passed to a callback or an output."""
+        """Return whether closed windows or fired timers go to a callback or an output topic."""
         ...
 
 
@@ -115,7 +118,7 @@ delete slows reads a little until it is compacted.
 
 
 class ExpiredRows:
-    """Store keys that an epoch deletes because their windows expired.
+    """The store keys of the expired windows that the current transaction deletes.
 
     Fields:
         keys: the store keys, in ascending order.
@@ -134,7 +137,7 @@ class ExpiredRows:
         self.stop = b""
 
     def add_to(self, rows: PartitionRowChanges, changelog_key: Callable[[bytes], bytes]) -> None:
-        """Add changelog tombstones and store deletes for these keys to an epoch's rows."""
+        """Add changelog tombstones and store deletes for the expired keys to ``rows``."""
         produced = rows.get_changelog_values()
         rows.changelog_values = [*produced, *([None] * len(self.keys))]
         rows.changelog_keys = [*rows.changelog_keys, *map(changelog_key, self.keys)]
@@ -146,11 +149,13 @@ class ExpiredRows:
 
 
 class ExpiryScanner:
-    """Finds the expired rows of one table partition.
+    """Finds the expired entries of one table partition.
 
     Fields:
-        floor: no row is stored before this key, so searches begin here. Advanced by `on_commit`.
-        backlog: whether the last search reached its limit, so that the next epoch must continue.
+        floor: the store key at which scans begin, because no smaller key is stored. `on_commit`
+            advances it.
+        backlog: whether the last scan stopped at its limit, so that the next transaction must
+            continue it.
     """
 
     __slots__ = ("_found_up_to", "backlog", "floor", "store", "table")
@@ -163,9 +168,10 @@ class ExpiryScanner:
         self._found_up_to = b""
 
     def scan_expired(self, horizon: bytes) -> list[tuple[bytes, bytes]]:
-        """Return the oldest rows below ``horizon`` for deletion, up to the per-epoch limit.
+        """Return the oldest entries with keys below ``horizon``, for the caller to delete.
 
-        Rows that are written below ``floor`` must be deleted in the same epoch.
+        The number of entries per transaction is limited. Scans begin at ``floor``, so an entry
+        written below that key must be deleted in the transaction that writes it.
         """
         if horizon <= self.floor:
             self.backlog = False
@@ -177,10 +183,13 @@ class ExpiryScanner:
         return rows
 
     def scan_ttl_index(self, horizon: bytes, extra: int) -> tuple[list[bytes], list[bytes]]:
-        """Scan a TTL index like `scan_expired`, with a limit that is higher by ``extra``.
+        """Return the oldest entries of the TTL index whose keys are below ``horizon``.
+
+        This scan may return ``extra`` more keys than `scan_expired`. One stored entry may pack
+        several index keys.
 
         Returns:
-            The keys of the stored entries, and the index keys that those entries stand for.
+            The store keys of the entries, and the index keys unpacked from those entries.
         """
         stored: list[bytes] = []
         keys: list[bytes] = []
@@ -207,52 +216,51 @@ class ExpiryScanner:
         self.floor = max(self.floor, horizon)
 
     def resume_next_scan_at(self, store_key: bytes) -> None:
-        """Make the next epoch's scan start no later than this key.
+        """Make the next transaction's expiry scan start at or before this key.
 
-        The key may belong to a row that the current epoch wrote. Rows before that key may still be
-        unread.
+        Use this if entries may still be stored in the range that was already scanned, for example
+        because the current transaction wrote them.
 
-        Example: an epoch has scanned up to 12:00, and commits the watermark 11:50. The next epoch
-        writes a window that ends at 11:55. If all later scans began at 12:00, that window would
-        never close.
+        Example: a transaction has scanned up to 12:00, and commits the watermark 11:50. The next
+        transaction writes a window that ends at 11:55. If all later scans began at 12:00, that
+        window would never close.
         """
         self._found_up_to = min(self._found_up_to, store_key)
         self.floor = min(self.floor, store_key)
         self.backlog = True
 
     def advance_scan_start_on_commit(self, store_key: bytes) -> None:
-        """Make scans start at this key once the epoch commits. The epoch deletes all rows before
-        the key.
+        """Make expiry scans start at this key once the current transaction commits.
+
+        The transaction must delete all entries before the key.
         """
         self._found_up_to = max(self._found_up_to, store_key)
 
     def rewind_scan_to(self, store_key: bytes) -> None:
-        """Make the next epoch find a row that was written into a range that is already scanned."""
+        """Move the next expiry scan back to a newly written key, if the scan has passed it."""
         if store_key < max(self.floor, self._found_up_to):
             self.resume_next_scan_at(store_key)
 
     def on_commit(self) -> None:
-        """Advance ``floor``, because the rows that were found are deleted."""
+        """Start future scans after the expired entries that this commit has deleted."""
         self.floor = max(self.floor, self._found_up_to)
 
     def on_abort(self) -> None:
-        """Make the next epoch scan the same range again. After the abort, the expired rows are
-        still stored.
-        """
+        """Repeat the last scan in the next transaction, because its deletions were aborted."""
         self.backlog = self.backlog or self._found_up_to > self.floor
         self._found_up_to = b""
 
 
 class _ClosedWindowsRow(NamedTuple):
-    """The stored row that records up to which time a partition's windows are closed.
+    """The stored entry that records up to which time a partition's windows are closed.
 
-    This is the last row in the store. The task's watermark alone is not enough: an earlier
+    It is the last entry in the store. The time cannot be derived from the watermark. An earlier
     application version may have closed more windows, because it had a shorter grace period or read
     other topics.
 
     Fields:
-        grace_ms: the grace period of the writer. Only earlier onceflow versions need it.
-        closed_ms: windows that end by this time are closed. None if no window is closed.
+        grace_ms: the grace period at the time of writing. Only earlier onceflow versions need it.
+        closed_ms: all windows that end by this time are closed. None if no window is closed.
     """
 
     grace_ms: int
@@ -270,7 +278,7 @@ class WindowCloseTimeStore:
         self._key = store_key
         self._grace_ms = grace_ms
         self._closed_ms: int | None = None
-        """The time up to which the current epoch closes windows."""
+        """The event time up to which the current transaction closes windows."""
         self._is_stored = False
 
     def _read_row(self) -> _ClosedWindowsRow | None:
@@ -279,16 +287,20 @@ class WindowCloseTimeStore:
 
     @cached_property
     def _closed_before_ms(self) -> int | None:
-        """The time up to which windows are closed, by earlier epochs or by this one."""
+        """The event time up to which windows are closed, including uncommitted closings."""
         stored = self._read_row()
         return None if stored is None else stored.closed_ms
 
     def lateness_watermark_ms(self, watermark_ms: int | None) -> int | None:
-        """Return the watermark that decides which records are late, given the task's watermark."""
+        """Return the watermark to use when deciding whether a record is late.
+
+        It is normally ``watermark_ms``. It is later if this partition has already closed later
+        windows, for example under a shorter grace period.
+        """
         return lateness_watermark_ms(self._closed_before_ms, self._grace_ms, watermark_ms)
 
     def record_closed(self, watermark_ms: int) -> None:
-        """Record that this epoch closes the windows that are due at this watermark."""
+        """Record that the current transaction closes all windows due at this watermark."""
         self._closed_ms = max_ignoring_none(self._closed_ms, watermark_ms - self._grace_ms)
         # The ``on_expire`` call for a late record's entry runs at an earlier watermark.
         self._closed_before_ms = max_ignoring_none(self._closed_before_ms, self._closed_ms)
@@ -296,16 +308,19 @@ class WindowCloseTimeStore:
 
     @property
     def is_new(self) -> bool:
-        """Whether windows were closed up to a time that may not be stored yet."""
+        """Whether the time up to which windows are closed may still need to be stored."""
         return self._closed_ms is not None and not self._is_stored
 
     def on_abort(self) -> None:
-        """Discard the closing progress of the aborted epoch."""
+        """Forget that the aborted transaction closed any windows."""
         self._closed_ms = None
         vars(self).pop("_closed_before_ms", None)  # It is read from the store again.
 
     def add_to(self, rows: PartitionRowChanges, changelog_key: bytes) -> None:
-        """Add the row with the closing time to an epoch's changes, unless it is up to date."""
+        """Add the time up to which windows are closed to a transaction's changes.
+
+        Nothing is added if the stored time is up to date.
+        """
         if self._is_stored:
             return
         stored = self._read_row()

@@ -1,7 +1,7 @@
-"""The interface between a window type and the code that reads its state.
+"""Describes each type of window, such as sliding or session, to code that reads state.
 
-Interactive queries, state inspection, upgrades, replay and the dead-letter tools ask a table's
-`WindowType` and never test for a particular type. To add a type, subclass `WindowType`, set an
+Interactive queries, state inspection, upgrades, replay and the dead-letter tools use a table's
+`WindowType`, and never test for a particular type. To add a type, subclass `WindowType`, set an
 instance as `TableKindBehavior.window_type`, and register the class in `WINDOW_TYPES` in
 `engine/tables/table.py`.
 """
@@ -23,9 +23,9 @@ class WindowRowFormat(Enum):
     VALUE = auto()
     """One row per key and window, which holds the window's value."""
     BLOCK = auto()
-    """One row per key and block of time, which holds many values in the table's own codec."""
+    """One entry per key and time span. It holds many values, in a table-specific format."""
     SESSIONS = auto()
-    """The rows of a key hold its open windows, whose bounds depend on the records."""
+    """Each key's entries list its open sessions, whose bounds depend on the records."""
 
 
 class LatenessPolicy(Protocol):
@@ -42,10 +42,10 @@ class WindowType:
     The defaults apply to tumbling and hopping windows, and to tables without windows.
 
     Attributes:
-        name: The table's kind in the upgrade manifest, which is a stored name. If it is empty, the
-            kind follows from the table's key layout.
-        row_format: The format of the stored rows.
-        lookback_trait: The manifest trait that holds `lookback_ms`; empty if there is none.
+        name: The type's name in the upgrade manifest, the stored description of an application
+            version. If the name is empty, the kind of table is derived from its key layout.
+        row_format: The format of the stored entries.
+        lookback_trait: The manifest field that stores `lookback_ms`; empty if it is not stored.
     """
 
     name: ClassVar[str] = ""
@@ -54,16 +54,14 @@ class WindowType:
 
     @property
     def gap_ms(self) -> int:
-        """The time from a window's last record to the window's end. It is 0 for windows with fixed
-        bounds.
-        """
+        """The inactivity gap of a session window. It is 0 for windows with fixed bounds."""
         return 0
 
     @property
     def lookback_ms(self) -> int:
-        """How far before its timestamp a read may look, in milliseconds.
+        """How far into the past a read needs entries, in milliseconds.
 
-        The retention of rows is extended by this time.
+        For example, a sliding window looks back by its size. Entries are retained that much longer.
         """
         return 0
 
@@ -76,11 +74,11 @@ class WindowType:
         return policy.bounds(watermark_ms).late_before_s * 1000
 
     def query_results(self, rows: Sequence[FoundRow], at_ms: int | None) -> Iterable[FoundRow]:
-        """Convert the stored rows of a key into the results of an interactive query.
+        """Convert the stored entries of a key into the results of an interactive query.
 
         Args:
-            rows: The decoded rows from `lookback_ms` before ``at_ms`` up to ``at_ms``.
-            at_ms: The event time that the query asks for; None if it names none.
+            rows: The key's decoded entries between ``at_ms - lookback_ms`` and ``at_ms``.
+            at_ms: The event time that the query asks for; None if the query specifies no time.
         """
         del at_ms
         return rows

@@ -1,6 +1,7 @@
-"""One partition of a columnar aggregate, with fixed-length windows or session windows.
+"""Manages the state of one partition of a `WindowedAggregate`.
 
-`columns.windowed_aggregation` and `columns.session_aggregation` do the arithmetic.
+The windows are fixed-length windows or sessions. `columns.windowed_aggregation` and
+`columns.session_aggregation` do the arithmetic.
 """
 
 from __future__ import annotations
@@ -83,7 +84,10 @@ class Output:
 
 
 class AggregateEpochResults(NamedTuple):
-    """The changed rows, closed window count and output records of one partition in an epoch."""
+    """What one partition of a windowed aggregate has to commit in a transaction.
+
+    This comprises the state changes, the number of closed windows, and the output records.
+    """
 
     rows: PartitionRowChanges
     closed: int
@@ -114,11 +118,11 @@ class AggregatePartition(ExpiringPartition):
         return self.store.get_many(self.name, keys)
 
     def on_commit(self) -> None:
-        """Mark the epoch's changes as committed."""
+        """Advance the scan for expired windows, after the transaction commits."""
         self.expiry.on_commit()
 
     def on_abort(self) -> None:
-        """Roll back to the last committed epoch."""
+        """Roll back to the state of the last commit."""
         self.expiry.on_abort()
         self.grace.on_abort()
 
@@ -127,12 +131,12 @@ class AggregatePartition(ExpiringPartition):
 
 
 class FixedWindowPartition(AggregatePartition):
-    """One partition of an aggregate with fixed-length windows.
+    """One partition of an aggregate with tumbling or hopping windows.
 
     Fields:
-        stream_time_ms: largest event time so far; None before the first record.
-        settled_ms: ``stream_time_ms`` as of the last committed epoch.
-        closed: the windows for which this epoch's records are late; None if there are none.
+        stream_time_ms: the largest event time so far; None before the first record.
+        settled_ms: the value of ``stream_time_ms`` at the last commit.
+        closed: the range of windows that no longer accept records; None if no window is closed.
     """
 
     def __init__(
@@ -164,14 +168,20 @@ class FixedWindowPartition(AggregatePartition):
     # -- records --
 
     def update(self, batch: RecordBatch) -> list[int]:
-        """Add a batch; return the indexes of records that are late for some windows."""
+        """Add a batch of records to their windows, and return the indexes of late records.
+
+        A record counts as late if at least one of its windows is closed.
+        """
         self.fold.update(self.number, batch, self.read_stored_rows, self.is_range_empty)
         if self.closed is None or not len(batch):
             return []
         return find_records_before(batch.timestamps, self.closed.until_ms)
 
     def build_late_headers(self, at_ms: int) -> list[tuple[str, bytes]]:
-        """Return the late-topic headers for a record with this timestamp."""
+        """Return the headers to add to a late record with this timestamp.
+
+        The headers name the aggregate and the closed windows that the record missed.
+        """
         pane, closed = at_ms // self._pane_ms, self.closed
         found = self._late_headers.get(pane)
         if found is None:
@@ -186,7 +196,10 @@ class FixedWindowPartition(AggregatePartition):
     # -- end of the epoch --
 
     def collect_results(self, watermark_ms: int | None) -> AggregateEpochResults:
-        """Aggregate the epoch's records, delete the closed windows, and return the results."""
+        """Aggregate the transaction's records, and delete the closed windows.
+
+        Return the state changes and the output records.
+        """
         latest_ms = self.fold.latest_ms(self.number)
         folded = self.fold.collect_changes(self.number)
         rows = PartitionRowChanges()
@@ -225,10 +238,10 @@ class FixedWindowPartition(AggregatePartition):
     def _delete_windows_before(
         self, rows: PartitionRowChanges, horizon: bytes
     ) -> dict[bytes, bytes]:
-        """Delete the windows before the store key ``horizon``, and return their rows.
+        """Delete the windows with store keys below ``horizon``, and return their entries.
 
-        The deletions are added to ``rows``. The current epoch's writes to these windows are dropped
-        too, so that each late record finds its window empty.
+        The deletions are added to ``rows``. The current transaction's writes to these windows are
+        dropped too, so that each late record finds its window empty.
         """
         pairs = zip(rows.store_keys, rows.values, strict=True)
         late = {key: row for key, row in pairs if key < horizon}
@@ -253,7 +266,10 @@ class FixedWindowPartition(AggregatePartition):
         self._late_headers.clear()
 
     def horizon_key(self, watermark_ms: int | None) -> bytes:
-        """Return the store key below which all windows are closed at a watermark."""
+        """Return the store key that separates closed from open windows at a watermark.
+
+        All smaller keys belong to closed windows.
+        """
         closed = self.fold.spec.get_closed_window_bounds(watermark_ms)
         return b"" if closed is None else encode_window_key_prefix(closed.first_open_ms)
 
@@ -313,18 +329,24 @@ class SessionAggregatePartition(AggregatePartition):
     # -- records --
 
     def update(self, batch: RecordBatch) -> list[int]:
-        """Add a batch; return the indexes of late records."""
+        """Add a batch of records to their sessions, and return the indexes of late records."""
         return self._fold.update(batch) if len(batch) else []
 
     def build_late_headers(self, at_ms: int) -> list[tuple[str, bytes]]:
-        """Return the late-topic headers for a record with this timestamp."""
+        """Return the headers to add to a late record with this timestamp.
+
+        The headers name the aggregate and the session that the record would have started.
+        """
         own = at_ms / 1000, (at_ms + self._windows.gap_ms) / 1000
         return build_late_headers(self.name, [own])
 
     # -- end of the epoch --
 
     def collect_results(self, watermark_ms: int | None) -> AggregateEpochResults:
-        """Aggregate the epoch's records, delete the closed sessions, and return the results."""
+        """Aggregate the transaction's records, and delete the closed sessions.
+
+        Return the state changes and the output records.
+        """
         due_entries = [
             extract_key_from_timer_index(key)
             for key, _ in self.expiry.scan_expired(self.horizon_key(watermark_ms))
@@ -364,7 +386,11 @@ class SessionAggregatePartition(AggregatePartition):
         )
 
     def horizon_key(self, watermark_ms: int | None) -> bytes:
-        """Return the store key below which all timer index entries are due at a watermark."""
+        """Return the store key at which to stop scanning for sessions to close.
+
+        An index lists the sessions by closing time. All index entries below this key are due at the
+        watermark.
+        """
         return b"" if watermark_ms is None else encode_window_key_prefix(watermark_ms + 1)
 
     def _first_index_time_ms(self) -> int | None:

@@ -1,10 +1,12 @@
-"""The hidden table in which ``Stream.deduplicate`` remembers the ids that it has passed on.
+"""The internal table in which ``Stream.deduplicate`` remembers the ids that it has seen.
 
-An entry's value is the timestamp of the record that was passed on. The table has a TTL of zero, and
-an entry's write time is the time at which it expires, so tools need not know ``within``.
+An entry's value is the timestamp of the record that was passed on to the agent. Each entry stores
+its expiry time as its write time, and the table has a TTL of zero. Tools can therefore expire
+entries without knowing the ``within`` argument.
 
 An entry's key is the record key, a tab, and the id's canonical JSON. The JSON is left out if the
-record key is the id. A rescale can therefore find the partition of every row.
+record key is the id. Because each entry contains its record key, a rescale can find the entry's
+partition.
 """
 
 from __future__ import annotations
@@ -33,19 +35,22 @@ if TYPE_CHECKING:
 log = EventLogger(__name__)
 
 _SEPARATOR: Final = b"\t"
-"""Ends the record key within an entry's key. JSON escapes tabs, so an id never contains one."""
+"""Separates the record key from the deduplication id in a table key.
+
+The id is JSON, which escapes tabs, so the id never contains this byte.
+"""
 
 _WARNING_INTERVAL_S: Final = 60
 """The shortest time between two warnings about the late records of one table."""
 
 
 class Verdict(Enum):
-    """The result of checking a record."""
+    """Whether deduplication found a record to be new, a duplicate, or too late to check."""
 
     FIRST = auto()
     DUPLICATE = auto()
     LATE = auto()
-    """The record has no entry, but lags so far behind that its entry may have expired."""
+    """The record's id is unknown, but the record is so late that the id may have expired."""
 
 
 class DeduplicationInterval(NamedTuple):
@@ -56,11 +61,11 @@ class DeduplicationInterval(NamedTuple):
 
 
 class DeduplicationTopics(NamedTuple):
-    """The repartition topics before and after the check.
+    """The repartition topics before and after the check for duplicates.
 
     Fields:
-        by_id: holds all records, with their ids as keys.
-        unique: holds the records that were passed on, with their original keys and partitions.
+        by_id: holds all records, keyed by their deduplication ids.
+        unique: holds the records that passed the check, with their original keys and partitions.
     """
 
     by_id: Any
@@ -68,15 +73,15 @@ class DeduplicationTopics(NamedTuple):
 
 
 def extract_record_keys(entry_keys: Iterable[bytes]) -> list[bytes]:
-    """Return the keys of the records that wrote these entries."""
+    """Extract the Kafka record key from each key of a deduplication table."""
     return [each.rpartition(_SEPARATOR)[0] for each in entry_keys]
 
 
 class DeduplicationTable(Table[bytes, int]):
-    """The ids that one agent has passed on.
+    """Stores the ids of the records that ``Stream.deduplicate`` has passed on to one agent.
 
     Attributes:
-        topics: the repartition topics; None if records are checked in their own partitions.
+        topics: the repartition topics; None if records are checked without repartitioning.
     """
 
     topics: DeduplicationTopics | None = None
@@ -96,9 +101,10 @@ class DeduplicationTable(Table[bytes, int]):
     def check_record(
         self, event: RecordEvent, id_json: bytes, interval: DeduplicationInterval
     ) -> Verdict:
-        """Check the current record, which must have a key. Remember it if it will be passed on.
+        """Return whether a record is new, a duplicate, or late. The record must have a key.
 
-        A late record is passed on unless the table has a late topic.
+        The record's id is stored if the record will be passed on to the agent. A late record is
+        passed on unless the table has a topic for late records.
         """
         part, run = cast("TtlPartition", self.parts[event.batch.number]), event.batch.run
         key = b"%b%b%b" % (run.keys[event.index], _SEPARATOR, id_json)
@@ -142,7 +148,7 @@ class DeduplicationTable(Table[bytes, int]):
         return [*filter_inherited_headers(headers), (LATE_TABLE_HEADER, self.name.encode())]
 
     def settle(self) -> None:
-        """Mark the epoch's changes as committed, and count its duplicates."""
+        """Mark the pending changes as committed, and update the metric of dropped duplicates."""
         super().settle()
         if self._duplicate_count:
             env.reach("duplicate_dropped")
@@ -152,6 +158,6 @@ class DeduplicationTable(Table[bytes, int]):
             self._duplicate_count = 0
 
     def drop(self) -> None:
-        """Drop the epoch's changes and its count of duplicates."""
+        """Discard the uncommitted changes and the count of duplicates, after an abort."""
         super().drop()
         self._duplicate_count = 0

@@ -64,7 +64,11 @@ def list_non_global_changelogs(state_registry: StatefulOperatorRegistry) -> froz
 
 
 class ReplicatedTable(Table[K, V]):
-    """A table whose reads fall back to this worker's other partitions and then to the replica."""
+    """The base class of global tables, in which a read can find a key in any partition.
+
+    A read searches the current record's partition, then this worker's other partitions, and then a
+    local replica of the remaining partitions.
+    """
 
     def __init__(self, app: AppT, **options: Any) -> None:
         super().__init__(app, **options)
@@ -85,7 +89,7 @@ class ReplicatedTable(Table[K, V]):
 
     @property
     def shared_codec(self) -> Any:
-        """The codec for reads that are not tied to a local partition."""
+        """The table's codec for reading the replica and for iterating over all partitions."""
         if self._own_codec is None:
             self._own_codec = self.create_codec()
         return self._own_codec
@@ -105,7 +109,10 @@ class ReplicatedTable(Table[K, V]):
         return self._find_in_replica(key) if value is ABSENT else value
 
     def _find_in_local_partitions(self, part: TablePartition, key: Any) -> Any:
-        """Return the value in this worker's other partitions, as the epoch sees it, or ABSENT."""
+        """Look up a key in this worker's partitions other than ``part``.
+
+        Uncommitted writes are included. Return the value, or ABSENT.
+        """
         for other in self.parts.values():
             if other is not part:
                 value = other.get_value(key)
@@ -129,7 +136,10 @@ class ReplicatedTable(Table[K, V]):
     def _find_equal_replica_key(
         self, replica: GlobalTableReplica, key: Any, store_key: bytes
     ) -> bytes | None:
-        """Return the store key of an equal key in the replica."""
+        """Return the store key under which the replica may hold an equal key, or None.
+
+        For example, the key 1 may be stored as 1.0.
+        """
         codec = self.shared_codec
         variety = codec.variety(key[0] if codec.windowed else key)
         if variety is not KeyEncodingCount.MANY:
@@ -153,7 +163,11 @@ class ReplicatedTable(Table[K, V]):
                 yield codec.decode_key(store_key, row), value
 
     def _iter_all_rows(self) -> Iterator[tuple[bytes, bytes, Any]]:
-        """Iterate over (store key, row, value) of all partitions, in lookup order."""
+        """Yield (store key, encoded value, value) for the entries of all partitions.
+
+        The current record's partition comes first, then this worker's other partitions, then the
+        replica.
+        """
         part = self.part_for_read()
         own = list(self.parts.values())
         if part is None:
@@ -177,7 +191,7 @@ class ReplicatedTable(Table[K, V]):
         part.write(cell, value)
 
     def _warn_if_key_in_other_partition(self, part: TablePartition, key: Any) -> None:
-        """Log the first key that records of several partitions write."""
+        """Warn if a key that is being written already exists in another partition."""
         if (
             self._find_in_local_partitions(part, key) is ABSENT
             and self._find_in_replica(key) is ABSENT

@@ -35,8 +35,8 @@ from onceflow.state.timer_codec import session_page_key, unpack_timer_or_session
 _KEYS_SAMPLED = 8
 """How many keys are sampled to detect keys in the wrong partition.
 
-The limit applies per epoch or per store. A small sample is enough, because an application writes
-each kind of key with nearly every record.
+The limit applies to each check of a transaction's changes or of a store. A small sample is enough,
+because an application usually writes the same kinds of key for every record.
 """
 
 _ROWS_PER_TIME_CHECK = 32
@@ -44,7 +44,7 @@ _ROWS_PER_TIME_CHECK = 32
 
 
 class StoredTablePartition(NamedTuple):
-    """A table's partition in an open store."""
+    """The location of a table partition: an open store and its RocksDB column family."""
 
     store: TaskStore
     family: str
@@ -59,14 +59,20 @@ class FormattedRow(NamedTuple):
 
 
 class RowPage(NamedTuple):
-    """A page of rows, with the store key at which the next page begins (None after the last)."""
+    """One page of query results, and the store key at which the next page begins.
+
+    ``next_key`` is None on the last page.
+    """
 
     rows: list[FormattedRow]
     next_key: bytes | None
 
 
 Candidates = Generator[tuple[bytes, bytes | None], None, None]
-"""Store keys with their rows. The row is None if the key was checked but does not exist."""
+"""A generator of (store key, encoded value) pairs that may match a query.
+
+The value is None if the key was looked up but does not exist.
+"""
 
 
 async def read_page_of_rows(
@@ -76,10 +82,10 @@ async def read_page_of_rows(
     start: bytes,
     limit: int,
 ) -> RowPage:
-    """Return one page of matching rows, beginning at the store key ``start``.
+    """Return one page of the entries that match a query, beginning at the key ``start``.
 
-    The function yields to the event loop often, so the store may be closed during the read. The
-    page is then incomplete. The caller must check for this.
+    Other tasks run during the read, and may close the store. The page is then incomplete, so the
+    caller must check that the store is still open.
     """
     rows: list[FormattedRow] = []
     turn_s = env.monotonic()
@@ -105,9 +111,9 @@ async def read_page_of_rows(
 def read_single_value(
     partition: StoredTablePartition, decoder: RowDecoder, forms: Iterable[bytes]
 ) -> tuple[WindowBounds | None, Any] | None:
-    """Return a key's value from a table that has one value per key.
+    """Return (window, value) for a key in a table with one value per key, or None.
 
-    Each possible encoding of the key is tried.
+    ``forms`` lists the possible encodings of the key, which are tried in order.
     """
     store, family = partition
     for form in forms:
@@ -121,8 +127,10 @@ def read_single_value(
 def iter_stored_equal_key_encodings(
     partition: StoredTablePartition, decoder: RowDecoder, row_filter: RowFilter, key: Any
 ) -> Iterator[bytes]:
-    """Yield the stored JSON encodings of the keys that equal ``key``. Only the windows that may
-    match the filter are searched.
+    """Yield each JSON encoding under which a key equal to ``key`` is stored.
+
+    For example, the key 1 may be stored as 1.0. Only the windows that may match the filter are
+    searched.
     """
     seek, own = committed_key_seeker(*partition), next(iter(row_filter.keys or ()), b"")
     if decoder.bounds_bytes is None:
@@ -207,7 +215,7 @@ def _look_up_candidate_rows(
 def _iter_window_bounds(
     partition: StoredTablePartition, decoder: RowDecoder, row_filter: RowFilter, start: bytes
 ) -> Iterator[bytes]:
-    """Yield the bounds of the windows that are stored and may match."""
+    """Yield the encoded bounds of each stored window that may match the filter."""
     store, family = partition
     length = decoder.bounds_bytes or 0
     stop = None

@@ -1,11 +1,11 @@
-"""Decodes the rows of every kind of table, and locates a key's rows in a store.
+"""Decodes the stored entries of every kind of table, for queries and inspection.
 
-Application code is never run for decoding unless `TableRowDecoder.decode` is set: a pickled
-value is shown as bytes. JSON is shown as JSON, other bytes as text, or as hexadecimal digits if
-they are not UTF-8.
+The decoders also build the store keys under which a key's entries are found. Application code is
+never run unless `TableRowDecoder.decode` is set, so a pickled value is shown as bytes. JSON is
+shown as JSON. Other bytes are shown as text, or as hexadecimal digits if they are not UTF-8.
 
-A key entered by a user is a string. It is compared with stored bytes in every form that it may have
-there: as a JSON string, as a JSON value, and as raw text.
+A key entered by a user is a string. It is compared with stored keys in each possible encoding: as a
+JSON string, as a JSON value, and as raw text.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ _SAFE_DEPTH = 100
 """The JSON nesting depth up to which a decoded value can safely be encoded again."""
 
 _FOREVER_MS = 253_402_300_799_000
-"""The end of the year 9999. It is shown as the end time of a version that is still current."""
+"""The end of the year 9999, shown as the end time of a versioned table's current value."""
 
 
 class WindowBounds(NamedTuple):
@@ -79,7 +79,7 @@ class WindowBounds(NamedTuple):
 
 
 _ALL_TIME = WindowBounds(0, 1 << 62)
-"""A placeholder window for keys whose actual windows are stored in the row's value."""
+"""A placeholder window covering all time, for entries whose value holds the windows."""
 
 
 class RowKeyParts(NamedTuple):
@@ -92,17 +92,18 @@ class RowKeyParts(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TableRowDecoder:
-    """Decoder for the rows of a table.
+    """Decodes a table's stored keys and values for queries and inspection.
 
     Attributes:
-        layout: layout of the store keys.
+        layout: the layout of the store keys.
         json_keys, json_values: whether keys and values are JSON.
-        open_ms: distance from a window's end back to its last timestamp. It is negative by default,
-            because Faust writes an earlier end: ``[10.0,19.9]`` contains all times before 20.
-        size_ms: length of the longest window; None if it is not known.
-        decode: decodes encoded values and members; None shows them as `decode_for_display` does.
-        ttl_cutoff_ms: entries that were last written at or before this time have expired, and have
-            no values. None if no entry has expired.
+        open_ms: a window's stored end minus the last timestamp that the window contains. The
+            default is negative, because Faust stores an early end: ``[10.0,19.9]`` contains times
+            up to 19.999.
+        size_ms: the length of the longest window; None if it is not known.
+        decode: decodes values and set members. With None, `decode_for_display` is used.
+        ttl_cutoff_ms: entries last written at or before this time have expired and are skipped.
+            None if no entry has expired.
     """
 
     layout: StoreKeyLayout
@@ -117,9 +118,9 @@ class TableRowDecoder:
 
     @property
     def bounds_bytes(self) -> int | None:
-        """The length of the window prefix of store keys.
+        """The number of bytes that the window bounds take at the start of a store key.
 
-        None if a key's rows can be found only by a full scan.
+        It is 0 without windows, and None if a key's entries can be found only by a full scan.
         """
         return BOUNDS_BYTES if self.layout in _WINDOWED else 0
 
@@ -133,7 +134,7 @@ class TableRowDecoder:
         return self.layout is StoreKeyLayout.PLAIN
 
     def key_suffix(self, form: bytes) -> bytes:
-        """Return the part of a store key that follows the window bounds, for an encoded key."""
+        """Convert an encoded table key to the part of the store key after the window bounds."""
         return build_set_key_prefix(quote_raw_bytes(form)) if self.has_members else form
 
     def bounds_prefix(self, start_ms: int) -> bytes:
@@ -162,14 +163,14 @@ class TableRowDecoder:
         )
 
     def record_key(self, inner: bytes) -> bytes:
-        """Return the record key that determined the row's partition."""
+        """Convert an encoded table key to the Kafka record key that determines its partition."""
         found = inner if self.layout is StoreKeyLayout.PLAIN else unquote_raw_bytes(inner)
         return to_record_key(inner) if found is inner else found
 
     def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:
-        """Return a row's values in JSON-serializable form, each with its window.
+        """Decode a stored entry into (window, value) pairs with JSON-serializable values.
 
-        The value of a row in a set table is the member.
+        In a set table, the value is the set member. An expired entry gives no pairs.
         """
         if self.is_expired(row):
             return []
@@ -197,7 +198,7 @@ class TableRowDecoder:
 
 @dataclass(frozen=True, slots=True)
 class TimerOrSessionRowDecoder(TableRowDecoder):
-    """Decodes timer and session rows, which store their windows in the row's value.
+    """Decodes stored timers and session windows, whose times are part of the stored value.
 
     Attributes:
         gap_ms: how long after its last record a session ends.
@@ -209,14 +210,17 @@ class TimerOrSessionRowDecoder(TableRowDecoder):
     bounds_bytes: ClassVar[int] = 0  # pyright: ignore[reportIncompatibleMethodOverride]
 
     def key_suffix(self, form: bytes) -> bytes:
-        """Return the store key of a key's first row."""
+        """Return the store key of the first entry for the encoded table key ``form``."""
         return ROWS_FROM + form
 
     def split_key(self, store_key: bytes) -> RowKeyParts:
         return RowKeyParts(split_window_key(to_main_row_key(store_key)).inner, _ALL_TIME)
 
     def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:
-        """Return windows and values; a timer's window ends when the timer is due."""
+        """Decode a stored entry into one (window, value) pair per session or timer.
+
+        A timer's window ends when the timer is due.
+        """
         del key
         return [
             (WindowBounds(first_ms, last_ms + self.gap_ms), self.decode_value(raw))
@@ -226,7 +230,10 @@ class TimerOrSessionRowDecoder(TableRowDecoder):
 
 @dataclass(frozen=True, slots=True)
 class JoinBufferDecoder(TableRowDecoder):
-    """Decodes the buffered records of a join, each with the time range of its possible matches."""
+    """Decodes the records buffered by a stream-stream join, for queries and inspection.
+
+    Each record's window is the time range in which it can find matches.
+    """
 
     open_ms: int = 0
     interval: JoinInterval = field(kw_only=True)
@@ -242,7 +249,10 @@ class JoinBufferDecoder(TableRowDecoder):
         return decode_for_display(inner, is_json=True)
 
     def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:
-        """Return windows and values, each with its side of the join."""
+        """Decode a stored entry into one (window, ``{side: value}``) pair per buffered record.
+
+        The window is the time range in which the record can find matches.
+        """
         side = JoinSide(orjson.loads(split_window_key(key.member or b"").inner)[0])
         first_ms, last_ms = self.interval.match_range_ms(side)
         return [
@@ -263,12 +273,14 @@ class VersionedRowDecoder(TableRowDecoder):
     bounds_bytes: ClassVar[int] = 0  # pyright: ignore[reportIncompatibleMethodOverride]
 
     def key_suffix(self, form: bytes) -> bytes:
-        """Return the store key of a key's head row, which holds its current value."""
+        """Return the store key that holds the current value of the encoded key ``form``."""
         return versioned_table_codec.HEADS_FROM + form
 
     def split_key(self, store_key: bytes) -> RowKeyParts:
-        """Split a store key into its parts. The window bounds in the store key distinguish the rows
-        of one table key.
+        """Split a versioned table's store key into its parts.
+
+        One table key can have several stored entries. The prefix that distinguishes them is
+        returned as ``member``.
         """
         bounds, inner = store_key[:BOUNDS_BYTES], split_window_key(store_key).inner
         return RowKeyParts(inner, _ALL_TIME, bounds)
@@ -306,7 +318,7 @@ class AggregateRowDecoder:
         return self.spec.size_ms
 
     def key_suffix(self, form: bytes) -> bytes:
-        """Return the part of a store key that follows the window start, for an encoded key."""
+        """Convert an encoded key to the part of the store key after the window start."""
         return self.rows_from + form
 
     def bounds_prefix(self, start_ms: int) -> bytes:
@@ -327,10 +339,10 @@ class AggregateRowDecoder:
         return inner
 
     def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:
-        """Return the aggregates by name, with their window.
+        """Decode a stored window into ``[(window, {"count": 2, "sum": 91, ...})]``.
 
         Raises:
-            TaskCorrupted: the row was written with different aggregates.
+            TaskCorrupted: the entry was written with a different list of aggregates.
         """
         _, count, numbers = WindowRowCodec(self.spec.numbers).unpack_row(row)
         return [(key.window, self.aggregates_by_name(count, numbers))]
@@ -391,13 +403,14 @@ def make_decoder_return_hex_values(decoder: RowDecoder) -> RowDecoder:
 
 @dataclass(frozen=True, slots=True)
 class RowFilter:
-    """Filters for rows; by default every row matches.
+    """Selects table entries by key, key prefix and time. By default, every entry matches.
 
     Attributes:
         keys: the allowed encoded keys; None allows any key.
         prefixes: the allowed prefixes of the encoded key.
-        timestamp_ms: time that the window of the row must contain.
-        until_ms: if set, windows that begin later also match, up to this time.
+        timestamp_ms: a time that the entry's window must contain.
+        until_ms: if set, all windows that overlap the range from ``timestamp_ms`` to this time
+            match.
     """
 
     keys: frozenset[bytes] | None = None
@@ -406,13 +419,19 @@ class RowFilter:
     until_ms: int | None = None
 
     def matches_key(self, key: RowKeyParts, open_ms: int = 0) -> bool:
-        """Return whether a row's key matches. ``open_ms`` comes from the row's decoder."""
+        """Return whether an entry's key and window pass the filter.
+
+        ``open_ms`` is subtracted from the window's end to get its last timestamp.
+        """
         if self.keys is not None and key.inner not in self.keys:
             return False
         return key.inner.startswith(self.prefixes) and self.matches_window(key.window, open_ms)
 
     def matches_window(self, window: WindowBounds | None, open_ms: int = 0) -> bool:
-        """Return whether a window matches. ``open_ms`` comes from the row's decoder."""
+        """Return whether a window overlaps the filter's time range.
+
+        ``open_ms`` is subtracted from the window's end to get its last timestamp.
+        """
         if self.timestamp_ms is None:
             return True
         until_ms = self.timestamp_ms if self.until_ms is None else self.until_ms
@@ -424,7 +443,10 @@ class RowFilter:
 
 
 def iter_key_encodings(text: str) -> Iterator[bytes]:
-    """Yield all forms that the key ``text`` may have in a changelog, the usual one first."""
+    """Yield each possible stored encoding of a key that a user entered as text.
+
+    The usual encoding, a JSON string, comes first.
+    """
     yield encode_plain_json(text)
     raw = text.encode(errors="surrogateescape")  # it need not be UTF-8
     yield raw
@@ -434,16 +456,16 @@ def iter_key_encodings(text: str) -> Iterator[bytes]:
 
 
 def prefix_encodings(text: str) -> tuple[bytes, ...]:
-    """Return all changelog encodings of the key prefix ``text``."""
+    """Return each possible stored encoding of a key prefix that a user entered as text."""
     raw = text.encode(errors="surrogateescape")  # it need not be UTF-8
     return raw, encode_plain_json(text)[:-1], orjson.dumps(str(raw)[:-1])[:-1]
 
 
 def decode_for_display(raw: bytes | None, *, is_json: bool) -> Any:
-    """Decode bytes as JSON or text, or else return ``{"hex": digits}``; None stays None.
+    """Decode stored bytes for display: as JSON, as text, or as ``{"hex": digits}``.
 
-    Numbers that JSON cannot represent become strings, such as ``"NaN"``, and so does JSON that is
-    nested too deeply for Python to read or write.
+    None stays None. Numbers that JSON cannot represent become strings, such as ``"NaN"``. JSON that
+    is nested too deeply for Python is shown as text.
     """
     if raw is None:
         return None
@@ -512,7 +534,10 @@ def create_row_decoder(source: Any) -> RowDecoder:
 def adapt_decoder_to_row_format(
     decoder: TableRowDecoder, row_format: WindowRowFormat, gap_ms: int = 0
 ) -> TableRowDecoder:
-    """Adapt a decoder for one value per row to the row format of a window type."""
+    """Return a variant of ``decoder`` for the way in which a window type stores its data.
+
+    ``decoder`` assumes one value per stored entry, which is wrong for sliding and session windows.
+    """
     match row_format:
         case WindowRowFormat.VALUE:
             return decoder

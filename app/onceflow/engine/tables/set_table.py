@@ -54,7 +54,10 @@ from onceflow.state.set_table_codec import (
 
 
 class SetTableCodec:
-    """Encodes a set table's row keys: (set key, member), or ((set key, window), member)."""
+    """Encodes the entries of a set table, which stores one entry per set member.
+
+    An entry's key is (set key, member). In a windowed table, it is ((set key, window), member).
+    """
 
     windowed = marks_keys = False
     stable = frozenset({bool})
@@ -65,16 +68,19 @@ class SetTableCodec:
         self._plain = plain
 
     def encode_prefix(self, key: Any) -> bytes:
-        """Return the prefix of a set's store keys."""
+        """Return the store key prefix that all members of one set share."""
         return self._build_prefix(key, self._plain.encode_inner_key)
 
     def all_prefixes(self, key: Any) -> tuple[bytes, ...]:
-        """Return a set's store key prefix, plus its legacy prefix if that differs."""
+        """Return the store key prefixes under which a set's members may be stored.
+
+        There is a second prefix if earlier onceflow versions encoded the set's key differently.
+        """
         now, former = self.encode_prefix(key), self._build_prefix(key, self._legacy_inner_key)
         return (now,) if now == former else (now, former)
 
     def variety(self, key: Any) -> KeyEncodingCount:
-        """Return how many different JSON encodings the set keys equal to this key can have."""
+        """Classify a set's key by whether equal keys can be encoded differently, like 1 and 1.0."""
         return self._plain.variety(key[0] if self.is_windowed else key)
 
     def iter_equal_prefixes(self, key: Any, seek: Seek) -> Iterator[bytes]:
@@ -97,7 +103,7 @@ class SetTableCodec:
         return self._plain.legacy_inner_key(key) or self._plain.encode_inner_key(key)
 
     def store_key(self, key: Any) -> bytes:
-        """Return the key of a member's row."""
+        """Encode a (set key, member) pair as a store key."""
         of_set, member = key
         return self.encode_prefix(of_set) + self._plain.encode_member(member)
 
@@ -109,7 +115,10 @@ class SetTableCodec:
         return None if former == self.store_key(key) else former
 
     def key_type_hint(self, key: Any) -> bytes:
-        """Return an empty type hint, because member rows have no value to hold one."""
+        """Return empty bytes, because set tables do not store the types of their keys.
+
+        A member's entry has no value that could carry a type hint.
+        """
         del key
         return b""
 
@@ -122,7 +131,7 @@ class SetTableCodec:
         return [*map(self.changelog_key, store_keys)]
 
     def encode_operation(self, operation: int, store_key: bytes) -> tuple[bytes, bytes]:
-        """Return Faust's changelog record of an operation on the member."""
+        """Return the changelog key and value for adding or discarding a set member."""
         bounds, inner, member = split_member_key(store_key, windowed=self.is_windowed)
         return encode_operation_key(operation, bounds, inner), quote_raw_bytes(member)
 
@@ -137,12 +146,15 @@ class SetTableCodec:
         return key, self._plain.decode_member(member)
 
     def encode_value(self, value: Any) -> bytes:
-        """Return the row of a member, which is empty."""
+        """Return the empty stored value of a set member. The member itself is in the key."""
         del value
         return PRESENT
 
     def encode_with_copy(self, value: Any) -> tuple[bytes, Any]:
-        """Return ``(empty row, None)``, because a set member has no value to encode or copy."""
+        """Return the empty stored value of a set member, and None instead of a copy.
+
+        The member itself is stored in the key.
+        """
         del value
         return PRESENT, None
 
@@ -160,7 +172,7 @@ class SetTablePartition(TablePartition):
     def __init__(self, codec: Any, number: int, store: Any) -> None:
         super().__init__(codec, number, store)
         self._changed: dict[bytes, dict[bytes, TableCacheEntry]] = {}
-        """The members changed in the current epoch, grouped by the store key prefix of the set.
+        """Maps each set's store key prefix to the members that the transaction has changed.
 
         `iter_member_keys` builds this index lazily from ``dirty``. The first ``_sorted`` entries of
         ``dirty`` are already indexed.
@@ -220,7 +232,7 @@ class SetTablePartition(TablePartition):
         cast("list[bytes | None]", rows.changelog_values).append(member)
 
     def clear_epoch_state(self) -> None:
-        """Clear the index of the members changed in the epoch that ended."""
+        """Clear the index of changed set members, after a commit or abort."""
         self._changed.clear()
         self._sorted = 0
 
@@ -404,14 +416,17 @@ class _SetTable(Table[K, Any], Generic[K, V]):
             )
 
     def _new_changelog_topic(self, **options: Any) -> TopicT:
-        """Describe the changelog, which must keep every operation."""
+        """Declare the changelog topic, with unlimited retention and without compaction.
+
+        A restore needs every add and discard operation.
+        """
         del options
         retention = {"retention.ms": "-1", "retention.bytes": "-1"}
         return self._declare_changelog_topic(retention, compacting=False, deleting=True)
 
     @callable_from_any_thread
     def members(self, key: Any) -> list[Any]:
-        """Return the members of a set, as the current record sees them."""
+        """Return the members of a key's set. In an agent, uncommitted changes are included."""
         codec = self.create_codec()
         prefixes = self._find_set_prefixes(key)
         return [
@@ -421,7 +436,7 @@ class _SetTable(Table[K, Any], Generic[K, V]):
         ]
 
     def _find_set_prefixes(self, key: Any) -> Iterable[bytes]:
-        """Return the prefixes of all rows of a set."""
+        """Return all store key prefixes under which the members of a key's set may be stored."""
         own = self.part_for_read()
         parts = self.parts.values() if own is None or self.is_global else [own]
         prefixes = dict.fromkeys(self.create_codec().all_prefixes(key))

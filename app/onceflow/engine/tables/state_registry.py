@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class StatefulOperatorRegistry:
-    """The stateful operators of one application.
+    """Lists the tables, aggregates and table joins that one application has declared.
 
     Lower layers use it through `topology.dataflow_graph.TableAndAggregateProvider` and
     `event_time.state_registry_protocol.EventTimeStateView`.
@@ -32,7 +32,11 @@ class StatefulOperatorRegistry:
         self.table_joins = JoinRegistry()
 
     def declare_hidden_state(self) -> None:
-        """Declare the state that only the agents' code reveals. The whole app must be imported."""
+        """Declare the internal tables that agents need, for example for ``deduplicate()``.
+
+        These tables are found by inspecting the agents' code, so the whole app must be imported
+        first.
+        """
         for agent in self._app.agents.values():
             cast("Any", agent).declare_hidden_state()
 
@@ -54,7 +58,11 @@ class StatefulOperatorRegistry:
         return frozenset[str]().union(*(each.materialized_topics for each in self.list_tables()))
 
     def list_state_with_pending_work(self, excluded: Container[str]) -> list[str]:
-        """Return the names of the tables and joins that have work left even without new input."""
+        """Return the names of the tables and joins that have work left even without new input.
+
+        Such a table has expired windows to delete, and such a join has results to emit. Names in
+        ``excluded`` are skipped.
+        """
         expiring = [
             table.name
             for table in self.list_tables()

@@ -65,12 +65,14 @@ _get_timer_name: Final = itemgetter(1)
 
 
 class StreamJoinResults:
-    """The results of a join step as columns: matched pairs and unmatched records.
+    """A batch of stream-stream join results, as parallel lists.
+
+    Each result is a matched pair or an unmatched record.
 
     Fields:
         keys: the record keys.
-        lefts, rights: the values of both sides; None where there is no match.
-        times_ms: the timestamp of the later record.
+        lefts, rights: the left and right values. The missing side of an unmatched record is None.
+        times_ms: the timestamp of each result. For a pair, it is the later of the two timestamps.
         offsets: the offsets of the records that produced the results.
     """
 
@@ -86,7 +88,7 @@ class StreamJoinResults:
     def get_own_and_other_values(
         self, side: JoinSide
     ) -> tuple[list[bytes | None], list[bytes | None]]:
-        """Return two value columns: first for the given join side, then for the opposite side."""
+        """Return the list of values for ``side``, and the list for the opposite join side."""
         return (self.lefts, self.rights) if side is JoinSide.LEFT else (self.rights, self.lefts)
 
     def add_pairs(
@@ -126,16 +128,16 @@ class StreamJoinBufferTable(Table):
     Args:
         app: the application.
         interval: the time range within which records match.
-        sides: for each topic, the sides of the join (left, right or both) that it feeds.
-        unmatched_timers: the timers of records that have no match yet; None for an inner join.
+        sides: maps each topic to the sides of the join that it feeds: left, right or both.
+        unmatched_timers: the timers that emit records without a match; None for an inner join.
         kind: the join type.
         options: further table options.
 
     Fields:
         sides: the ``sides`` argument.
-        former_timers: creates the timers left over from when an inner join had another join type.
-            The inner join cancels the timer of each record that finds a match. If the join type is
-            later changed back, these records are not emitted as unmatched.
+        former_timers: returns the leftover timers of an outer join that was changed to an inner
+            join. The inner join still cancels a record's timer when the record finds a match.
+            Otherwise, changing back to an outer join would emit the record as unmatched.
     """
 
     former_timers: Callable[[], Timers]
@@ -175,15 +177,17 @@ class StreamJoinBufferTable(Table):
         self._pair_count = 0
 
     def join_records(self, event: RecordEvent, stop: int) -> tuple[int, StreamJoinResults]:
-        """Match records against the buffer, and then buffer them for later matches.
+        """Match new records against the buffer, and then buffer them for later matches.
 
-        A late record is diverted instead. A tombstone is ignored.
+        Processing begins at ``event`` and ends at the batch index ``stop``, or earlier if a size
+        limit is reached. Late records are not joined, and go to the late topic if there is one.
+        Tombstones are ignored.
 
         Returns:
             The index after the last record processed, and the results.
 
         Raises:
-            StaleAttempt, TopologyError: as for writes to a table.
+            StaleAttempt, TopologyError: the table may not be written; see `part_for_write`.
         """
         part = cast("JoinBufferPartition", self.part_for_write())
         run, index, results = event.batch.run, event.index, StreamJoinResults()
@@ -228,7 +232,10 @@ class StreamJoinBufferTable(Table):
         stop: int,
         results: StreamJoinResults,
     ) -> int:
-        """Join a range of records up to the pair limit, and return the next index to process."""
+        """Join the records from index ``start`` to ``stop``, and return the next index.
+
+        Joining stops early once ``results`` holds `_PAIRS_PER_STEP` results.
+        """
         roles, index = self._roles[run.topic], start
         keys = cast("list[bytes]", run.keys[start:stop])
         if run.topic in self._registry_keyed_topics:
@@ -255,7 +262,10 @@ class StreamJoinBufferTable(Table):
         texts: list[bytes],
         results: StreamJoinResults,
     ) -> int:
-        """Join consecutive records that all search the same time segments of the buffer."""
+        """Join and buffer consecutive records that search the same time spans of the buffer.
+
+        Return the index of the next record to process.
+        """
         # In a self-join, each record must also match the earlier records of the same run.
         step = len(texts) if len(searches) == 1 else 1
         for start in range(0, len(texts), step):
@@ -284,11 +294,11 @@ class StreamJoinBufferTable(Table):
     ) -> list[str]:
         """Match new records against buffered records, and add the pairs to ``results``.
 
-        Stop when the limit on pairs per step is reached.
+        In an outer join, a record without a match gets a timer, which later emits the record as
+        unmatched. Matching stops early once ``results`` holds `_PAIRS_PER_STEP` results.
 
         Returns:
-            One timer name per processed record. The timer will emit the record as unmatched. The
-            name is "" if the record needs no timer.
+            One timer name per processed record, or "" if the record needs no timer.
         """
         role, timers, times_ms = search.role, self.unmatched_timers, run.event_times
         segments = [segment for segment in search.others if segment.rows]
@@ -381,7 +391,7 @@ class StreamJoinBufferTable(Table):
         return {number: rows for number, rows in sealed.items() if len(rows)}
 
     def settle(self) -> None:
-        """Mark the epoch's changes as committed, and count its pairs."""
+        """Mark the pending changes as committed, and update the metric of joined pairs."""
         super().settle()
         if self._pair_count:
             self.context.metrics.update(

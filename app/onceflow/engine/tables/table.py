@@ -1,4 +1,7 @@
-"""The table class that ``app.Table`` returns, with the methods that select a table's kind."""
+"""Defines `Table`, the key-value state that ``app.Table`` returns.
+
+Its methods add windows, materialize topics and declare joins.
+"""
 
 from __future__ import annotations
 

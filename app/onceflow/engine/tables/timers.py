@@ -43,7 +43,7 @@ class Timer(NamedTuple, Generic[V_co]):
 
 
 class TimerPartition(TimerOrSessionPartition):
-    """One partition of timers."""
+    """One partition of the table that stores per-key timers."""
 
     __slots__ = ("reach_ms",)
 
@@ -116,10 +116,10 @@ class Timers(Table[K, Timer[V]]):
 
     @property
     def callback_delay_ms(self) -> int:
-        """The event-time delay before a timer's callback runs.
+        """The event-time delay before a timer's callback runs: ``grace`` plus ``ahead_ms``.
 
-        Normally the delay is counted from the timer's own time. If ``ahead_ms`` is set, it is
-        counted from the time of the record that set the timer.
+        Normally ``ahead_ms`` is 0, and the delay is counted from the time for which the timer is
+        set. Otherwise it is counted from the time of the record that set the timer.
         """
         return self._ahead_ms + self._grace_ms
 
@@ -177,8 +177,9 @@ class Timers(Table[K, Timer[V]]):
 
 
 class DormantTimers(Timers):
-    """Timers left by an earlier application version. They can be cancelled, but fire only if that
-    version is deployed again.
+    """Timers that an earlier application version set, and that this version never fires.
+
+    They can still be cancelled. The remaining timers fire if the earlier version is deployed again.
     """
 
     def __init__(self, app: AppT, **options: Any) -> None:

@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from onceflow.columns.record_batch import RecordBatch
 
 _CACHE_BYTES_MAX: Final = 8_000_000
-"""The memory limit for the rows that a partition keeps cached between epochs."""
+"""The memory limit for a versioned table partition's cache, checked after each commit."""
 
 _TIMESTAMP_S_MAX: Final = 253_402_300_800.0
 """The year 10000 in Unix seconds. A larger timestamp is probably in milliseconds."""
@@ -75,9 +75,10 @@ _HEADS = split_window_key(HEADS_FROM)[1:]
 
 
 class VersionedPartition(GraceWindowPartition):
-    """One partition of a versioned table.
+    """One partition of a versioned table, which keeps the past values of each key.
 
-    Each cached value is a `VersionTreeHead` or a `VersionNode`.
+    A key's versions are stored as a tree. Each cached value is the tree's root (`VersionTreeHead`)
+    or another node (`VersionNode`).
     """
 
     __slots__ = ("_cached_bytes", "_history", "_missed", "_retained_from_ms", "watermark_ms")
@@ -124,7 +125,7 @@ class VersionedPartition(GraceWindowPartition):
         return None if content is ABSENT else content
 
     def decode_cell(self, cell: TableCacheEntry) -> Any:
-        """Decode a cell's row, and count its size towards the cache limit."""
+        """Decode a cache entry's value, and count its size towards the cache limit."""
         self._cached_bytes += len(cell.row or b"")
         return super().decode_cell(cell)
 
@@ -145,8 +146,9 @@ class VersionedPartition(GraceWindowPartition):
         self._write_decoded_row(build_version_node_key(address, text), node)
 
     def find_stored_key_encoding(self, key: Any) -> bytes:
-        """Return the JSON under which a key's versions are stored. This may be the JSON of an equal
-        key.
+        """Return the encoded key under which the versions of ``key`` are stored.
+
+        This may be the encoding of an equal key, such as 1.0 for 1.
         """
         text = self.codec.encode_inner_key(key)
         if (
@@ -159,7 +161,7 @@ class VersionedPartition(GraceWindowPartition):
         return found[len(HEADS_FROM) :]
 
     def find_committed_key_encoding(self, key: Any) -> bytes:
-        """Return the JSON under which a key's committed versions are stored.
+        """Return the encoded key under which the committed versions of ``key`` are stored.
 
         This method is thread-safe, because it bypasses the cache.
         """
@@ -168,7 +170,7 @@ class VersionedPartition(GraceWindowPartition):
     # -- versions --
 
     def add_versions(self, key: Any, versions: Iterable[ValueVersion]) -> None:
-        """Add versions of a key, in arrival order."""
+        """Add timestamped values to a key's history, in the order in which they arrived."""
         text = self.find_stored_key_encoding(key)
         head: VersionTreeHead | None = self._read_decoded_row(HEADS_FROM + text)
         if head is not None and self.watermark_ms is not None:
@@ -224,7 +226,10 @@ class VersionedPartition(GraceWindowPartition):
     # -- expiry --
 
     def purge_deleted_key(self, text: bytes, end_ms: int) -> None:
-        """Remove the last row of a deleted key, if all its versions ended by ``end_ms``."""
+        """Remove the last stored entry of a deleted key, once its whole history has expired.
+
+        ``text`` is the key's JSON. Nothing is removed unless all its versions ended by ``end_ms``.
+        """
         head: VersionTreeHead | None = self._read_decoded_row(HEADS_FROM + text)
         if head is not None and head.is_expired(end_ms):
             self.delete(
@@ -250,13 +255,15 @@ class VersionedPartition(GraceWindowPartition):
 
 
 class ExpiredVersionRows(ClosedWindowCollector):
-    """The version rows that are older than the table's history retention."""
+    """Finds and deletes the past values that are older than a versioned table's history."""
 
     part: VersionedPartition
 
     def pop_due(self, row_key: bytes) -> None:
-        """Delete an expired row of versions. If the row marks a deleted key, also remove the root
-        of that key's version tree.
+        """Delete a stored entry that holds expired versions of a key.
+
+        If the entry records the key's deletion, the key's main entry is removed too, unless it has
+        newer versions.
         """
         super().pop_due(row_key)
         address, text = split_version_node_key(row_key)
@@ -313,7 +320,10 @@ class KeyVersions(Generic[V_co]):
         return self._table.value_at(self._key, moment)
 
     def value(self) -> V_co | MaybeNone:
-        """Return the value at the current record's event time. Outside an agent, see `now`."""
+        """Return the value at the current record's event time.
+
+        Outside an agent, the wall-clock time is used, as in `now`.
+        """
         return self.at(self._table.moment())
 
     def now(self) -> V_co | MaybeNone:
@@ -425,7 +435,10 @@ class VersionedTable(Table[K, V]):
         return ABSENT if self._find_row_at(key, self.moment()) is None else self[key]
 
     def moment(self) -> float:
-        """Return the current record's timestamp, or the wall-clock time outside of records."""
+        """Return the default time for reads: the current record's timestamp, in seconds.
+
+        If no record is being processed, return the wall-clock time.
+        """
         event = current_record()
         if event is None:
             return self._relative_now()

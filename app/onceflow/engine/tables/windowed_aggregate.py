@@ -1,7 +1,7 @@
-"""Columnar windowed aggregates for batch agents.
+"""Defines `WindowedAggregate`, which aggregates whole batches of records into windows.
 
-`columns.windowed_aggregation` does the arithmetic. This module adds stores, a changelog and an
-output topic; each changed window is produced once per commit.
+`columns.windowed_aggregation` does the arithmetic. This module adds state stores, a changelog and
+an output topic. Each changed window is produced once per commit.
 """
 
 from __future__ import annotations
@@ -211,7 +211,7 @@ class WindowedAggregate(LookupMixin):
         self._touched: set[int] = set()
         self._sealed: dict[int, PartitionRowChanges] = {}
         self._has_metadata: set[int] = set()
-        """The partitions whose stores contain `_metadata_rows`."""
+        """The partitions that have already stored the aggregate's fields and window size."""
         self._context, self._gate, self._sender = (
             get_context(app),
             get_delivery_gate(app),
@@ -293,7 +293,7 @@ class WindowedAggregate(LookupMixin):
 
     @property
     def follows_clock(self) -> bool:
-        """Whether windows close by their task's watermark."""
+        """Whether windows close as the watermark advances, which requires a grace period."""
         return self.spec.grace_ms is not None
 
     def closes_windows(self) -> bool:
@@ -330,8 +330,10 @@ class WindowedAggregate(LookupMixin):
 
     @cached_property
     def _metadata_rows(self) -> dict[bytes, bytes]:
-        """The metadata rows that store the aggregated fields and the window size. The data rows do
-        not contain this information.
+        """The store entries that record the aggregate's fields and window size.
+
+        The window entries do not contain this information. It is used to detect incompatible stored
+        state.
         """
         numbers = ",".join(("count", *self.spec.numbers)).encode()
         return {NUMBERS_KEY: numbers, SIZE_KEY: b"windows of %d ms" % self.spec.size_ms}
@@ -365,27 +367,27 @@ class WindowedAggregate(LookupMixin):
         )
 
     def close_part(self, number: int) -> None:
-        """Stop serving a partition."""
+        """Close a partition of the aggregate on this worker, and drop its cached state."""
         self._has_metadata.discard(number)
         part = self.parts.pop(number, None)
         if part is not None:
             part.close()
 
     def is_dirty(self) -> bool:
-        """Return whether the epoch changed anything, or closed windows are left to delete."""
+        """Return whether there are uncommitted changes, or closed windows left to delete."""
         is_waiting = self.follows_clock and any(p.expiry.backlog for p in self.parts.values())
         return bool(self._touched) or is_waiting
 
     async def emit(
         self, transaction: TransactionalProducer, clocks: TaskWatermarks
     ) -> Counter[str]:
-        """Aggregate the epoch's records, close windows, and produce the output records.
+        """Aggregate the transaction's records, close windows, and produce the output records.
 
         Returns:
             The number of records produced, by topic.
 
         Raises:
-            SerializationError: a sum does not fit into its row.
+            SerializationError: a sum is too large to store.
         """
         produced: Counter[str] = Counter()
         self.windows_closed = 0
@@ -426,7 +428,7 @@ class WindowedAggregate(LookupMixin):
         return changed
 
     def settle(self) -> None:
-        """Mark the epoch's changes as committed."""
+        """Mark the aggregate's pending changes as committed, after the transaction commits."""
         for part in self.parts.values():
             part.on_commit()
         self._has_metadata.update(number for number, rows in self._sealed.items() if len(rows))
@@ -473,7 +475,7 @@ def _build_aggregate_spec(
 
 
 def _parse_outputs(name: str, output: Any) -> dict[Emit, Output]:
-    """Return an aggregate's outputs by emit mode."""
+    """Convert the ``output=`` argument to a dict from emit mode to `Output`."""
     listed = (
         [] if output is None else list(output) if isinstance(output, list | tuple) else [output]
     )

@@ -1,11 +1,11 @@
 """Fills a new materialized table with records that were consumed before it existed.
 
 All agents and tables that read a partition share one consumer offset. A new table would therefore
-lack the records that were already processed. The same applies to a table that was removed from the
-application and later added again.
+lack the records that were already processed. So would a table that was removed from the application
+and later added again.
 
-The worker reads the missed records when it takes over the partition. The task's first epoch writes
-all of them to the table. If that epoch aborts, the next epoch writes them again.
+The worker reads the missed records when it is assigned the partition, and writes them all to the
+table in its first transaction. If that transaction aborts, the next transaction writes them again.
 `OffsetBackupRecord.tables` names the tables that have missed no records.
 """
 
@@ -55,7 +55,7 @@ _UNREADABLE: Final = (DecodeError, DeserializationError, SerializationError, Typ
 
 
 class BackfillRange(NamedTuple):
-    """The offsets of a partition that tables missed: ``since`` to ``until``, exclusive."""
+    """A range of offsets, ``[since, until)``, that must be backfilled into ``tables``."""
 
     tables: list[Any]
     since: int
@@ -85,9 +85,9 @@ def _split_into_backfill_chunks(run: RecordRun, until: int, app_id: str) -> Iter
 
 
 class TableBackfill(EpochListener):
-    """Fills newly declared tables with the records that the app consumed before.
+    """Fills new materialized tables with the records that the app has already consumed.
 
-    The records are written again after each abort, until an epoch commits them.
+    The records are written again after each abort, until a transaction commits them.
     """
 
     def __init__(
@@ -106,7 +106,10 @@ class TableBackfill(EpochListener):
         self._inputs = inputs
 
     async def read_missed_records(self, missed: Mapping[Partition, BackfillRange]) -> None:
-        """Read the records that tables have missed; `write_to_tables` adds them to the tables."""
+        """Read the records that new tables need for their backfill into memory.
+
+        `write_to_tables` later writes the records to the tables.
+        """
         if not missed:
             return
         stopping = env.event()
@@ -140,14 +143,17 @@ class TableBackfill(EpochListener):
         return found
 
     async def write_to_tables(self) -> None:
-        """Write the missed records to the tables, before processing starts and after each abort."""
+        """Write the records that were read for the backfill into their tables.
+
+        Call this before processing starts, and again after each abort.
+        """
         for partition, at in list(self._inputs.items()):
             tables, pieces = at.missed or ((), ())
             for table in tables:
                 await _backfill_table(table, partition, pieces)
 
     def is_pending(self, table: Any, partition: Partition) -> bool:
-        """Return whether a table still lacks records of a partition."""
+        """Return whether a table's backfill from a partition has not been committed yet."""
         at = self._inputs.get(partition)
         return at is not None and at.missed is not None and table in at.missed.tables
 

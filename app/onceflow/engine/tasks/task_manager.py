@@ -1,11 +1,12 @@
 """Opens, restores, updates and closes the state stores of this worker's partitions.
 
-A task is one partition number of a co-partitioned set of topics and tables. Each task has one
-RocksDB database, with one column family per table.
+A task covers one partition number of co-partitioned topics and tables. Each task has one RocksDB
+database, with one column family per table.
 
-A restore runs on a thread, outside the consumer's rebalance callbacks. It ends when the consumer's
-*position* in each changelog reaches the high watermark fetched at the start. Waiting for a last
-record would not work, because transactions end in control records that are never delivered.
+A restore runs on a thread, outside the consumer's rebalance callbacks. It first fetches the high
+watermark of each changelog. It ends when the consumer's *position* has reached all of these
+offsets. Waiting for a record at the last offset would not work, because transactions end in control
+records that consumers never receive.
 """
 
 from __future__ import annotations
@@ -68,11 +69,14 @@ class _TablePartitionBeingRestored(NamedTuple):
 class TaskManager:
     """Opens, restores and closes this worker's tasks, and applies commits to their stores.
 
+    A task covers one partition number of co-partitioned topics and tables.
+
     Fields:
-        open: the open tasks, by id.
-        watermarks: the event time of each task.
-        backfill: backfills the records that new tables have missed.
-        scattered: the names of the tables that have an entry outside its key's partition.
+        open: Maps the id of each open task to the task.
+        watermarks: Tracks how far event time has advanced in each task.
+        backfill: Fills a new materialized table with the earlier records of its source topic.
+        scattered: The names of the tables that store a key in a different partition than the key
+            hashes to.
     """
 
     def __init__(
@@ -107,7 +111,11 @@ class TaskManager:
     def record_if_keys_misplaced(
         self, table: Any, number: int, store_keys: Iterable[bytes]
     ) -> None:
-        """Record a table in ``scattered`` if a sampled key hashes to a different partition."""
+        """Check a sample of the keys in table partition ``number`` for misplaced keys.
+
+        A key is misplaced if it hashes to a different partition. The table's name is then added to
+        ``scattered``.
+        """
         name = table.name
         if name not in self.scattered:
             shape = self._shapes.get(name) or self._shapes.setdefault(
@@ -117,7 +125,10 @@ class TaskManager:
                 self.scattered.add(name)
 
     def _get_tables_of_task(self, task: TaskId) -> dict[str, Any]:
-        """Return the tables and aggregates with the task's partition count."""
+        """Return the task's tables and aggregates, keyed by name.
+
+        A table or aggregate belongs to every task that has the same partition count.
+        """
         return {
             source.name: source
             for source in self._state_registry.list_state_sources()
@@ -134,7 +145,7 @@ class TaskManager:
         return {task: frozenset(inputs) for task, inputs in found.items()}
 
     def report_takeover_started(self, partitions: Iterable[Partition]) -> None:
-        """Report that the tasks of these partitions are being taken over."""
+        """Add the tasks of newly assigned partitions to the worker's health status."""
         self._context.health.set_assigned_tasks(
             [*self.open, *self._group_partitions_by_task(partitions)]
         )
@@ -158,14 +169,22 @@ class TaskManager:
         ]
 
     def list_tables_needing_no_backfill(self, partition: Partition) -> tuple[str, ...]:
-        """Return the names of the materialized tables that missed no record of a partition."""
+        """Return the names of the tables that need no backfill from this input partition.
+
+        Only tables that are materialized from the partition's topic are considered. A backfill
+        gives a table the earlier records that it has missed.
+        """
         tables = self._get_materialized_tables(partition)
         return tuple(each.name for each in tables if not self.backfill.is_pending(each, partition))
 
     def find_tables_to_backfill(
         self, partition: Partition, complete: Collection[str] | None
     ) -> list[Any]:
-        """Return the materialized tables that missed some records of a partition."""
+        """Return the tables that must catch up on earlier records of this input partition.
+
+        Only tables that are materialized from the partition's topic are considered. A table must
+        catch up if its changelog is empty, or if ``complete`` is given and lacks the table's name.
+        """
         count = self._context.partition_counts[partition.topic]
         store = self.get_store(TaskId(count, partition.number))
         if store is None:
@@ -180,7 +199,10 @@ class TaskManager:
         ]
 
     def reopen_tables(self, names: Collection[str], numbers: Collection[int] | None = None) -> None:
-        """Reopen the partitions of these tables, to discard their caches."""
+        """Close and reopen the partitions of the named tables, to discard their caches.
+
+        If ``numbers`` is given, only the partitions with these numbers are reopened.
+        """
         for task, store in self._list_open_stores():
             number = task.id.number
             for name, table in self._get_tables_of_task(task.id).items():
@@ -204,7 +226,7 @@ class TaskManager:
 
     @property
     def liveness_files(self) -> WorkerLivenessFiles:
-        """The liveness files that identify dead workers of this data directory."""
+        """The files that show which workers in this data directory are alive or dead."""
         return self._store_manager.liveness_files
 
     @property
@@ -263,7 +285,7 @@ class TaskManager:
     async def _restore_changelogs(
         self, restoring: dict[Partition, _TablePartitionBeingRestored]
     ) -> None:
-        """Replay changelogs until each position reaches its high watermark."""
+        """Load changelog partitions into their state stores, up to the high watermarks."""
         started_s = env.monotonic()
         positions: dict[Partition, int] = {}
         marks, cut = await self._clients.admin.fetch_watermarks(restoring), dict[str, str]()
@@ -335,7 +357,7 @@ class TaskManager:
         self._context.status_board.update_restore_progress(task, table, remaining)
 
     def update_metrics(self) -> None:
-        """Update the gauges of stores and event time."""
+        """Update each task's metrics for state store sizes and event-time watermarks."""
         update, index_bytes = self._context.metrics.update, 0
         for task, store in self._list_open_stores():
             label = format_task_name(task.id)
@@ -358,9 +380,12 @@ class TaskManager:
         self._store_manager.update_metrics(index_bytes)
 
     def apply(self, sealed: EpochStoreChanges, held: frozenset[Partition]) -> None:
-        """Write a committed epoch into the stores of tasks that this worker still owns.
+        """Write the table changes of a committed transaction to the local state stores.
 
-        INV-STATE-1: call it only after Kafka committed the epoch.
+        ``held`` lists the partitions that this worker still owns. Changes to other partitions are
+        skipped.
+
+        INV-STATE-1: call this method only after Kafka has committed the transaction.
         """
         invariant(
             sealed.is_committed,
@@ -384,11 +409,10 @@ class TaskManager:
                     self._replicas.apply_local_commit(name, task_id.number, before[name], change)
 
     def heartbeat(self) -> None:
-        """Renew the timestamp of a store that was not written for an hour, so that it is not
-        considered stale.
+        """Renew the timestamp of one idle state store, so that it is not considered stale.
 
-        Each call updates only one store, because the write blocks the event loop and a worker may
-        have a thousand stores.
+        A store is idle after an hour without writes. Each call updates only one store, because the
+        write blocks the event loop and a worker may have a thousand stores.
         """
         for task, store in self._list_open_stores():
             quiet_s = env.monotonic() - task.applied_s
@@ -401,9 +425,10 @@ class TaskManager:
         return any(task.number in table.parts for table in self._get_tables_of_task(task).values())
 
     async def close(self, partitions: Iterable[Partition]) -> None:
-        """Close the tasks that any of these partitions belongs to.
+        """Close every task that contains one of these partitions, including its state store.
 
-        Stores are closed on a thread, because each takes about 0.1 s, and more on a slow disk.
+        The stores are closed on a thread. Closing a store takes about 0.1 s, and longer on a slow
+        disk.
         """
         gone = frozenset(partitions)
         closing: list[TaskStore] = []
@@ -427,7 +452,7 @@ class TaskManager:
             await asyncio.shield(job)
 
     async def _wait_for_closing_stores(self) -> None:
-        """Wait for stores that are still being closed: they lock their directories."""
+        """Wait for the stores that are being closed to release their directory locks."""
         if self._closing:
             await asyncio.wait(self._closing)
 
@@ -478,7 +503,10 @@ class ChangelogRestoreJob:
         await thread
 
     def get_remaining_offsets(self) -> dict[Partition, int]:
-        """Return how many offsets each partition has left, as of the last read."""
+        """Return the number of offsets left to restore in each changelog partition.
+
+        The restore thread updates these numbers periodically.
+        """
         return self._left
 
     def _read_to_end(self) -> None:
@@ -511,7 +539,10 @@ class ChangelogRestoreJob:
 
 
 async def _prepare_ttl_index(store: TaskStore, table: EventTimeTable) -> None:
-    """Open the TTL index of a table with a TTL. Delete that of a table whose TTL was removed."""
+    """Open the index that tracks when a table's entries expire (the TTL index).
+
+    If the table has no TTL, delete any index that is left from an earlier configuration.
+    """
     if not isinstance(table, StoredTable) or table.kind.ttl_ms is None:
         store.delete_ttl_index(table.name)
         return

@@ -1,14 +1,15 @@
 """Copies tables from the active version to the standby during a blue/green upgrade.
 
-`decisions.upgrade.table_manifest` decides which tables are copied (*carried*). A background task
-reads the active version's changelogs for this worker's partitions. Each epoch appends the buffered
-records to the standby's own changelogs, and applies them to the standby's stores like any other
-change. Restores, global tables and later upgrades therefore need no special case.
+`decisions.upgrade.table_manifest` decides which tables are copied, and calls them *carried*. A
+background task reads the active version's changelogs for this worker's partitions, and buffers the
+records. Each transaction of the standby appends buffered records to the standby's changelogs. They
+then reach the standby's stores like any other change. Restores, global tables and later upgrades
+therefore need no special case.
 
-The offset in the source changelog is committed as a metadata record, together with the copied
-records or after them. A new owner of the partition resumes at that offset, and may copy some
-records twice. Entries then briefly return to older values. A cutover therefore requires the
-*committed* offset to be at the end of the source.
+The copy's progress is an offset in the source changelog. This offset is saved in Kafka, together
+with the copied records or later. After a rebalance, the new owner of the partition resumes at the
+saved offset, and may copy records a second time. Table entries then briefly return to older values.
+A cutover therefore requires the *saved* offset to be at the end of the source changelog.
 
 Kafka removes tombstones after a while. If a copy could have missed a tombstone, the table is
 cleared and copied again.
@@ -65,9 +66,10 @@ T = TypeVar("T")
 
 EPOCH_RECORDS_MAX: Final = 50_000
 EPOCH_BYTES_MAX: Final = 16_000_000
-"""The maximum number of bytes that one epoch copies.
+"""The maximum bytes of table data that a blue/green upgrade copies per transaction.
 
-Copying that much occupies the event loop for about 0.2 s. Twice as much is buffered.
+Copying this amount occupies the event loop for about 0.2 s. The read buffer holds twice this
+amount.
 """
 
 _RECORD_INTERVAL_S: Final = 10.0
@@ -77,26 +79,32 @@ The interval is long, because every worker reads all of these metadata records.
 """
 
 _MEASURE_S: Final = 5.0
-"""The interval at which the end offsets of the source changelogs are fetched."""
+"""How often a table copy fetches the end offsets of the changelogs that it copies."""
 
 
 @dataclass(slots=True, eq=False)
 class _ChangelogPartitionCopy:
-    """The state of copying one changelog partition from the active version.
+    """The progress of copying one changelog partition during a blue/green upgrade.
+
+    The source is a changelog of the active version. The target is a table of the standby version.
 
     Attributes:
-        is_global: whether the table is global. Other workers then need to know the copy's position.
-        position: how far committed epochs have copied; None until the source has been checked.
-        recorded: the last position that was committed as a metadata record.
-        recorded_s: when this worker committed ``recorded``.
-        requested: the upgrade role number at the last recorded position, and the time when a
-            position was first recorded under that number.
-        clearing_from: the next store key to delete; None unless the table is being cleared.
-        is_outdated: whether the table must be cleared and copied again.
-        runs: the records that were read but are not committed yet.
-        read_to: the offset after ``runs``, and after any transaction markers that follow them.
-        end: an end offset of the source, and the Unix time at which that offset was fetched.
-        trusted_ms: how long the copy may be incomplete before it could miss tombstones.
+        is_global: Whether the table is global. Other workers then need to know the copy's position.
+        position: How far committed transactions have copied the source. It is None until the start
+            offset is determined.
+        recorded: The last position that was saved in Kafka.
+        recorded_s: When this worker saved ``recorded``.
+        requested: A pair of an upgrade role number and a time. CLI commands increment that number
+            to request current positions. The time says when the copy first answered the request.
+        clearing_from: The next store key to delete while the target table is being cleared;
+            otherwise None.
+        is_outdated: Whether the target table must be cleared and copied again.
+        runs: The batches of source records that were read, but not yet committed to the target.
+        read_to: The next source offset to read. It lies after the buffered records and after any
+            transaction markers that follow them.
+        end: A recent end offset of the source, and the Unix time at which that offset was fetched.
+        trusted_ms: How long the copy may lag before Kafka could remove tombstones that were not
+            copied yet.
     """
 
     task: Task
@@ -122,18 +130,22 @@ class _ChangelogPartitionCopy:
     def compute_position_after(
         self, known: ChangelogCopyPosition, runs: int
     ) -> ChangelogCopyPosition:
-        """Return the copy's position after committing the first ``runs`` buffered batches."""
+        """Return how far the source changelog will be copied after the next commit.
+
+        ``known`` is the current position. ``runs`` is the number of buffered record batches that
+        the commit includes.
+        """
         offset = self.runs[runs].offsets[0] if runs < len(self.runs) else self.read_to
         if self.end is not None and offset >= self.end[0]:
             return replace(known, offset=offset, complete_ms=self.end[1])
         return replace(known, offset=offset)
 
     def should_record_position(self, position: ChangelogCopyPosition, role: UpgradeRole) -> bool:
-        """Return whether the copy's position should be saved in Kafka as a metadata record.
+        """Return whether the progress of this table copy should now be saved in Kafka.
 
-        A CLI command asks for current positions by incrementing the upgrade role number. Positions
-        are then saved for the maximum duration of a cutover, because the active version keeps
-        committing while it drains.
+        Progress is normally saved at long intervals. A CLI command can request current progress by
+        incrementing ``role.number``. Every advance is then saved for as long as a cutover may last,
+        because the active version keeps writing to its changelogs while it drains.
         """
         recorded, (number, requested_s), now_s = self.recorded, self.requested, env.monotonic()
         if recorded is None or position.complete_ms - recorded.complete_ms > self.trusted_ms // 8:
@@ -144,7 +156,10 @@ class _ChangelogPartitionCopy:
         return position.offset != recorded.offset and (is_awaited or is_old)
 
     def may_miss_tombstones(self, position: ChangelogCopyPosition, end: int) -> bool:
-        """Return whether compaction may have removed a deletion between a position and the end."""
+        """Return whether compaction may have removed tombstones that were not copied yet.
+
+        The uncopied part of the source changelog reaches from ``position`` to the offset ``end``.
+        """
         is_old = wall_ms() - position.complete_ms > self.trusted_ms
         return is_old and 0 < position.offset < end and not self.layout.has_sets
 
@@ -174,7 +189,11 @@ class _UncommittedCopyProgress(NamedTuple):
 
 @dataclass(slots=True)
 class CopiedChangelogRecords:
-    """The changelog records that one epoch copies into a table. Implements `EpochChangeSource`."""
+    """The changelog records that one transaction copies into a table during an upgrade.
+
+    The records come from the active version of a blue/green upgrade. This class implements
+    `EpochChangeSource`.
+    """
 
     name: str
     changelog_topic_name: str
@@ -245,7 +264,10 @@ class UpgradeTableCopier(EpochListener):
             self._job = self.inbox.spawn(self._run_reader(copies)) if copies else None
 
     def has_reached_offsets(self, ends: Mapping[Partition, int]) -> bool:
-        """Return whether the copies on all workers have reached these source offsets."""
+        """Return whether the active version's changelogs are copied up to these offsets.
+
+        The check includes the partitions that other workers copy.
+        """
         period = self.context.upgrade.plan.period
         for source, end in ends.items():
             copy = self._copies.get(source)
@@ -260,7 +282,10 @@ class UpgradeTableCopier(EpochListener):
     # -- reading --
 
     async def _run_reader(self, copies: Mapping[Partition, _ChangelogPartitionCopy]) -> None:
-        """Fill the buffers until the job is cancelled. Retries transient errors."""
+        """Read the active version's changelogs into memory buffers until cancelled.
+
+        Transient errors are retried.
+        """
         while True:
             try:
                 await self._init_copy_start_offsets(
@@ -272,7 +297,11 @@ class UpgradeTableCopier(EpochListener):
                 await asyncio.sleep(REPLICA_POLL_S)
 
     async def _init_copy_start_offsets(self, copies: list[_ChangelogPartitionCopy]) -> None:
-        """Determine the start offset of each new copy, and check that it is safe to resume."""
+        """Choose the changelog offset at which each of these table copies starts.
+
+        A copy resumes at its saved offset if that is safe. Otherwise the copy is set to clear the
+        target table and to start from the beginning.
+        """
         if not copies:
             return
         admin, period = self.clients.admin, self.context.upgrade.plan.period
@@ -340,7 +369,11 @@ class UpgradeTableCopier(EpochListener):
             thread.shutdown(wait=False)
 
     async def _measure_lag(self, copies: Mapping[Partition, _ChangelogPartitionCopy]) -> None:
-        """Update the lag, and flag copies that have lagged long enough to miss tombstones."""
+        """Update the lag metric of each table copy, and flag the copies that must start over.
+
+        A copy must start over if it has lagged so long that Kafka may have removed uncopied
+        tombstones.
+        """
         now_ms = wall_ms()
         ends = await self.clients.admin.fetch_end_offsets(copies)
         for source, copy in copies.items():
@@ -356,7 +389,7 @@ class UpgradeTableCopier(EpochListener):
             self.context.metrics.update(metric_definitions.COPY_LAG, offsets, task, copy.table)
 
     def _count_buffered_epochs(self) -> float:
-        """Return how many epochs it would take to copy the buffered records."""
+        """Return how many transactions it would take to copy the buffered records."""
         return sum(
             _compute_fraction_of_copy_limit(run)
             for copy in self._copies.values()
@@ -366,7 +399,7 @@ class UpgradeTableCopier(EpochListener):
     # -- epochs --
 
     def has_effects(self) -> bool:
-        """Return whether an epoch would copy records or record a position."""
+        """Return whether the copier has changelog records or new progress to commit."""
         role = self.context.upgrade.role
         return any(
             copy.position is not None
@@ -378,21 +411,22 @@ class UpgradeTableCopier(EpochListener):
         )
 
     def has_backlog(self) -> bool:
-        """Return whether the next epoch should end without waiting for the commit interval."""
+        """Return whether the copier needs a commit now, before the commit interval ends."""
         if self.context.upgrade.role.stage is UpgradeStage.READY:
             return self.has_effects()
         return self._count_buffered_epochs() >= 1
 
     def is_clearing(self) -> bool:
-        """Return whether a copied table may still hold old entries that must be deleted first."""
+        """Return whether a target table may still have old entries to delete before copying."""
         return any(each.recorded is None or each.is_outdated for each in self._copies.values())
 
     def collect_records_to_commit(
         self,
     ) -> tuple[list[CopiedChangelogRecords], list[MetadataRecord]]:
-        """Return the changelog records and metadata records for the current transaction.
+        """Return the copied table data and the copy progress for the transaction to write.
 
-        The changelog records stay in the buffer until the transaction commits.
+        The data is a list of changelog records per table. It stays in the buffer until the
+        transaction commits. The progress is a list of metadata records.
         """
         budget = 1.0
         tables: dict[str, CopiedChangelogRecords] = {}
@@ -430,7 +464,10 @@ class UpgradeTableCopier(EpochListener):
         ]
 
     def _find_keys_to_clear(self, copy: _ChangelogPartitionCopy) -> list[bytes]:
-        """Return the next store keys that must be deleted before the copy can begin."""
+        """Return the next batch of old keys to delete from the table that receives a copy.
+
+        The table must be empty before copying begins.
+        """
         store = copy.task.store
         if copy.clearing_from is None or store is None:
             return []
@@ -449,7 +486,7 @@ class UpgradeTableCopier(EpochListener):
         return keys
 
     def on_commit(self, ended: EpochEnded) -> None:
-        """Advance the positions, and free the buffered records of the epoch."""
+        """Advance each table copy past the committed records, and drop them from the buffer."""
         del ended
         for copy, runs, position, is_recorded, clearing_from in self._sealed:
             for _ in range(runs):
@@ -463,7 +500,7 @@ class UpgradeTableCopier(EpochListener):
         self._has_space.set()
 
     def on_abort(self, ended: EpochEnded) -> None:
-        """Keep the aborted epoch's records buffered, so that the next epoch copies them."""
+        """Keep the records of an aborted transaction buffered, so that they are copied again."""
         del ended
         self._sealed = []
 
@@ -473,7 +510,7 @@ def _get_copy_limit_per_epoch() -> int:
 
 
 def _compute_fraction_of_copy_limit(run: RecordRun) -> float:
-    """Return which fraction of one epoch's copy limit these records use."""
+    """Return the size of a record batch, as a fraction of what one transaction may copy."""
     return max(len(run) / _get_copy_limit_per_epoch(), run.size_bytes / EPOCH_BYTES_MAX)
 
 

@@ -1,13 +1,15 @@
 """Finds which topics, tables and agents the code of an agent or a callback uses.
 
-`find_objects_used_by` reads the bytecode of the agent's function, of nested functions, and of the
-functions that these use from the same top-level package. It never runs them.
-`find_agent_connections` adds what Faust knows: what the agent reads, and where its yields go.
-Topics that a send names by a string, or that are reached through attributes of anything but a
-module, are not found.
+`find_objects_used_by` reads bytecode, and never runs it. It inspects the agent's function, its
+nested functions, and the helper functions from the same top-level package. `find_agent_connections`
+adds the agent's input topics and sinks, which Faust knows.
 
-That is enough to display an application. `find_reachable_objects` must not miss anything: if code
-could reach a table in any other way, the result is "unknown".
+These two functions are accurate enough to display an application, but they can miss topics. They
+miss a topic that a send specifies as a string. They also miss a topic that is stored in an object's
+attribute, unless the object is a module.
+
+`find_reachable_objects` serves callers that need a complete result. If the code could reach a table
+in a way that inspection cannot follow, the function reports "unknown".
 """
 
 from __future__ import annotations
@@ -36,7 +38,10 @@ from faust.types.models import FieldDescriptorT
 from faust.types.tables import WindowWrapperT
 
 _FUNCTIONS_MAX = 500
-"""The most functions to inspect for one agent. More than that suggests a library."""
+"""The maximum number of functions to inspect for one agent.
+
+A higher number suggests that the inspection has entered a library.
+"""
 
 _LOADS_OF_NAMES = frozenset(
     {"LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FROM_DICT_OR_DEREF"}
@@ -50,8 +55,10 @@ _OBJECTS_MAX: Final = 2_000
 """The most functions, classes and values that `find_reachable_objects` inspects per function."""
 
 _VALUES_MAX: Final = 100_000
-"""The largest collection to inspect, which takes tens of milliseconds. A program may have a cache
-with millions of entries.
+"""The maximum size of a collection that is searched for tables and topics.
+
+Searching this many items takes tens of milliseconds. The limit is needed because a program may have
+a cache with millions of entries.
 """
 
 _COLLECTIONS = (dict, list, tuple, set, frozenset)
@@ -60,9 +67,10 @@ _LEAF_TYPES = (
     *(str, bytes, int, float, complex, Decimal, date, time, timedelta, tzinfo, UUID, Enum),
     *(type(None), Logger, re.Pattern, BuiltinFunctionType, ModuleType, FieldDescriptorT),
 )
-"""The types whose values cannot refer to tables or topics, and are not inspected.
+"""The types that the search for an agent's tables and topics does not look inside.
 
-If code loads an attribute from a module, that attribute is inspected separately.
+Values of these types cannot refer to tables or topics. Modules are a special case: the search
+inspects only the module attributes that the code loads.
 """
 
 _LIBRARIES: Final = sys.stdlib_module_names | {
@@ -75,7 +83,10 @@ _UNBOUNDED_NAMES: Final = frozenset(
     {"app", "tables", "forward", "channel", "current_event", "current_agent"}
     | {"eval", "exec", "globals", "vars", "locals", "__import__", "import_module"}
 )
-"""Names through which code can reach any object of the application."""
+"""Identifiers, such as ``app`` and ``eval``, that give code access to any object.
+
+If a function uses such an identifier, inspection cannot determine which tables the function uses.
+"""
 
 
 class GroupByCall(NamedTuple):
@@ -92,9 +103,10 @@ class DeduplicateCall(NamedTuple):
     """A ``deduplicate`` call found in an agent's code.
 
     Fields:
-        name: its ``name=``, or None.
-        is_repartitioned: whether it repartitions the records by their ids.
-        late: its ``late=``; None if it has none, or if only running the code would reveal it.
+        name: The call's ``name=`` argument, or None.
+        is_repartitioned: Whether the call repartitions the records by their deduplication ids.
+        late: The call's ``late=`` argument. It is None if the argument is missing, or is known only
+            at run time.
     """
 
     name: str | None
@@ -104,15 +116,18 @@ class DeduplicateCall(NamedTuple):
 
 @dataclass(slots=True)
 class ObjectsUsedByCode:
-    """The objects that the code of an agent uses.
+    """The objects and stream operations that inspection has found in an agent's code.
 
     Attributes:
-        objects: values of the names in the code, each once.
-        groupings: calls of ``group_by`` whose topic name is known.
-        has_unknown_groups: whether there are other calls of ``group_by``.
-        may_change_partitions: whether the code calls ``group_by`` or ``through``.
-        may_feed_others: whether these may write to a topic that other agents read.
-        deduplication: the first call of ``deduplicate`` whose state is known, or None.
+        objects: The objects that the code refers to by name, without duplicates.
+        groupings: The ``group_by`` calls whose repartition topic could be determined from the code.
+        has_unknown_groups: Whether the repartition topic of any ``group_by`` call could not be
+            determined.
+        may_change_partitions: Whether the code calls ``group_by`` or ``through``.
+        may_feed_others: Whether a ``group_by`` or ``through`` call may write to a topic that other
+            agents read.
+        deduplication: The first ``deduplicate`` call whose name and scope could be determined from
+            the code, or None.
     """
 
     objects: list[Any] = field(default_factory=list[Any])
@@ -124,7 +139,10 @@ class ObjectsUsedByCode:
 
     @property
     def has_derived_streams(self) -> bool:
-        """Whether the code forwards its records through a topic that it reads itself."""
+        """Whether the agent routes its stream through an intermediate Kafka topic.
+
+        ``group_by`` and ``through`` do that, and so does a ``deduplicate`` call that repartitions.
+        """
         call = self.deduplication
         return self.may_change_partitions or (call is not None and call.is_repartitioned)
 
@@ -171,8 +189,9 @@ def iter_code_objects(code: CodeType) -> Iterator[CodeType]:
 def iter_values_loaded_by_code(code: CodeType, known: dict[str, Any]) -> Iterator[Any]:
     """Yield the values of the variables and module attributes that a code object loads.
 
-    Attributes of other objects are skipped, because their names could be mistaken for agents. For
-    example, a set has an ``add`` attribute. The attributes of library modules are skipped too.
+    ``known`` maps variable names to their values. The attributes of library modules are skipped.
+    The attributes of other objects are skipped too: in ``seen.add(x)``, ``add`` must not be
+    mistaken for an agent with that name.
     """
     for name, *attributes in _scan_bytecode(code).loads:
         value = known.get(name)
@@ -183,7 +202,10 @@ def iter_values_loaded_by_code(code: CodeType, known: dict[str, Any]) -> Iterato
 
 
 class _BytecodeSummary(NamedTuple):
-    """The dotted names that a code object loads, such as `["shop", "orders"]`, and its imports."""
+    """The names that a piece of bytecode loads, and the modules that it imports.
+
+    Each loaded name is split at its dots: ``shop.orders`` becomes ``["shop", "orders"]``.
+    """
 
     loads: list[list[str]]
     imports: list[str]
@@ -191,7 +213,10 @@ class _BytecodeSummary(NamedTuple):
 
 @lru_cache(maxsize=_OBJECTS_MAX)
 def _scan_bytecode(code: CodeType) -> _BytecodeSummary:
-    """Summarize a code object's bytecode. Cached, since each table inspects the same code."""
+    """Return the names that a code object loads, and the modules that it imports.
+
+    The result is cached, because the same code is inspected once for each table.
+    """
     found, dotted = _BytecodeSummary([], []), list[str]()
     for each in dis.get_instructions(code):
         if each.opname in _LOADS_OF_NAMES:
@@ -206,7 +231,10 @@ def _scan_bytecode(code: CodeType) -> _BytecodeSummary:
 
 
 def get_function_scope(function: FunctionType) -> dict[str, Any]:
-    """Return the globals and closure variables of a function; empty cells are left out."""
+    """Return a function's global and closure variables, keyed by name.
+
+    Closure variables that have no value yet are left out.
+    """
     known: dict[str, Any] = dict(function.__globals__)
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         try:
@@ -256,7 +284,11 @@ def _parse_group_by_call(call: ast.Call, known: dict[str, Any], found: ObjectsUs
 
 
 def find_deduplicate_call(function: Any) -> DeduplicateCall | None:
-    """Return the first ``deduplicate`` call in a function's own code whose state is known."""
+    """Return the first ``deduplicate`` call in a function's source code, or None.
+
+    A call counts only if its name and scope can be determined without running the code. Helper
+    functions are not searched.
+    """
     function = inspect.unwrap(function)
     if not isinstance(function, FunctionType) or not any(
         "deduplicate" in code.co_names for code in iter_code_objects(function.__code__)
@@ -281,7 +313,11 @@ def find_deduplicate_call(function: Any) -> DeduplicateCall | None:
 
 
 def _parse_deduplicate_call(call: ast.Call, known: dict[str, Any]) -> DeduplicateCall | None:
-    """Return None if the state is unknown, or if the method belongs to another class."""
+    """Extract the arguments of a ``deduplicate`` call from its syntax tree.
+
+    Return None if the ``name`` or ``scope`` argument is known only at run time. Also return None if
+    the call has no ``within=``, because it then calls an unrelated method with the same name.
+    """
     given = {each.arg: each.value for each in call.keywords}
     name = _evaluate_constant(given.get("name"), known)
     scope = _evaluate_constant(given["scope"], known) if "scope" in given else "topic"
@@ -312,7 +348,10 @@ def _is_none(node: ast.expr | None, known: dict[str, Any]) -> bool:
 
 
 def _evaluate_constant(node: ast.expr | None, known: dict[str, Any]) -> object:
-    """Return the value of a constant, a name or an attribute; None for other expressions."""
+    """Return the value of a literal, a variable or an attribute in a syntax tree.
+
+    Variables are looked up in ``known``. Any other expression gives None.
+    """
     match node:
         case ast.Constant(value):
             return value
@@ -349,7 +388,10 @@ class AgentTopicsAndTables:
 
 
 def find_agent_connections(agent: Any, sources: Iterable[Any]) -> AgentTopicsAndTables:
-    """Return the topics of an agent, and the tables and aggregates (``sources``) that it uses."""
+    """Return the topics that an agent reads and writes, and the tables that it uses.
+
+    ``sources`` lists all tables and aggregates of the application.
+    """
     known = {id(source) for source in sources}
     reads = get_topic_names(agent.channel)
     sends: list[str] = []
@@ -390,11 +432,13 @@ def get_topic_names(channel: Any) -> list[str]:
 
 
 def find_reachable_objects(function: Any, known: Iterable[Any]) -> list[Any] | None:
-    """Return the tables, topics and agents that a function can reach; None if that is not known.
+    """Return all tables, topics and agents that a function's code could access.
+
+    Return None if inspecting the code cannot give a complete list.
 
     Args:
-        function: the function of an agent or a callback.
-        known: the tables and aggregates of the application.
+        function: The function of an agent or a callback.
+        known: All tables and aggregates of the application.
     """
     tables = {id(each) for each in known}
     found: list[Any] = []
@@ -433,7 +477,7 @@ def _get_referenced_values(value: Any) -> list[Any] | None:
 
 
 def _get_class_members(value: type) -> list[Any]:
-    """Return the members that a class defines itself, and its bases."""
+    """Return the methods and attributes that a class defines, and its base classes."""
     if _is_known_library_module(value.__module__):
         return []
     is_model = issubclass(value, ModelT)  # its other attributes belong to Faust

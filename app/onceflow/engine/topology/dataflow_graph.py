@@ -4,8 +4,9 @@ The graph is built by inspecting the application's code when the worker starts. 
 discovered at run time, such as the topic of a ``group_by``. `DataflowGraph.add_forwarding_edges`
 adds these edges.
 
-Most relations have two forms. The objects that the code *names* are enough for display. The objects
-that the code can *reach* are used where the result must be complete.
+The graph uses two kinds of inspection. The first finds the objects that the code mentions by name,
+which is enough for display. The second finds every object that the code could access, for decisions
+that need a complete result.
 """
 
 from __future__ import annotations
@@ -34,12 +35,14 @@ if TYPE_CHECKING:
 
 
 class UpstreamTopicSources(NamedTuple):
-    """The upstream topics of a topic that the application both writes and reads.
+    """The topics that feed an intermediate topic, and the maximum delay on the way.
+
+    An intermediate topic is a topic that the application both writes and reads.
 
     Fields:
-        topics: the topics whose records cause writes to that topic, directly or by closing a
-            window.
-        later_ms: how long after its event time a record may be sent.
+        topics: The topics whose records cause writes to the intermediate topic, either directly or
+            by closing a window.
+        later_ms: How long after its event time a record may be sent to the intermediate topic.
     """
 
     topics: frozenset[str]
@@ -47,7 +50,7 @@ class UpstreamTopicSources(NamedTuple):
 
 
 class DeclaredTable(Protocol):
-    """The properties of a table from which the graph derives its edges."""
+    """The properties of a table that `DataflowGraph` needs to connect it to topics."""
 
     name: str
 
@@ -68,12 +71,12 @@ class DeclaredTable(Protocol):
 
     @property
     def callback_delay_ms(self) -> int:
-        """How long after a row's event time the callback may run."""
+        """How long after an entry's event time the window-close or timer callback may run."""
         ...
 
     @cached_property
     def callback_references(self) -> ObjectsUsedByCode:
-        """The objects that the code of the callback refers to."""
+        """The objects that the table's window-close or timer callback refers to."""
         ...
 
 
@@ -82,7 +85,7 @@ class TableAndAggregateProvider(Protocol):
 
     @property
     def aggregates(self) -> Sequence[object]:
-        """The columnar aggregates."""
+        """The application's aggregates, which process records in columnar batches."""
         ...
 
     def list_tables(self) -> Sequence[DeclaredTable]:
@@ -98,9 +101,13 @@ class DataflowGraph:
     """The connections between the topics, agents, tables and callbacks of one application.
 
     Fields:
-        origins: the source topics of each intermediate topic, such as that of a ``group_by``.
-        caused: the topics of `find_internal_topic_sources`, for the sender.
-        groupings: the ``key`` and ``partitions`` arguments of each `App.group_by`, by agent name.
+        origins: Maps the target topic of each ``group_by`` or ``through`` to the topics whose
+            records are forwarded there.
+        caused: The topics that the application writes and then reads into event-time tables.
+            `find_internal_topic_sources` updates this set, which is shared with the code that sends
+            records.
+        groupings: Maps an agent's name to the ``key`` and ``partitions`` arguments of its
+            `App.group_by`.
     """
 
     def __init__(
@@ -122,11 +129,14 @@ class DataflowGraph:
     # -- what the code names --
 
     def get_agent_topics_and_tables(self, agent: Any) -> AgentTopicsAndTables:
-        """Return the topics and tables that the code of an agent names."""
+        """Return the topics and tables that an agent uses, according to its code."""
         return find_agent_connections(agent, self._state.list_state_sources())
 
     def get_output_topics(self, source: Any) -> list[str]:
-        """Return the topics that a table, its callback or an aggregate sends results to."""
+        """Return the topics to which a table or aggregate sends results or late records.
+
+        A table sends its results from its window-close or timer callback.
+        """
         sent_to = (
             [name for each in source.outputs.values() for name in get_topic_names(each.topic)]
             if source in self._state.aggregates
@@ -142,7 +152,10 @@ class DataflowGraph:
         )
 
     def map_agents_to_state_topics(self) -> dict[str, set[str]]:
-        """Return, per agent, the changelog and output topics of its tables and aggregates."""
+        """Map each agent's name to the topics that its tables and aggregates write to.
+
+        These are their changelog topics, and the output topics of the aggregates.
+        """
         return {
             name: set().union(
                 *map(self._get_written_topics, self.get_agent_topics_and_tables(agent).tables)
@@ -182,7 +195,10 @@ class DataflowGraph:
 
     @cached_property
     def reachable_by_agent(self) -> Mapping[str, list[Any] | None]:
-        """The tables, topics and agents that each agent's code can reach; None if unknown."""
+        """Maps each agent's name to all tables, topics and agents that its code could access.
+
+        The value is None if inspecting the agent's code cannot give a complete list.
+        """
         return {
             name: self._find_objects_reachable_from([agent.fun, *agent.join_tables, *agent._sinks])  # noqa: SLF001 - Faust has no other way
             for name, agent in self._agents.items()
@@ -199,14 +215,21 @@ class DataflowGraph:
 
     @cached_property
     def reachable_by_callbacks(self) -> list[Any] | None:
-        """Objects that ``on_window_close`` and ``on_due`` callbacks can reach; None if unknown."""
+        """All tables, topics and agents that window-close and timer callbacks could access.
+
+        These callbacks are ``on_window_close`` and ``on_due``. The value is None if inspecting
+        their code cannot give a complete list.
+        """
         callbacks = [each.callback_function for each in self._state.list_tables()]
         return self._find_objects_reachable_from(
             [each for each in callbacks if not is_onceflow_function(each)]
         )
 
     def find_tables_used_by_callback(self, table: Any) -> list[Any]:
-        """Return the other tables that a table's callback uses, as far as its code shows."""
+        """Return the other tables that a table's window-close or timer callback uses.
+
+        The result comes from inspecting the callback's code, and may be incomplete.
+        """
         tables = self._state.list_tables()
         reached = {
             id(each) for each in self._find_objects_reachable_from([table.callback_function]) or ()
@@ -219,7 +242,10 @@ class DataflowGraph:
     # -- event time --
 
     def add_forwarding_edges(self, topics: Iterable[str], sources: Iterable[str]) -> None:
-        """Record that streams forward the records of ``sources`` to ``topics``."""
+        """Record that ``group_by`` or ``through`` forwards from ``sources`` to ``topics``.
+
+        Raise a ConfigError if this creates a cycle in an application that uses event time.
+        """
         added = {*sources}
         for topic in topics:
             if not added <= self.origins.get(topic, frozenset()):  # else an agent just restarted
@@ -251,7 +277,7 @@ class DataflowGraph:
         return _transitive_closure(topics, causes, self.origins)
 
     def find_downstream_topics(self, source: Any) -> set[str]:
-        """Return the topics that the results of a table or aggregate can reach, by any path."""
+        """Return the topics that a table's or aggregate's results reach, even indirectly."""
         steps = [
             ({name for name, _ in found}, {topic})
             for topic, found in self._collect_internal_sends().items()
@@ -270,7 +296,10 @@ class DataflowGraph:
         )  # the edges are reversed
 
     def _find_result_topics(self, source: Any, seen: set[int]) -> set[str]:
-        """Return the topics that receive closed windows' results, directly or via other tables."""
+        """Return the topics to which a table's callback or an aggregate sends its results.
+
+        If the callback uses other tables, the result topics of those tables are included.
+        """
         seen.add(id(source))
         if source in self._state.aggregates:
             return {
@@ -306,10 +335,10 @@ class DataflowGraph:
             self._causes = None
 
     def get_topics_that_update_table(self, table: Any) -> frozenset[str]:
-        """Return the topics whose records may change a table. The table's windows close by the
-        watermarks of these topics.
+        """Return the topics whose records may change a table.
 
-        If the code does not reveal these topics, all topics are returned.
+        The event-time watermarks of these topics determine when the table's windows close. If the
+        topics cannot be determined from the application's code, all topics are returned.
         """
         self._invalidate_if_stale()
         known = self._feeds.get(id(table))
@@ -321,11 +350,12 @@ class DataflowGraph:
         return known
 
     def find_internal_topic_sources(self) -> Mapping[str, UpstreamTopicSources]:
-        """Map each intermediate topic that feeds an event-time table to its upstream topics.
+        """Map topics that the application writes and reads to the topics that feed them.
 
-        An intermediate topic is a topic that the application both writes and reads. An upstream
-        topic that is also downstream of the intermediate topic is omitted, because waiting for it
-        would be circular.
+        For example, if an agent reads A and sends to B, then B maps to A. B is included only if its
+        records reach a table that uses event time.
+
+        If B also feeds A, then A is left out, because the two topics would wait for each other.
         """
         self._invalidate_if_stale()
         if self._causes is None:
@@ -354,9 +384,10 @@ class DataflowGraph:
         return self._causes
 
     def _collect_internal_sends(self) -> dict[str, set[tuple[str, int]]]:
-        """Map each intermediate topic to its upstream topics and their send delays.
+        """Map topics that the application writes and reads to the topics that feed them.
 
-        An intermediate topic is a topic that the application both writes and reads.
+        Each value is a set of (feeding topic, delay in ms) pairs. The delay says how long after its
+        event time a record may be sent.
         """
         found: dict[str, set[tuple[str, int]]] = {}
 
@@ -405,7 +436,7 @@ class DataflowGraph:
         return found if found or has_writer else {*self._context.partition_counts}
 
     def _find_agent_inputs(self, agent: Any) -> set[str]:
-        """Return the topics that an agent reads, including those of chained ``group_by`` calls."""
+        """Return an agent's input topics, and the repartition topics of its stream."""
         reads = get_topic_names(agent.channel)
         if not reads:  # a channel in memory, which any agent may fill
             return {*self._context.partition_counts}
@@ -436,7 +467,10 @@ def is_used_by_agents_of_same_topic(
 
 
 def _transitive_closure(topics: Iterable[str], *sources: Mapping[str, Iterable[str]]) -> set[str]:
-    """Return these topics, and all that are reachable from them through the given edges."""
+    """Return ``topics``, plus all topics that can be reached from them in a graph.
+
+    Each mapping in ``sources`` holds edges of the graph: it maps a topic to its neighbours.
+    """
     found, waiting = set[str](), {*topics}
     while waiting:
         found |= waiting
@@ -456,5 +490,5 @@ def is_onceflow_function(function: Any) -> bool:
 
 
 def get_dataflow_graph(app: AppT) -> DataflowGraph:
-    """Return the graph of an app whose broker is ``onceflow://``."""
+    """Return an app's dataflow graph. The app must use an ``onceflow://`` broker URL."""
     return get_component_registry(app)[DataflowGraph]

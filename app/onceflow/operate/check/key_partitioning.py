@@ -1,7 +1,7 @@
 """Checks that the newest input records are in the partitions that their keys hash to.
 
-State is partitioned. A producer whose partitioner differs from that of Java and onceflow splits
-the state of a key across partitions, without any error.
+onceflow uses the same partitioner as Kafka's Java producer, and keeps state per partition. If a
+producer uses another partitioner, the state of a key is silently split across partitions.
 """
 
 from __future__ import annotations

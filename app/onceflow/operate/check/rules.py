@@ -1,10 +1,13 @@
-"""The findings of ``onceflow check``, and the rules that check brokers and applications.
+"""The rules that ``onceflow check`` applies to brokers and applications.
+
+Each rule returns findings. A finding is either OK or has one of these levels:
 
 - *Failure*: a worker would not start, would stop, or could lose or duplicate records.
-- *Warning*: it works now, but will fail under a condition that the finding describes.
-- *Skipped*: it was not checked. The finding says why.
+- *Warning*: the setup works now, but will fail under a condition that the finding describes.
+- *Skipped*: the check did not run. The finding says why.
 
-Every warning and failure says what to do. The checks are pure: facts in, findings out.
+Every warning and failure says what to do. The rules are pure functions of previously collected
+data.
 """
 
 from __future__ import annotations
@@ -101,8 +104,9 @@ class CheckReport:
 
     Attributes:
         app: the application's id; None if the command named no application.
-        cluster_id: None if Kafka did not answer.
-        traces: the resources that the check created in Kafka, and whether they were deleted.
+        cluster_id: the Kafka cluster's id; None if Kafka did not respond.
+        traces: one line for each temporary Kafka resource that the check created, such as its test
+            topic. The line says whether the resource was deleted.
     """
 
     app: str | None
@@ -138,11 +142,14 @@ _MIN_API_VERSIONS = {_TXN_OFFSET_COMMIT: 3, _OFFSET_FETCH: 7}
 
 _DAY_MS = 86_400_000
 _SKEW_WARNING_S = 2.0
-"""Clock skew that causes a warning, because record ages and log times become misleading."""
+"""The clock skew between this machine and a broker above which the check warns.
+
+A larger skew makes record ages and log timestamps misleading.
+"""
 _SKEW_FAILURE_S = 1_800.0
 """The clock skew between this machine and a broker above which the check fails.
 
-By default, brokers accept timestamps up to one hour in the future. This is half of that.
+The value is half of Kafka's default limit for future timestamps, which is one hour.
 """
 
 INTERNAL_TOPICS = ("__transaction_state", CONSUMER_OFFSETS_TOPIC)
@@ -150,9 +157,10 @@ INTERNAL_TOPICS = ("__transaction_state", CONSUMER_OFFSETS_TOPIC)
 
 
 def check_api_versions(versions: Mapping[int, int]) -> Finding:
-    """Check that the brokers support the required API versions.
+    """Check that the brokers support the API versions of Kafka 2.5 or later.
 
-    Kafka 2.5 introduced fencing by group metadata and stable offsets.
+    Exactly-once processing needs two features of that release: fencing by consumer group metadata,
+    and stable offset fetches.
     """
     report = CheckFindingFactory("version")
     if not versions:
@@ -400,11 +408,10 @@ def report_kafka_unreachable(error: Exception) -> Finding:
 
 _TOPOLOGY_COMMAND = "onceflow topology MODULE:APP -o commands"
 _TOMBSTONE_RETENTION_MIN_MS = 3_600_000
-"""The lowest ``delete.retention.ms`` of a changelog that passes without a warning.
+"""``onceflow check`` warns if a changelog's ``delete.retention.ms`` is below this value.
 
-A restarted worker reuses its state store only if its downtime was below half of
-``delete.retention.ms``. If the allowed downtime were under half an hour, nearly every restart would
-need a full restore.
+A restarted worker can reuse its state store only if it was down for less than half of
+``delete.retention.ms``. With a lower setting, nearly every restart would need a full restore.
 """
 
 
@@ -434,7 +441,10 @@ class AppKafkaState:
 
 
 _RETAINED_TOPIC_ROLES = frozenset({TopicRole.REPARTITION, TopicRole.OUTBOX, TopicRole.DEAD_LETTER})
-"""Topics whose records must be retained until the application or an operator deletes them."""
+"""The kinds of internal topics from which Kafka's retention must not delete records.
+
+Only the application or an operator may delete these records.
+"""
 
 _ARRIVAL_TIME_WARNING = "windows use each record's arrival time instead of its event time"
 _CREATE_TIME_CONFIG = {"message.timestamp.type": "CreateTime"}
@@ -447,7 +457,7 @@ _MISCONFIGURATION_EFFECTS = {
     "message.timestamp.before.max.ms": "the topic rejects old records",
     "message.timestamp.after.max.ms": "the topic rejects records with future timestamps",
 }
-"""The consequence of a wrong value for each setting of an internal topic."""
+"""Maps a topic setting to a message about what goes wrong if it is misconfigured."""
 
 
 def check_app_kafka_resources(facts: AppKafkaState) -> Iterator[Finding]:
@@ -699,7 +709,10 @@ def _check_acls(facts: AppKafkaState) -> Finding:
 
 
 def _format_missing_acls(facts: AppKafkaState, user: AclNeededBy) -> str:
-    """Return the ACLs that workers or commands lack, as text; "" if none is missing."""
+    """Return a text that lists the missing ACLs, or "" if no ACL is missing.
+
+    ``user`` selects whose ACLs are checked: the workers' or the CLI commands'.
+    """
     granted: dict[tuple[AclResourceType, str], frozenset[str] | None] = {
         (AclResourceType.TOPIC, name): frozenset()
         if topic_facts.is_denied

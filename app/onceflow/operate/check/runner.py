@@ -1,12 +1,11 @@
-"""Runs ``onceflow check``: collects facts and passes them to the checks, in a fixed order.
+"""Runs ``onceflow check``: inspects Kafka and this machine, and applies all checks.
 
-The check leaves nothing behind in Kafka. The probe creates a topic ``onceflow-check-...``, commits
-one record to it in a transaction, and deletes the topic; the report says so. Sinks are opened only
-on request, because this creates their tables.
+The checks run in a fixed order. To test transactions, the command creates a topic
+``onceflow-check-...``, commits one record to it, and deletes it again. The report mentions this
+topic. Sinks are opened only on request, because opening a sink creates its database tables.
 
-This module also has the checks of this machine and its connections (disk, open files, HTTP port,
-sinks, coordinator) and of failing agents. Collecting a fact and turning it into a finding are
-separate functions.
+This module also defines the checks for disk space, open files, the HTTP port, sinks, the
+coordinator and failing agents. Collecting data and evaluating it are separate functions.
 """
 
 from __future__ import annotations
@@ -105,10 +104,10 @@ def report_failing_agents(dead_letters: Iterable[DeadLetter]) -> Iterator[Findin
 def _read_newest_dead_letters(
     config: ClientConfig, starts: Mapping[Partition, int], ends: Mapping[Partition, int]
 ) -> list[DeadLetter]:
-    """Return each partition's newest dead letters between ``starts`` and ``ends``. This call does
-    blocking I/O.
+    """Read the newest dead letters of each partition, between two offsets.
 
-    Records after ``ends`` belong to open transactions.
+    ``starts`` and ``ends`` give the offsets for each partition. Reading stops at ``ends``, because
+    later records belong to open transactions. This call does blocking I/O.
     """
     dead_letters: list[DeadLetter] = []
     for partition, start in starts.items():

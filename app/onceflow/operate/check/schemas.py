@@ -1,4 +1,4 @@
-"""Checks the registered schemas against the classes that an application declares."""
+"""Checks that an application's record classes are compatible with the Schema Registry."""
 
 from __future__ import annotations
 
@@ -39,7 +39,10 @@ def check_schema_compatibility(runtime: EngineRuntime) -> list[Finding]:
 def _get_schema_text(
     schemas: SchemaCache, request: SchemaWriterSpec, latest: RegisteredSchema | None
 ) -> str | None:
-    """Return the schema generated from a topic's class, or None if a worker needs none."""
+    """Generate a schema from a topic's record class, and return the schema's text.
+
+    Return None if workers will write with the latest registered schema instead.
+    """
     try:
         return request.generate_schema(None if latest is None else latest.schema)
     except ConfigError:

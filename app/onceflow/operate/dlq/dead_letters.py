@@ -1,19 +1,18 @@
-"""Reads and parses an application's dead letters, and finds those that would be late on replay.
+"""Reads an application's dead-letter queue, and predicts which replays would be late.
 
-A dead letter has the key, value and headers of the failed record, followed by onceflow's headers,
-which say where the record came from and why it failed. A record without these headers was written
-by another program. It is listed, but cannot be replayed.
+A dead letter is a copy of a failed record, with extra headers that say where it came from and why
+it failed. A dead letter without these headers was written by another program. It is listed, but
+cannot be replayed.
 
-The transaction that replays a dead letter also writes a receipt to the topic
-``<app>-dead-letter-replayed``. The receipt's key is the id of the dead-letter topic plus the
-partition and offset of the dead letter, so old receipts do not match new records if the topic is
-recreated. The receipt topic is compacted, so receipts are kept forever. Committed offsets could not
-serve as receipts. Offsets cannot mark individual records, and Kafka deletes the offsets of an empty
-group after a week.
+When a dead letter is replayed, the same transaction writes a receipt to the compacted topic
+``<app>-dead-letter-replayed``. Receipts are kept forever. A receipt's key has the dead letter's
+topic id, partition and offset, so old receipts do not match a recreated topic. Committed offsets
+could not replace receipts: they cannot mark individual records, and they expire after a week in an
+empty group.
 
-A dead letter is late if the windows that its record belongs to have closed. The watermarks are read
-from the committed offsets. Watermarks keep advancing on idle partitions, so more records may be
-late by the time the replay delivers them.
+A replayed record is late if its windows have already closed. This is predicted from the watermarks
+that are stored with the committed offsets. Watermarks keep advancing on idle partitions, so the
+actual replay may have more late records.
 """
 
 from __future__ import annotations
@@ -93,15 +92,18 @@ class FailedRecordOrigin(NamedTuple):
 class DeadLetter:
     """A record of the dead-letter topic, with onceflow's headers parsed.
 
+    It holds either an input record on which an agent failed, or rows that a sink rejected.
+
     Attributes:
         origin: where the failed record came from; None if another program wrote the dead letter.
-        agent: the agent that failed on the record; empty for rows that a sink rejected.
-        sink: the sink that rejected the rows; empty for records.
-        error, stack: the error and its stack trace. For rejected rows, ``stack`` is the rows as
-            text.
-        is_whole: False if the record was too large to copy, so that only its origin is known.
-        readers: the header that addresses a replayed record to the agents that failed on it; None
-            in dead letters from old releases.
+        agent: the name of the agent that failed; empty if a sink rejected rows.
+        sink: the name of the sink that rejected rows; empty if an agent failed.
+        error, stack: the error and its stack trace. If a sink rejected rows, ``stack`` has those
+            rows as text.
+        is_whole: False if the failed record was too large to copy, so that only its origin is
+            known.
+        readers: a header value that names the agents that failed on the record. Only these agents
+            receive the replayed record. It is None in dead letters from old releases.
     """
 
     place: DeadLetterId
@@ -143,10 +145,11 @@ def parse_dead_letters(run: RecordRun) -> Iterator[DeadLetter]:
 
 
 def split_dead_letter_headers(headers: Headers) -> tuple[dict[str, str], Headers]:
-    """Separate the headers that onceflow added to a dead letter from the original ones.
+    """Split a dead letter's headers into onceflow's headers and the record's original headers.
 
-    The added headers are returned by name. The failed record may itself be a dead letter that
-    someone resent with its headers. Therefore only the last header of each name counts as added.
+    onceflow's headers are returned as a dict by name. A name can occur twice if the failed record
+    was itself a resent dead letter. In that case, only the last occurrence counts as added by
+    onceflow.
     """
     own_headers: dict[str, str] = {}
     original: Headers = []
@@ -183,10 +186,10 @@ def get_source_partition(dead_letter: DeadLetter) -> Partition | None:
 
 
 class RedriveReceipt(NamedTuple):
-    """Records when and by whom a dead letter was replayed.
+    """A stored note of when a dead letter was replayed, and by whom.
 
     ``offset`` is the offset of the replayed copy of the record. It is stored only if the
-    application has several versions.
+    application has several versions, as in a blue/green upgrade.
     """
 
     unix_ms: int
@@ -196,11 +199,12 @@ class RedriveReceipt(NamedTuple):
 
 @dataclass(frozen=True)
 class RedriveVersionRouter:
-    """Decides which application version receives a replayed dead letter.
+    """Decides which version of a blue/green upgrade receives a replayed dead letter.
 
-    ``owner`` is the version whose dead-letter queue holds the record. If the record failed while
-    that version was active, the record goes to the currently active version. If the record failed
-    in shadow mode, it goes only to the standby version in which it failed.
+    ``owner`` is the application version whose dead-letter queue holds the record. If the record
+    failed while ``owner`` was active, it goes to the currently active version. If it failed while
+    ``owner`` was a standby in shadow mode, it goes only to ``owner``.
+
     `engine.clients.upgrade_version_history` defines the rules.
     """
 
@@ -218,16 +222,23 @@ class RedriveVersionRouter:
         return len({self.owner, *family.former, *family.list_standbys()}) > 1
 
     def failed_in_shadow_mode(self, dead_letter: DeadLetter) -> bool:
-        """Return whether a record failed in shadow mode."""
+        """Return whether a record failed while its application version was in shadow mode.
+
+        In a blue/green upgrade, a version in shadow mode processes input, but its output is
+        suppressed.
+        """
         # Release c43723ae does not record the mode.
         return _is_marked_as_shadow_failure(dead_letter) or not self.family.was_active(self.owner)
 
     def is_stale_shadow_failure(self, dead_letter: DeadLetter) -> bool:
-        """Return whether a record failed in shadow mode, in a version that is now active."""
+        """Return whether a record failed in a standby version that has since become active.
+
+        At the time of the failure, that version ran in shadow mode, with its output suppressed.
+        """
         return _is_marked_as_shadow_failure(dead_letter) and self.owner == self.family.active
 
     def get_recipient_version(self, dead_letter: DeadLetter) -> str:
-        """Return the id of the version that has to process the replayed record."""
+        """Return the id of the application version that must process a replayed dead letter."""
         return (
             self.owner
             if dead_letter.sink or self.failed_in_shadow_mode(dead_letter)
@@ -252,14 +263,14 @@ class RedriveVersionRouter:
         return {name: find_known_topics(metadata) for name, metadata in self.family.notes.items()}
 
     def redirect_to_recipient(self, dead_letter: DeadLetter) -> DeadLetter:
-        """Redirect a dead letter to the repartition topic of the version that will process it.
+        """Return a copy of a dead letter that points to the recipient version's repartition topic.
 
-        Each version has its own repartition topics. The result is a copy whose origin is the
-        corresponding topic of the recipient. If that is impossible, the dead letter is returned
-        unchanged.
+        In a blue/green upgrade, each application version has separate repartition topics. A record
+        that failed in the old version's topic must be replayed into the new version's equivalent
+        topic. So the copy has that topic as its origin.
 
-        A record with other onceflow headers is not redirected, because those headers are valid only
-        in the topic that they name.
+        The dead letter is returned unchanged if it cannot be redirected. For example, a record may
+        have further onceflow headers, which are valid only in the original topic.
         """
         origin = dead_letter.origin
         topic = None if origin is None else self._repartition_topic_map.get(origin.topic)
@@ -277,11 +288,12 @@ class RedriveVersionRouter:
 
     @cached_property
     def _repartition_topic_map(self) -> dict[str, str]:
-        """Maps each repartition topic of ``owner`` to the active version's equivalent topic.
+        """Maps the repartition topics of the version ``owner`` to those of the active version.
 
-        The map is empty if the active version has rebuilt a table from the input. In that case, the
-        active version has already repartitioned and processed the original record. It could not
-        skip that record, because a dead letter does not identify the upstream input record.
+        The map is empty if the active version rebuilt a table by reprocessing the input. That
+        reprocessing included the failed record, so a replay would process the record twice. The
+        reprocessing could not skip the record, because a dead letter from a repartition topic does
+        not identify the original input record.
         """
         active, metadata = self.family.active, self.family.notes
         plan = find_standby_plan(metadata[active])
@@ -317,9 +329,9 @@ def _is_marked_as_shadow_failure(dead_letter: DeadLetter) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class DeadLetterQueue:
-    """An application's dead-letter topic, and the receipts of its replayed records.
+    """Reads an application's dead-letter topic, and the receipts that mark replayed records.
 
-    ``app_id`` is the application version whose code this process has imported.
+    ``app_id`` is the id of the application version whose code this process has imported.
     """
 
     app_id: str
@@ -333,9 +345,9 @@ class DeadLetterQueue:
 
     @property
     def shared_routing(self) -> RedriveVersionRouter | None:
-        """The router that selects the version to receive each replayed record.
+        """The router that decides which application version receives a replayed dead letter.
 
-        It is None if the application has only one version.
+        It is None if the application has only one version, so that no routing is needed.
         """
         return self.routing if self.routing is not None and self.routing.is_shared else None
 
@@ -424,12 +436,15 @@ async def open_dlq_of_version(
 
 
 class LateRecordOutcome(StrEnum):
-    """The way in which a table or its timers handle a late record."""
+    """What happens to a record that arrives too late for a table or for timers."""
 
     LATE_TOPIC = "late_topic"
-    """The record goes to the table's late topic."""
+    """The late record is sent to the topic that the table has configured for late records."""
     ONLY_COUNTED = "only_counted"
-    """The table has no late topic: the record is counted in a metric, and changes nothing."""
+    """The late record is dropped, and only counted in a metric.
+
+    This happens if the table has no topic for late records.
+    """
     FIRES_AT_ONCE = "fires_at_once"
     """The record sets timers for a time that has passed, so they fire immediately."""
     EXPIRES_AT_ONCE = "expires_at_once"
@@ -578,7 +593,10 @@ class _LateRedriveChecker:
         )
 
     def _find_recipient_agents(self, dead_letter: DeadLetter) -> list[str]:
-        """Return the agents that would receive the replayed record; see `pop_readers_header`."""
+        """Return the agents that would receive a dead letter's record if it were replayed.
+
+        Workers apply the same rule in `pop_readers_header`.
+        """
         topic = "" if dead_letter.origin is None else dead_letter.origin.topic
         readers = {
             edge.end
@@ -589,7 +607,10 @@ class _LateRedriveChecker:
         return sorted(readers.intersection([f"agent:{name}" for name in named]) or readers)
 
     def _find_table_partition(self, table: str, agents: Collection[str], number: int) -> int | None:
-        """Return the record's partition in a table; None if its key determines the partition."""
+        """Return the table partition that a record from input partition ``number`` would reach.
+
+        Return None if the record may be repartitioned on the way, so that its partition is unknown.
+        """
         edges = [each for each in self.ways if each.start in agents]
         users = {each.start for each in edges if each.end == table and each.kind is EdgeKind.USES}
         is_repartitioned = any(e.kind is EdgeKind.REPARTITIONS and e.start in users for e in edges)

@@ -1,17 +1,17 @@
 """Replays (redrives) dead letters to their original partitions, each exactly once.
 
-Dead letters are replayed in batches. Each batch is one Kafka transaction with the records and one
-receipt per record. All replays of an application share a transactional id. A new replay takes it
-over, which aborts the open transaction of an earlier one. After that, a dead letter has a committed
-receipt if and only if it was replayed. So a replay can be killed at any time and restarted. If two
-run concurrently, the later one fences the earlier one, and nothing is sent twice.
+Each batch of records is sent in one Kafka transaction, together with one receipt per record. A
+receipt marks a dead letter as replayed. All replay commands of an application share a transactional
+id. So a new command fences an earlier command and aborts its open transaction. A command can
+therefore be killed, restarted or run twice, and nothing is sent twice.
 
-A replayed record keeps its key, value, headers, partition and, unless overridden, its timestamp. It
-is appended after any records that arrived in the meantime. The record gets two more headers. The
-first header identifies the dead letter. The second header names the application and the agents that
-failed, so that other consumers of the topic do not process the record again. A third header is
-added for the event time in two cases: the event time was overridden, or it is so old that retention
-would delete the record unread.
+A replayed record is appended to its original partition. It keeps its key, value and headers. It
+also keeps its timestamp, unless that is overridden. The replay adds these headers:
+
+- The position of the dead letter.
+- The application and the agents that failed, so that other readers of the topic do not process the
+  record again.
+- The event time, if it was overridden or is so old that retention would delete the record unread.
 """
 
 from __future__ import annotations
@@ -73,11 +73,12 @@ class RedriveStatus(StrEnum):
     RECORD_GONE = "record_gone"
     """The record was too large to copy to the DLQ, and its original topic no longer has it."""
     REPROCESSED = "reprocessed"
-    """A reset has made the application process the original record again."""
+    """The dead letter is obsolete: an application reset has reprocessed the original record."""
     SHADOW_MODE = "shadow_mode"
-    """The record failed in shadow mode, in the version that has since become active.
+    """The record needs no replay, because another application version has emitted its output.
 
-    The previous version has already emitted the record's output.
+    During a blue/green upgrade, the record failed in the standby version, which ran in shadow mode.
+    That version has since become active.
     """
 
 
@@ -98,9 +99,10 @@ def plan_redrive(
 ) -> list[PlannedRedrive]:
     """Decide which of the selected dead letters can be replayed.
 
-    ``is_retained`` returns whether the original topic still has a record. It is called only for
-    records that were too large to copy. ``orphaned_topics`` are the topics that the application
-    does not read. ``dlq`` provides the effects of resets and of other versions.
+    ``is_retained`` returns whether the failed record is still in its original topic. It is called
+    only for records that were too large to copy to the DLQ. ``orphaned_topics`` are the topics that
+    the application no longer reads. If ``dlq`` is given, application resets and blue/green upgrades
+    are also taken into account.
     """
 
     def determine_redrive_status(dead_letter: DeadLetter) -> RedriveStatus:
@@ -128,7 +130,10 @@ def _find_redrive_obstacle(
     topic: str,
     orphaned_topics: Collection[str],
 ) -> RedriveStatus | None:
-    """Return the reason why a replayed record would be processed twice or not at all, or None."""
+    """Return the reason why a dead letter must not be replayed, or None.
+
+    A replay is ruled out if the record would be processed twice, or if no agent would read it.
+    """
     is_read = topic not in orphaned_topics
     if dlq is not None and dlq.is_reprocessed_by_reset(dead_letter):
         return RedriveStatus.REPROCESSED
@@ -203,7 +208,7 @@ def recover_original_record(config: ClientConfig, dead_letter: DeadLetter) -> Ou
 
 
 async def ensure_receipt_topic(app: Any, dlq: DeadLetterQueue) -> DeadLetterQueue:
-    """Create the receipt topic if it does not exist."""
+    """Create the topic that tracks replayed dead letters, if it does not exist."""
     if dlq.has_notes:
         return dlq
     if not app.conf.topic_allow_declare:
@@ -230,17 +235,17 @@ def redrive_dead_letters(
     time_ms: int | None = None,
     max_ages_ms: Mapping[str, int | None] | None = None,
 ) -> int:
-    """Replay dead letters that are ready, and return their number.
+    """Send dead letters back to their original topics, and return how many were sent.
 
-    This call does blocking I/O.
-
-    Records that another replay has sent since planning are skipped. ``time_ms`` replaces the event
-    times of the records, and ``max_ages_ms`` is the result of `fetch_max_record_ages_ms`.
+    A dead letter is skipped if another command has replayed it in the meantime. ``time_ms``
+    replaces the event times of the records. ``max_ages_ms`` is the result of
+    `fetch_max_record_ages_ms`. This call does blocking I/O.
 
     Raises:
-        OutcomeUnknown, Unreachable: run it again; the records that were sent have receipts.
+        OutcomeUnknown, Unreachable: Kafka did not respond. A retry is safe, because it skips the
+            records that were sent.
         SerializationError: a record is too large to send.
-        DataAtRisk: a cutover has begun since planning.
+        DataAtRisk: the cutover of a blue/green upgrade has begun since the replay was planned.
     """
     remaining, sent = dead_letters, 0
     owner = dlq.app_id if dlq.routing is None else dlq.routing.owner
@@ -272,7 +277,7 @@ def redrive_dead_letters(
 
 
 def redrive_transactional_id(owner: str) -> str:
-    """Return the transactional id of all replays from the dead-letter queue of one version."""
+    """Return the transactional id for replaying the dead letters of the application ``owner``."""
     return transactional_id(owner, "dead-letter-replay")
 
 
@@ -283,10 +288,10 @@ def _commit_redrive_unless_cutting_over(
     copies: Mapping[DeadLetterId, OutgoingRecord],
     receipt: RedriveReceipt,
 ) -> None:
-    """Commit replayed records and their receipts, unless an upgrade's cutover has begun.
+    """Commit replayed records and their receipts, or abort if a blue/green cutover has begun.
 
-    The function first delivers the records to their topics, and only then checks for a cutover. So
-    a cutover that begins after the check sees the records, and does not leave them unprocessed in a
+    The order matters: the records are produced first, and the cutover is checked afterwards. So a
+    cutover that begins after the check sees the records. It cannot leave them unprocessed in a
     repartition topic.
     """
 
@@ -336,7 +341,8 @@ def take_next_transaction_batch(dead_letters: Sequence[DeadLetter]) -> Sequence[
 def _estimate_record_bytes(dead_letter: DeadLetter) -> int:
     """Estimate the size of the record that a replay of this dead letter sends.
 
-    A record that was too large to copy to the DLQ counts as a whole batch.
+    The size is unknown if the record was too large to copy to the DLQ. The estimate is then the
+    size limit of a whole replay transaction.
     """
     return dead_letter.size_bytes if dead_letter.is_whole else REPLAY_BYTES_MAX
 

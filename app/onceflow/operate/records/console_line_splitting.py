@@ -1,8 +1,8 @@
-"""Splits the lines of ``kafka-console-consumer`` and ``kcat -K`` into the parts of a record.
+"""Parses the output lines of ``kafka-console-consumer`` and ``kcat -K`` into record fields.
 
-The console consumer prints these columns, all optional, with one separator: timestamp, partition,
-offset, delivery count, leader epoch, headers, key and value. Nothing is quoted, so a line that has
-two plausible readings is rejected.
+The console consumer can print these columns: timestamp, partition, offset, delivery count, leader
+epoch, headers, key and value. All columns are optional and use the same separator. Nothing is
+quoted, so a line can be ambiguous. Such a line is rejected.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ _NULLS: Final = ("null", "NULL")
 """The strings that the console consumer and ``kcat -Z`` print for a null key or value."""
 
 _KEY_CHARACTERS_MAX: Final = 1024
-"""How many characters after a line's key are searched for another separator.
+"""How many characters after an input line's key are searched for a second key separator.
 
-Another separator can make the key ambiguous. The limit bounds the cost of the search.
+A second separator can make it unclear where the key ends. The limit keeps the search cheap.
 """
 
 _NO_HEADERS: Final = "NO_HEADERS"
@@ -34,7 +34,8 @@ class InputColumnOptions(NamedTuple):
 
     Fields:
         separator: the column separator; None if lines have no key.
-        null: the only text that stands for a missing key or value; None for the tools' defaults.
+        null: the text that stands for a null key or value. If it is None, the conventions of kcat
+            and kafka-console-consumer apply.
         has_headers: whether a column of headers precedes the key; None if unspecified.
     """
 
@@ -160,7 +161,7 @@ class ConsoleLineSplitter:
             )
 
     def _looks_like_whole_value(self, text: str) -> bool:
-        """Return whether ``text`` is probably a complete record value, not just its end."""
+        """Return whether ``text`` looks like a complete record value: a null or valid JSON."""
         is_likely = self._is_json or text.startswith(("{", "["))
         return text in self._nulls or (is_likely and is_json_text(text))
 

@@ -1,6 +1,7 @@
-"""Encodes input lines with the application's serializers, for ``try`` and ``topic send``.
+"""Converts lines of text to Kafka records, for ``onceflow try`` and ``onceflow topic send``.
 
-A line is a value, a key and a value, or a record printed by ``topic read -o json`` or ``kcat -J``.
+The application's serializers encode the records. A line can hold a value, a key and a value, or a
+whole record as printed by ``onceflow topic read -o json`` or ``kcat -J``.
 """
 
 from __future__ import annotations
@@ -118,10 +119,11 @@ class LineToRecordEncoder:
     async def _encode_printed_key(
         self, line: InputLine, key: bytes | None, json: bytes | None
     ) -> bytes | None:
-        """Return the bytes of a key that a command-line tool has printed.
+        """Serialize a record key that was read from the output of a tool such as kcat.
 
-        If the topic's keys have a schema, the key's ``json`` form is encoded with that schema.
-        Otherwise ``key`` is returned unchanged.
+        ``key`` is the key as raw bytes, and ``json`` is the key as JSON, if available. If the topic
+        has a key schema, ``json`` is encoded with that schema. Otherwise ``key`` is returned
+        unchanged.
         """
         if json is None or self._key_schema is None:
             return key

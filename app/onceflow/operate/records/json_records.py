@@ -1,9 +1,11 @@
-"""Converts records to and from the JSON of ``onceflow topic read -o json`` and ``kcat -J``.
+"""Converts records to and from the JSON lines of ``onceflow topic read -o json``.
 
-``key`` and ``value`` are JSON. Sometimes the original bytes cannot be derived from that JSON, for
-example for plain text. The line then also has the exact bytes. UTF-8 bytes go into ``key_text`` or
-``value_text``. Other bytes go into ``key_hex`` or ``value_hex``. So a printed line round-trips to
-the same record.
+The output of ``kcat -J`` can also be parsed.
+
+A line shows the record's ``key`` and ``value`` as JSON. That form can lose the original bytes, for
+example for plain text. The line then has an extra field with the exact bytes: ``key_text`` or
+``value_text`` for UTF-8, and ``key_hex`` or ``value_hex`` for other data. So parsing a printed line
+gives the original record.
 """
 
 from __future__ import annotations
@@ -29,12 +31,14 @@ This is safe because line breaks inside JSON strings are escaped.
 
 
 class ParsedJsonRecord(NamedTuple):
-    """A record parsed from a line of JSON output.
+    """A record parsed from a line of ``onceflow topic read -o json`` or ``kcat -J``.
 
     Fields:
-        is_written: whether ``value`` has the record's exact bytes rather than its decoded JSON.
-        key_json: the JSON of the key, if a schema may have decoded it.
-        error: why the tool could not print the record.
+        is_written: True if ``value`` has the record's exact bytes. False if ``value`` is JSON that
+            must still be serialized.
+        key_json: the key as JSON, for topics with a key schema. It is None if the key's exact bytes
+            are known.
+        error: the error message if kcat could not decode the key or value.
     """
 
     key: bytes | None
@@ -78,10 +82,10 @@ def build_record_document(
 def _format_key_or_value(
     name: str, raw: bytes | None, schemas: SchemaCache | None
 ) -> tuple[Any, dict[str, str]]:
-    """Convert a record's key or value to JSON.
+    """Convert a record's key or value to JSON, and return ``(json, extra_fields)``.
 
-    Return a pair: the JSON, and a dict with an extra field that holds the exact bytes. The dict is
-    empty if the bytes can be derived from the JSON.
+    ``extra_fields`` is empty if the original bytes can be derived from the JSON. Otherwise it has
+    one field with the exact bytes, such as ``value_hex``.
     """
     if raw is None:
         return None, {}

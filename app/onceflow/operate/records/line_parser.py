@@ -34,7 +34,10 @@ _BYTE_ORDER_MARKS = (
 
 
 _INVALID_BYTE_MARK = "\udcff"
-"""Replaces undecodable bytes. It is a lone surrogate, which no decoder returns for valid input."""
+"""The character that replaces undecodable input bytes, so that they can be detected later.
+
+It is a lone surrogate, which no decoder returns for valid input.
+"""
 
 _ERROR_HANDLER_NAME = "onceflow-marking"
 _MISSING = object()
@@ -155,10 +158,10 @@ class KeyTimeExtractor:
         self._had_key = False
 
     def extract(self, line: InputLine) -> tuple[Any, float | None]:
-        """Return the key of a line's record, and its timestamp in seconds since 1970.
+        """Return the key and the Unix timestamp from the configured fields of a JSON line.
 
-        A line may lack the key field, because some programs omit nulls. But if no earlier line had
-        the field, its name is assumed to be misspelled, and an error is raised.
+        A missing key field gives the key None, because JSON writers often omit nulls. But if no
+        earlier line had that field, the field name is probably misspelled, so an error is raised.
         """
         if self._key is None and self._time is None:
             return None, None
@@ -202,7 +205,10 @@ class KeyTimeExtractor:
 
 
 def _get_nested_field(value: Any, path: str) -> Any:
-    """Return the field at a dotted path, or `_MISSING`. A literal dotted name takes precedence."""
+    """Return the field at a dotted path such as ``a.b`` in nested dicts, or `_MISSING`.
+
+    A dict key that is literally ``"a.b"`` takes precedence over the nested field.
+    """
     if not isinstance(value, dict):
         return _MISSING
     fields = cast("dict[str, Any]", value)

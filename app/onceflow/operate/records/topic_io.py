@@ -75,7 +75,7 @@ async def _build_missing_topic_error(
 
 
 def _get_declared_topics(target: CommandTarget) -> Mapping[str, Any]:
-    """Return the application's topics as a worker would create them, by name."""
+    """Map the name of each topic that the application declares to the topic's definition."""
     if target.runtime is None:
         return {}
     return {topic.name: topic for topic in describe_topology(target.runtime).topics}
@@ -84,12 +84,13 @@ def _get_declared_topics(target: CommandTarget) -> Mapping[str, Any]:
 def read_committed_topic_records(
     target: CommandTarget, start: Mapping[Partition, int], *, is_followed: bool
 ) -> Iterator[list[RecordRun]]:
-    """Yield committed records up to the current end, or indefinitely if ``is_followed``.
+    """Yield batches of a topic's committed records, from ``start`` to the current end.
 
-    This call does blocking I/O.
+    If ``is_followed`` is True, keep waiting for new records, like ``tail -f``. This call does
+    blocking I/O.
 
     Raises:
-        LogSilent: no record came for ``LOG_IDLE_TIMEOUT_S`` although some are left.
+        LogSilent: unread records remain, but no record arrived for ``LOG_IDLE_TIMEOUT_S``.
     """
     with closing(ChangelogReader(target.config, start)) as reader:
         yield from filter(None, poll_until_end(reader, is_followed=is_followed))
@@ -107,9 +108,9 @@ async def send_lines_as_records(
 
     After each batch, ``count_sent`` receives the number of records sent so far.
 
-    If the command names an application, the application's serializers encode the keys, and the
-    values that have a schema. A missing topic is created if the application declares it. Without an
-    application, keys are sent as text.
+    If ``target`` includes an application, its serializers encode the keys. They also encode the
+    values if the topic has a value schema. A missing topic is created if the application declares
+    it. Without an application, keys are sent as text.
     """
     await _ensure_topic(target, topic)
     encoder = LineToRecordEncoder(target.app, topic, line_format)

@@ -1,7 +1,8 @@
-"""Runs an application on lines of text instead of Kafka, and returns its results and tables.
+"""Implements ``onceflow try``: runs an application on lines of text, without Kafka.
 
-The application runs in the real engine, on a log in memory (`onceflow.testing`), so that nothing
-outside the process changes.
+The application runs in the real engine, but its topics are in memory (`onceflow.testing`). So
+nothing outside the process changes. The results are the output records and the final table
+contents.
 """
 
 from __future__ import annotations
@@ -35,9 +36,9 @@ _SETTLE_TIMEOUT_S: Final = 3_600.0
 """Timeout for processing one batch of lines. It is long because an application may be slow."""
 
 _UNBATCHED_LINES: Final = 200
-"""How many of the first input lines are processed one at a time.
+"""The number of initial input lines that are processed one by one instead of in batches.
 
-The results of these lines therefore appear in the order of the input.
+This makes their results appear in input order.
 """
 
 
@@ -51,10 +52,10 @@ class DecodedOutputRecord(NamedTuple):
 
 
 class DecodedDeadLetter(NamedTuple):
-    """A record that the application dead-lettered.
+    """A record that the application dead-lettered, decoded for display.
 
     Fields:
-        error: the application's frames of the stack trace, and the error message.
+        error: the stack trace and error message, without library frames.
     """
 
     topic: str
@@ -83,7 +84,10 @@ def decode_produced_record(
 
 
 class InMemoryAppRun:
-    """Runs an application on an in-memory log. Use it as an asynchronous context manager."""
+    """Runs an application with in-memory topics instead of Kafka, for ``onceflow try``.
+
+    Use it as an asynchronous context manager.
+    """
 
     def __init__(self, app: Any, directory: Path, line_format: LineFormat) -> None:
         topology = describe_topology(get_runtime(app))
@@ -116,10 +120,10 @@ class InMemoryAppRun:
         await self._exit_stack.__aexit__(error_type, error, traceback)
 
     async def process_lines(self, topic: str, lines: Sequence[InputLine]) -> None:
-        """Process lines as records of a topic.
+        """Feed input lines to the application as records of ``topic``, and wait for processing.
 
         Raises:
-            WorkerFailed: a worker would have stopped.
+            WorkerFailed: an error occurred that would have stopped a real worker.
         """
         self._hidden_topics.add(topic)
         encoder = LineToRecordEncoder(self._app, topic, self._line_format)

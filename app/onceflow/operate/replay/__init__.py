@@ -1,1 +1,1 @@
-"""``onceflow replay`` and ``audit``: run an application on its state history."""
+"""Implements ``onceflow replay`` and ``onceflow audit``, which re-run past input."""

@@ -26,15 +26,15 @@ from onceflow.operate.replay.state_history import StateHistory
 
 @dataclass(frozen=True, slots=True)
 class AuditResult:
-    """The result of an audit.
+    """The result of an audit, which recomputes tables and compares them with stored state.
 
     Attributes:
         from_ms, until_ms: the period that was audited.
         rows: the number of changed entries per table.
-        differences: the entries whose stored value differs from the recomputed one.
-        unsteady: tables that are excluded as nondeterministic. Their entries depend on the order of
-            several inputs, differ between runs, come from a compacted topic, have a wall-clock TTL,
-            or come from a callback that was due but had not yet run.
+        differences: the entries whose stored value differs from the recomputed value.
+        unsteady: the tables that were excluded because they cannot be recomputed reliably. Their
+            entries may depend on the order of several inputs, or differ between runs. They may also
+            depend on a compacted topic, a wall-clock TTL, or an overdue callback.
     """
 
     from_ms: int
@@ -46,9 +46,10 @@ class AuditResult:
     def exclude_nondeterministic(
         self, second_differences: Iterable[Mapping[str, Any]]
     ) -> AuditResult:
-        """Return a copy of this result without the nondeterministic tables.
+        """Return a copy of this result without the differences in nondeterministic tables.
 
-        A table is nondeterministic if a second audit run recomputed different values for it.
+        ``second_differences`` are the differences that a second run of the same audit found. A
+        table is nondeterministic if the two runs recomputed different values for it.
         """
         second_run = {_build_entry_identity(each): each["replayed"] for each in second_differences}
         first_run = {
@@ -86,9 +87,10 @@ async def run_state_audit(
     request: ReplayRequest,
     drive_replay: ReplayDriver,
 ) -> AuditResult:
-    """Replay a period of the state history, and compare the changed entries with the stored ones.
+    """Recompute the tables for a past period, and compare them with the stored state.
 
-    ``drive_replay`` iterates over the replay's results and reports progress.
+    Only the entries that changed in that period are compared. ``drive_replay`` is a function that
+    runs the replay and reports its progress.
     """
     end = find_replay_start(history.notes, request.until_ms)
     async with ReplayRunner(app, folder, history, request) as replay:

@@ -1,9 +1,10 @@
-"""A view of an application's topics as of a past time, on which the engine runs a replay.
+"""Presents an application's topics to a replay as they were at a past time.
 
-Tables are restored from their changelogs in Kafka, up to the checkpointed offsets. Input records
-come from Kafka with their original offsets, and only those of the current step are held in memory.
-Nothing is written to Kafka: output records go to the caller, and changed table entries are kept
-in memory.
+Tables are restored from their changelogs in Kafka, up to the offsets of that time. Input records
+come from Kafka with their original offsets. Only the input of one commit is in memory at a time.
+
+Nothing is written to Kafka. Output records go to the caller, and changed table entries stay in
+memory.
 """
 
 from __future__ import annotations
@@ -152,8 +153,8 @@ class ReplayLog(MemoryLog):
     """An in-memory stand-in for Kafka that serves past records to a replay.
 
     Fields:
-        sent: the output records since the caller last cleared this list.
-        changed: the changed table entries, by changelog partition and store key.
+        sent: the output records that were produced since the caller last cleared this list.
+        changed: the table entries that the replay has changed, by changelog partition and key.
     """
 
     def __init__(self, config: ClientConfig, tables: Mapping[str, StoreKeyLayout]) -> None:
@@ -177,13 +178,13 @@ class ReplayLog(MemoryLog):
         changelog_ends: Mapping[Partition, int],
         recomputed_topics: frozenset[str],
     ) -> None:
-        """Set the log to the state at the start of the replay.
+        """Position the input topics and changelogs at the offsets where the replay starts.
 
         Args:
-            start: the offsets of the input partitions.
-            changelog_ends: for each changelog partition, the end offset of the state at that time.
+            start: contains the start offset of each input partition.
+            changelog_ends: the end offset that each changelog partition had at the start time.
             recomputed_topics: the topics that the replay fills with its own output. All other input
-                topics get the recorded records; see `add_recorded_input`.
+                topics get their original records from Kafka; see `add_recorded_input`.
         """
         self._changelog_ends, self._recomputed_topics = changelog_ends, recomputed_topics
         self._owned = frozenset(start.offsets)

@@ -1,13 +1,16 @@
 """Re-runs an application on past input, with the table contents of that time.
 
-The real engine runs in this process, on an in-memory log of the recorded records (`log_view`). So a
-debugger works, and nothing outside the process changes. Each commit epoch ends at the original
-offsets and with the original watermarks. The same records are therefore late, and the same windows
-close.
+The real engine runs in this process, on an in-memory stand-in for Kafka (`point_in_time_topics`).
+So a debugger works, and nothing outside the process changes. Each transaction ends at the same
+offsets and watermarks as in the original run. The same records are therefore late, and the same
+windows close.
 
-By default, the topics between agents are also read from the recorded records, so that each task is
-replayed exactly. A *whole* replay recomputes these topics instead, because changed code may send
-different records. Records that were originally dead-lettered are skipped.
+An intermediate topic is a topic that the application both writes and reads. By default, the replay
+reads the original records of such topics, so that each task gets exactly its original input. A
+*whole* replay recomputes the intermediate topics instead, because changed code may send different
+records.
+
+Records that were originally dead-lettered are skipped.
 """
 
 from __future__ import annotations
@@ -62,7 +65,7 @@ _DEBUGGER_TIMEOUT_S: Final = 86_400.0
 """The timeout for processing in a replay: one day, because the user may be in a debugger."""
 
 _STALL_CHECK_INTERVAL_S: Final = 0.25
-"""The interval of the check for stalled agents."""
+"""The number of seconds between two checks for agents that make no progress."""
 
 _CLOCK_SKEW_MAX_MS: Final = 60_000
 """The assumed maximum clock skew between machines."""
@@ -87,10 +90,12 @@ class ReplayRequest:
     """The period to replay, and how to replay it.
 
     Attributes:
-        from_ms, until_ms: the range of commit times whose records are replayed.
+        from_ms, until_ms: the period. A record is replayed if its original commit was in this
+            period.
         key: if set, only this key's partitions are replayed, and only its results are reported.
-        is_whole: whether topics between agents are recomputed instead of read from Kafka.
-        is_reversed: whether the input topics are processed in reverse order.
+        is_whole: whether intermediate topics are recomputed instead of read from Kafka. These are
+            the topics that the application both writes and reads.
+        is_reversed: whether the input topics are processed in reverse order within each commit.
         with_calls: whether agents may call external services.
     """
 
@@ -111,7 +116,10 @@ class _ReplayTopologyDriver(TopologyDriver):
         self._error: ConfigError | None = None
 
     def abort_replay_with_error(self, error: ConfigError) -> None:
-        """Make the current call and all later ones raise ``error``. Nothing more is committed."""
+        """Stop the replay, so that nothing more is committed.
+
+        The running call to this driver raises ``error``, and so does every later call.
+        """
         self._error = self._error or error
         self._on_worker_exit(error, error.exit_code)
 
@@ -164,18 +172,24 @@ class _ReplayTopologyDriver(TopologyDriver):
         await self._wait_for_processing()
 
     async def commit(self) -> None:
-        """End the epoch, and process the records that it has produced."""
+        """Commit the current transaction, then process any input that it has produced.
+
+        A transaction produces new input if it writes to a topic that the application also reads.
+        """
         await self._commit_current_epoch()
         if not self._is_all_input_committed():
             await self.settle()
 
 
 class ReplayRunner:
-    """Replays a period of one application. Use it as an asynchronous context manager.
+    """Re-runs an application on the input of a past period.
+
+    Use it as an asynchronous context manager.
 
     Fields:
         start: the offsets and watermarks at which the replay starts.
-        log: the in-memory log, which collects the changed table entries.
+        log: the in-memory stand-in for Kafka. It collects the table entries that the replay
+            changes.
     """
 
     def __init__(
@@ -206,7 +220,10 @@ class ReplayRunner:
         self._recorded: RecordedInputReader
 
     def _select_partitions_of_key(self, start: ReplayStartPosition) -> ReplayStartPosition:
-        """Return ``start`` without the partitions that cannot contain the requested key."""
+        """Restrict ``start`` to the partitions that can contain the key being replayed.
+
+        If the user did not select a key, return ``start`` unchanged.
+        """
         if not self._key_encodings:
             return start
         counts = {
@@ -230,7 +247,7 @@ class ReplayRunner:
         return start._replace(offsets=offsets, tables=tables, reached=reached)
 
     async def __aenter__(self) -> Self:
-        """Start the application with its tables as of the start of the period."""
+        """Start the application, with the table contents from the start of the replay."""
         runtime = get_runtime(self._app)
         recomputed_topics = (
             self._find_intermediate_topics() if self._request.is_whole else frozenset[str]()
@@ -283,7 +300,7 @@ class ReplayRunner:
         ) | frozenset(get_runtime(self._app).context.repartition_topics)
 
     async def _create_in_memory_topics(self, recomputed_topics: frozenset[str]) -> None:
-        """Create the application's topics in the in-memory log, as they are in Kafka."""
+        """Create the application's topics in memory, with their real partitions and settings."""
         wanted = {name for checkpoint in self._history.notes for name in checkpoint.topics} | {
             *self._sources
         }
@@ -301,7 +318,11 @@ class ReplayRunner:
         self.log.set_replay_start(self.start, {**ends, **self.start.tables}, recomputed_topics)
 
     def _find_dead_lettered_records(self) -> dict[Partition, dict[int, set[str]]]:
-        """Return the originally dead-lettered records, and the agents that failed on them."""
+        """Return the input records that were dead-lettered in the original run.
+
+        The result maps each partition and offset to the names of the agents that failed on that
+        record.
+        """
         found = dict[Partition, dict[int, set[str]]]()
         for partition, first in asyncio.run(self._find_dlq_start_offsets()).items():
             for run in chain.from_iterable(
@@ -334,10 +355,11 @@ class ReplayRunner:
         return {partition: first for partition, first in firsts.items() if first is not None}
 
     def _get_recorded_watermark_ms(self, task: TaskId, feeds: frozenset[str]) -> int | None:
-        """Return the watermark that a table had in the original run.
+        """Return the watermark that a table had at this point of the original run.
 
-        If the table's input topics have changed since then, return the lowest watermark of its
-        task.
+        ``feeds`` names the table's input topics, and ``task`` identifies the partition. If the
+        table had different input topics in the original run, return the lowest recorded watermark
+        of ``task``.
         """
         known = self._watermarks.get(task, {})
         return known.get(feeds) if feeds in self._feeds else min(known.values(), default=None)
@@ -414,8 +436,9 @@ class ReplayRunner:
     ) -> Iterator[tuple[list[RecordRun], ReplayedInputRecord | None]]:
         """Yield the input records of one replayed commit, topic by topic.
 
-        Each record with the requested key is yielded alone, so that its output can be attributed to
-        it.
+        The user may have selected a key to replay. Each record with that key is then yielded alone,
+        so that the caller can tell which output it produces. Such a record is paired with its
+        decoded form. All other batches are paired with None.
         """
         partitions = sorted(step.offsets.keys() & self._recorded.partitions)
         by_topic = groupby(partitions, key=attrgetter("topic"))
@@ -475,8 +498,8 @@ def _describe_processed_record(run: RecordRun, index: int) -> ReplayedInputRecor
 def _matches_requested_key(key: bytes | None, encodings: frozenset[bytes] | set[bytes]) -> bool:
     """Return whether a serialized key is the key that the user selected for the replay.
 
-    ``encodings`` has the possible serializations of the selected key. A windowed key also matches
-    if it contains one of these serializations.
+    ``encodings`` contains the possible serializations of the selected key. The key of a windowed
+    result combines a record key with a window. Such a key matches if its record key matches.
     """
     return key is not None and (
         key in encodings or any(key.startswith(b"[" + f + b",") for f in encodings)

@@ -1,7 +1,7 @@
 """Saves the output and table changes of a replay to a file, and compares two such files.
 
-Each line is a JSON document, so equal results give equal lines. The comparison holds only hashes
-of the lines in memory.
+Each result is one line of JSON, and equal results give identical lines. To save memory, the
+comparison keeps only a hash of each line.
 """
 
 from __future__ import annotations
@@ -23,12 +23,13 @@ from onceflow.operate.replay.state_comparison import ChangedEntry
 
 
 class SavedReplayHeader(NamedTuple):
-    """The first line of a saved replay, which identifies the replayed period.
+    """The first line of a file with saved replay results. It identifies the replayed period.
 
     Fields:
         app: the application id.
         from_ms, until_ms: the range of commit times that were replayed.
-        noted: the offset up to which the replay checkpoint topic was read.
+        noted: the offset up to which the replay checkpoint topic was read. Two replays with the
+            same value process the same records.
         unsteady: the topics and tables whose results are nondeterministic.
     """
 
@@ -91,7 +92,10 @@ class ReplayResultDifference(NamedTuple):
 def diff_saved_results(
     before: Path, after: Path, excluded: Collection[str] = ()
 ) -> Iterator[ReplayResultDifference]:
-    """Yield the results that appear in only one file, skipping ``excluded`` topics and tables."""
+    """Compare two files of replay results, and yield the results that only one file has.
+
+    Results of the topics and tables in ``excluded`` are skipped.
+    """
     counts = Counter[bytes]()
     for path, sign in ((before, -1), (after, 1)):
         for line in _read_result_lines(path):

@@ -1,4 +1,4 @@
-"""Compares the table entries that a replay has computed with those that the application stored."""
+"""Compares the table entries that a replay computed with the entries stored originally."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.ttl_codec import is_row_expired
 
 RowsByKey = Mapping[bytes, bytes | None]
-"""Serialized rows by store key; None stands for a deleted row."""
+"""Maps the key of each state store entry to its serialized value, or to None if deleted."""
 
 
 class ChangedEntry(NamedTuple):
@@ -95,12 +95,13 @@ def _decode_row(
 
 
 class TableComparisonResult(NamedTuple):
-    """The result of comparing the tables at the end of a replay.
+    """The result of comparing the replayed tables with the stored tables.
 
     Attributes:
-        unfinished: the tables that an overdue window or timer callback may write. The workers had
-            not yet run the callback. Also the tables that depend on a wall-clock TTL, because a
-            replay knows only the time of each commit.
+        unfinished: the names of the tables that may differ for a harmless reason. One reason is a
+            window or timer callback that was due, but that the workers had not yet run. The other
+            reason is a wall-clock TTL, because a replay knows the wall-clock time only for each
+            commit.
     """
 
     differences: list[EntryDifference]
@@ -112,12 +113,14 @@ def compare_replayed_tables(
 ) -> TableComparisonResult:
     """Return the table entries whose replayed value differs from the stored value.
 
-    A replay closes all due windows and fires all due timers, but a worker may postpone some of this
-    work to later commits. The entries of due windows and timers, and entries whose TTL has passed,
-    are therefore not compared. This call does blocking I/O.
+    Entries of windows and timers that are due are not compared. Entries whose TTL has passed are
+    not compared either. A replay handles all such entries immediately, but a real worker may
+    postpone that work to later commits.
+
+    This call does blocking I/O.
 
     Args:
-        app: the application, still running in ``replay``.
+        app: the application. It must still be running in ``replay``.
         replay: a replay that has processed all records.
         ends: the changelog offsets that correspond to the end of the replay.
         until_ms: the time at which the replay ends.
@@ -166,7 +169,11 @@ def compare_replayed_tables(
 
 
 def _find_expired(versions: Iterable[RowsByKey], cutoff_ms: int | None) -> set[bytes]:
-    """Return the store keys of the rows whose TTL has passed in any of these versions."""
+    """Return the keys of the table entries whose TTL has passed.
+
+    ``versions`` holds several versions of the same entries, such as the stored and the replayed
+    version. A key is returned if its entry has expired in any version.
+    """
     return {
         key
         for rows in versions
@@ -182,7 +189,11 @@ def _find_unequal_rows(
     span: tuple[int, int],
     replayed: RowsByKey,
 ) -> tuple[RowsByKey, RowsByKey]:
-    """Return the stored and the replayed version of each row whose bytes differ."""
+    """Find the table entries whose stored bytes differ from their replayed bytes.
+
+    Return two mappings with the same keys: the stored values, and the replayed values. ``span`` is
+    the range of changelog offsets that the replay covers.
+    """
     stored = _read_changelog_range(config, partition, layout, span)
     unequal = {
         k for k in stored.keys() | replayed.keys() if stored.get(k, ...) != replayed.get(k, ...)
@@ -198,9 +209,10 @@ def _find_unequal_rows(
 def _compute_entry_expiry_cutoff_ms(
     runtime: EngineRuntime, table: Any, number: int, until_ms: int
 ) -> int | None:
-    """Return the time up to which a partition's windows have closed and timers have fired.
+    """Return the time up to which a table's windows have closed or its timers have fired.
 
-    The result is the time argument of `is_entry_window_expired`.
+    ``number`` is the table's partition. Pass the result to `is_entry_window_expired` as
+    ``closed_ms``.
     """
     task = runtime.tasks.open.get(TaskId(table.partition_count, number))
     time_source = table.kind.time_source if isinstance(table, StoredTable) else None
@@ -220,7 +232,11 @@ def _compute_entry_expiry_cutoff_ms(
 
 
 def _is_same_value(decoder: RowDecoder, stored: Any, replayed: Any) -> bool:
-    """Return whether two values are equal, ignoring type hints that old releases did not store."""
+    """Return whether a stored table value equals the replayed value.
+
+    Serialized values can contain hints about their Python types. Old onceflow releases did not
+    store these hints. So the values count as equal if the stored value only lacks hints.
+    """
     if stored == replayed or not (isinstance(stored, bytes) and isinstance(replayed, bytes)):
         return stored == replayed
     lacks_hints = count_state_hints(stored) < count_state_hints(replayed)
@@ -232,11 +248,12 @@ def _is_same_value(decoder: RowDecoder, stored: Any, replayed: Any) -> bool:
 def find_duplicates_in_wrong_partition(app: Any, replay: ReplayRunner) -> Iterator[EntryDifference]:
     """Yield the table entries that have a second copy in the wrong partition.
 
-    The wrong partition is any partition that the entry's key does not hash to. A replay alone
-    cannot detect such a copy: each partition updates its own copy, and the replay reproduces both.
+    A partition is wrong if the entry's key does not hash to it. Comparing replayed and stored
+    values cannot reveal such a copy. Each partition updates its own copy, and the replay reproduces
+    both copies.
 
-    A table is checked only if all of its changed entries are in the partitions that their keys hash
-    to. This call does blocking I/O.
+    A table is checked only if all its changed entries are in the correct partitions. This call does
+    blocking I/O.
     """
     runtime = get_runtime(app)
     for table in runtime.state_registry.list_state_sources():
@@ -282,7 +299,10 @@ def _read_changelog_range(
     span: tuple[int, int],
     wanted: Collection[bytes] | None = None,
 ) -> dict[bytes, bytes | None]:
-    """Return the rows written in an offset range of a changelog, optionally only ``wanted``."""
+    """Return the last value of each key in the offset range ``span`` of a changelog.
+
+    If ``wanted`` is given, return only those keys.
+    """
     start, end = span
     rows: dict[bytes, bytes | None] = {}
     if start == end:

@@ -1,8 +1,8 @@
-"""Reads an application's state history, and finds out how far back it is intact.
+"""Reads an application's state history, and finds the earliest time that can be replayed.
 
-The workers' replay checkpoints record the application's offsets; see
-`decisions.replay_checkpoints`. The topics show whether Kafka still has the records that a
-checkpoint refers to; see `decisions.changelog_compaction_horizon`.
+The history consists of replay checkpoints, in which the workers record their offsets over time; see
+`decisions.replay_checkpoints`. A checkpoint is usable only while Kafka still has the records that
+it refers to. This module checks the topics for that; see `decisions.changelog_compaction_horizon`.
 """
 
 from __future__ import annotations
@@ -67,9 +67,9 @@ class HistoryStartLimit(NamedTuple):
     """A time before which the state history is unusable, and the reason.
 
     Attributes:
-        reason: completes the sentence "Before that, ...".
-        margin_ms: a safety margin for a limit that advances with time. A replay from the earliest
-            possible time starts this much later.
+        reason: a clause for an error message. It completes the sentence "Before that, ...".
+        margin_ms: a safety margin, used if the limit moves forward as old history expires. A replay
+            "from the earliest possible time" starts this long after ``from_ms``.
     """
 
     from_ms: int
@@ -78,15 +78,17 @@ class HistoryStartLimit(NamedTuple):
 
 
 class StateHistory(NamedTuple):
-    """An application's state history: its replay checkpoints, and how far back they are usable.
+    """The checkpoints from which an application's past can be replayed, and their limits.
 
     Attributes:
-        notes: the checkpoints since the code or the topics last changed, oldest first.
-        noted: the offset up to which the checkpoint topic was read. Another run that reads up to
-            the same offset replays the same records.
-        limits: the times before which the history is unusable. The latest of these times is the
-            start of the usable history.
-        configs: the configuration of the changelog topics.
+        notes: the replay checkpoints, oldest first. Each checkpoint records a worker's offsets at
+            one time. Checkpoints from before the last change of the code or the topics are left
+            out.
+        noted: the offset up to which the checkpoint topic was read. Two replays with the same value
+            process the same records.
+        limits: the times before which the history is unusable, each with a reason. The usable
+            history starts at the latest of these times.
+        configs: the configuration of each changelog topic.
     """
 
     notes: Sequence[ReplayCheckpoint]
@@ -96,7 +98,11 @@ class StateHistory(NamedTuple):
 
     @property
     def earliest_replay_start(self) -> HistoryStartLimit:
-        """The earliest time from which a replay can start and still be repeated a minute later."""
+        """The earliest time at which a replay should start.
+
+        Old history expires continuously. This time includes a margin, so that the same replay can
+        still be repeated a minute later.
+        """
         return max(
             HistoryStartLimit(each.from_ms + each.margin_ms, each.reason) for each in self.limits
         )
@@ -147,13 +153,14 @@ def find_changelog_end_offsets_at_time(
 ) -> dict[Partition, int]:
     """Return the end offsets that a table's changelog had at a past time.
 
+    A partition is omitted if it has no records after that time. The offsets are found by record
+    timestamp. Brokers set that timestamp when they append a record, so it can be up to one
+    transaction earlier than the commit.
+
     This call does blocking I/O.
 
-    Partitions that have not grown since are omitted. Brokers timestamp changelog records on append,
-    which is at most one epoch before their commit.
-
     Raises:
-        ConfigError: the selected entries may not have been retained from that time.
+        ConfigError: Kafka may no longer have the values that the selected entries had at that time.
     """
     history = _load_history(app, None)
     history.check_reaches_back_to(timestamp_ms)
@@ -176,9 +183,10 @@ def find_changelog_end_offsets_at_time(
 def rewind_ttl_cutoffs(
     app: Any, source: TableChangelogSource, timestamp_ms: int
 ) -> TableChangelogSource:
-    """Return a source that hides only the entries that had expired at a past time.
+    """Return a copy of ``source`` that applies the table's TTL as of a past time.
 
-    This call does blocking I/O.
+    A read from the copy hides only the entries that had already expired at ``timestamp_ms``. This
+    call does blocking I/O.
     """
     runtime = get_runtime(app)
     table = next(
@@ -264,7 +272,7 @@ def _build_compaction_history_limit(partition: Partition, from_ms: int | None) -
 def _build_key_filter(
     source: TableChangelogSource, selection: RowFilter
 ) -> Callable[[bytes], bool]:
-    """Return a predicate for whether a changelog key belongs to a selected entry."""
+    """Return a function that tests whether a changelog key matches ``selection``."""
     decoder = source.shape
 
     def is_selected_key(key: bytes) -> bool:
@@ -283,7 +291,9 @@ def _find_compacted_up_to_offsets(
     partitions: Iterable[Partition],
     is_wanted: Callable[[bytes], bool] = lambda _: True,
 ) -> dict[Partition, IntactHistoryStart]:
-    """Find out up to which offset compaction has removed records from each changelog.
+    """Return the offset from which each changelog partition is unaffected by compaction.
+
+    Partitions with a complete history are omitted.
 
     Raises:
         ConfigError: retention has deleted the beginning of a changelog.

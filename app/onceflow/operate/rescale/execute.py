@@ -1,17 +1,20 @@
-"""Collects the facts from which a rescale is planned, and executes the plan.
+"""Inspects an application for ``onceflow rescale``, and executes the rescale plan.
 
-Collecting the facts changes nothing. Moving rows works like a reset that keeps the tables. The
-first step locks out workers, by committing offset metadata that no worker accepts. The last step
-removes that metadata. Each step in between is a transaction that also records the progress. So the
-command can be killed at any time, and resumes when it is run again.
+A rescale adds partitions and moves table entries to their new partitions. The inspection changes
+nothing. The move works like ``onceflow reset`` with the tables kept:
 
-If the rows move in the first run of the command, unread records in internal topics (`group_by()`,
-joins) are resent to their new partitions. Nobody else writes to those topics, so the order is
-preserved.
+1. Workers are locked out: the command commits offset metadata that no worker accepts.
+2. Entries are moved in transactions, which also store the progress. So a killed command resumes
+   when it is run again.
+3. The lockout metadata is removed.
 
-To undo a move, rows are first copied back from the new partitions, and then deleted there. Resent
-records are sent once more, to the end of their old partitions. Workers then resume as before the
-move, and do not read the new partitions.
+Internal topics of `group_by()` and joins may have unread records. If one invocation both adds the
+partitions and moves the entries, it resends these records to their new partitions. Their order is
+preserved, because no other producer writes to these topics.
+
+To undo a move, the entries are copied back and then deleted from the new partitions. Resent records
+are appended to their old partitions again. Workers then resume as before, and ignore the new
+partitions.
 """
 
 from __future__ import annotations
@@ -116,17 +119,20 @@ from onceflow.operate.state.changelog_rows import ChangelogRowAccessor, read_log
 from onceflow.sinks.gid import Scope
 
 _BATCH_BYTES = 200_000
-"""Producer batch size for the moved rows. Topics accept one million bytes by default."""
+"""Producer batch size for moving table entries during a rescale.
+
+It is well below Kafka's default limit of one million bytes.
+"""
 
 ImportFunction = Callable[[str], Any]
-"""Imports the object that ``module:name`` refers to."""
+"""A callable that takes a ``module:name`` string and returns the imported object."""
 
 
 async def is_rescale_unfinished(app: Any) -> bool:
-    """Return whether a rescale is moving rows, or was killed while moving rows.
+    """Return whether a rescale has begun to move table entries and has not finished.
 
-    A result of True implies two facts. No transaction was in doubt when the rescale began, and no
-    worker has started since then.
+    The command may still be running, or may have been killed. If the result is True, no transaction
+    was in doubt when the rescale began, and no worker has started since then.
     """
     config = get_runtime(app).clients.config
     async with open_admin_clients(config) as (admin, offsets):
@@ -153,7 +159,10 @@ async def collect_rescale_facts(
     import_function: ImportFunction,
     report: PrintLine,
 ) -> RescaleFacts:
-    """Collect the current state of an application. This reads all changelogs that will grow."""
+    """Collect the state of an application's topics, offsets and tables, to plan a rescale.
+
+    This reads every changelog topic that will get more partitions.
+    """
     runtime = get_runtime(app)
     config = runtime.clients.config
     reset_request = ResetRequest(ResetStartPosition.KEPT, tables=TableResetMode.KEPT)
@@ -251,9 +260,10 @@ def _find_unread_misrouted_record(
     rescale: RescaleState | None,
     request: RescaleRequest,
 ) -> str:
-    """Look for an unread record that the rescale would separate from its key's state.
+    """Look for an unread record whose key will belong to another partition after the rescale.
 
-    Return a description of the record, or "" if none is found. This call does blocking I/O.
+    Such a record would be processed without its key's state. Return a description of the record, or
+    "" if none is found. This call does blocking I/O.
     """
     if rescale is not None and rescale.stage is not RescaleStage.SETTLING:
         return ""
@@ -286,10 +296,10 @@ def _get_old_partition_offsets(
 def _compute_producer_refresh_deadline_ms(
     rescale: RescaleState | None, request: RescaleRequest
 ) -> float:
-    """Return the time by which all producers should know the new partition count.
+    """Return the time by which all input producers should know the new partition count.
 
-    After that time, workers forward a record that arrives in the wrong partition, as they also do
-    after the rescale.
+    A record that is produced to the wrong partition after this time does not block the rescale.
+    Workers forward such a record to the correct partition.
     """
     if rescale is None or request.producers is InputProducerRunState.STOPPED:
         return inf
@@ -336,9 +346,11 @@ def _collect_table_facts(
     report: PrintLine,
     is_moving: bool,  # noqa: FBT001 - a fact
 ) -> RescaleTableFacts:
-    """Inspect the rows of a table, unless they are already being moved.
+    """Collect what the rescale plan needs to know about one table.
 
-    This call does blocking I/O.
+    This includes whether the table can be moved, and how its keys are distributed over the
+    partitions. The entries are not read if their move has already begun. This call does blocking
+    I/O.
     """
     runtime, name, topic = get_runtime(app), str(source.name), str(source.changelog_topic_name)
     stop_reason = explain_why_producers_must_stop(runtime, source, request.settle_s)
@@ -422,7 +434,7 @@ def execute_rescale(
 
 @dataclass(eq=False)
 class _RescaleExecutor:
-    """Executes one run of ``onceflow rescale``."""
+    """Executes a rescale plan: adds partitions and moves table entries between them."""
 
     app: Any
     plan: RescalePlan
@@ -440,7 +452,10 @@ class _RescaleExecutor:
         self.moved_rows = 0
 
     def _update_progress_record(self, rescale: RescaleState) -> OutgoingRecord:
-        """Set the rescale's progress, and return the record that stores it."""
+        """Set ``self.rescale`` to the new progress, and return a Kafka record that persists it.
+
+        The caller must write the record.
+        """
         self.rescale = rescale
         return OutgoingRecord(
             self.backup_topic, RESCALE_PARTITION, RESCALE_KEY, encode_rescale_state(rescale)
@@ -475,8 +490,10 @@ class _RescaleExecutor:
         )
 
     def migrate_state(self) -> int:
-        """Move the table rows and commit the new offsets, while workers are locked out. Return the
-        number of moved rows.
+        """Move the table entries between partitions, and return how many were moved.
+
+        Workers are locked out during the move. Afterwards, the local state stores are removed, and
+        the offsets at which workers resume are committed.
         """
         guard = WorkerLockoutGuard(
             self.config, self._build_reset_plan(), f"{RESCALE_GUARD} ({uuid4()})"
@@ -511,7 +528,10 @@ class _RescaleExecutor:
     def _move_rows_to_new_partitions(
         self, writer: CliTransactionWriter, guard: WorkerLockoutGuard
     ) -> RescaleState:
-        """Move all rows into the new partitions, and return the final rescale state to store."""
+        """Move table entries and unread records of internal topics to their new partitions.
+
+        Return the final rescale state, which the caller must store.
+        """
         self._increase_partition_counts(self.facts.topics)
         take_over_reset_transactional_id(writer, guard)
         if self.rescale.stage is RescaleStage.SETTLING:
@@ -527,7 +547,10 @@ class _RescaleExecutor:
     def _move_rows_to_old_partitions(
         self, writer: CliTransactionWriter, guard: WorkerLockoutGuard
     ) -> RescaleState:
-        """Move all rows back to the old partitions, and return the final rescale state to store."""
+        """Undo a rescale by moving table entries back to their old partitions.
+
+        Return the final rescale state, which the caller must store.
+        """
         take_over_reset_transactional_id(writer, guard)
         was_interrupted = self.rescale.stage is RescaleStage.RETURNING
         writer.write(
@@ -572,7 +595,8 @@ class _RescaleExecutor:
     def _check_offsets_unchanged(self) -> None:
         """Raise if a worker has committed offsets since the rescale was planned.
 
-        Locking the offsets would otherwise rewind them to the values in the plan.
+        The next step locks out workers by committing the planned offsets again. That would rewind
+        any newer offsets.
         """
         known = self.facts.state.committed
         with closing(CommittedOffsetReader(self.config)) as offsets:
@@ -586,7 +610,11 @@ class _RescaleExecutor:
             )
 
     def _build_reset_plan(self) -> ResetPlan:
-        """Return the offsets to resume from, as a reset plan that keeps the tables."""
+        """Return a `ResetPlan` with the offsets at which workers resume after the rescale.
+
+        The rescale commits its offsets with the code of ``onceflow reset``. The plan keeps all
+        tables.
+        """
         moves: list[CommittedOffsetChange] = []
         preserved: dict[Partition, PreservedOffsetMetadata] = {}
         state = self.facts.state
@@ -631,7 +659,11 @@ class _RescaleExecutor:
             return await admin.fetch_start_offsets(partitions)
 
     def _get_resume_offset(self, partition: Partition, committed: int) -> int:
-        """Return the offset at which a partition resumes, skipping any records that were resent."""
+        """Return the offset at which workers resume reading a partition after the rescale.
+
+        This is normally ``committed``. If the rescale has resent the partition's unread records,
+        the result is the offset after the originals.
+        """
         copied = self.rescale.copied.get(partition)
         return committed if copied is None else copied.end
 
@@ -674,7 +706,7 @@ class _RescaleExecutor:
         records: Collection[OutgoingRecord | OutgoingPartitionBatch],
         rescale: RescaleState,
     ) -> None:
-        """Write records and the resulting progress in one transaction."""
+        """Write records and the updated rescale progress in one Kafka transaction."""
         if not writer.holds_transactional_id:
             take_over_reset_transactional_id(writer, guard)
         writer.write([*records, self._update_progress_record(rescale)])
@@ -747,10 +779,10 @@ class _RescaleExecutor:
 
 
 def _get_offset_without_guard(state: StoppedAppState, partition: Partition) -> OffsetBackupRecord:
-    """Return a partition's committed offset and its original metadata.
+    """Return a partition's committed offset and metadata, without the lockout prefix.
 
-    An interrupted run may have added a prefix to the metadata to lock out workers. This prefix is
-    removed.
+    A rescale adds a prefix to the offset metadata to keep workers from starting. An interrupted
+    rescale may have left that prefix behind.
     """
     at, backup = state.committed[partition], state.kept.get(partition)
     tables = None if backup is None else backup.tables

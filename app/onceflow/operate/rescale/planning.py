@@ -1,8 +1,10 @@
 """Plans a rescale of a stopped application, and lists the reasons that block it.
 
-`decisions.rescale_plan` explains why a rescale takes two steps. All input topics, changelogs,
-outboxes and repartition topics with the same partition count grow together, because partition N of
-all of them forms one task.
+A rescale increases the partition count of topics, and moves table rows to the new partitions.
+`decisions.rescale_plan` explains why a rescale takes two steps.
+
+Input topics, changelogs, outboxes and repartition topics must grow together if they have the same
+partition count. The reason is that one task processes partition N of all these topics.
 """
 
 from __future__ import annotations
@@ -32,35 +34,43 @@ from onceflow.operate.reset.planning import (
 )
 
 SAME_AS_RECORD_KEY = "same"
-"""The ``--record-key`` value that declares a table's keys equal to the record keys."""
+"""The ``--record-key`` value by which a user declares that a table uses record keys.
+
+That is, each entry has the same key as the Kafka record that wrote the entry.
+"""
 
 
 class InputProducerRunState(StrEnum):
-    """Whether the producers of the input keep running during the rescale."""
+    """Whether the producers that write to the input topics keep running during a rescale."""
 
     RUNNING = "go on"
     STOPPED = "stopped"
 
 
 class RescaleDirection(StrEnum):
-    """The direction in which rows move."""
+    """Whether a rescale moves table rows to the new partitions, or back to the old ones."""
 
     FORWARD = "forth"
     """Move rows from the old partitions into the new ones."""
     BACK = "back"
-    """Move rows back into their original partitions, on which workers then resume."""
+    """Undo the rescale: move table rows back to their original partitions.
+
+    Workers then resume on the original partitions.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class RescaleRequest:
-    """The options of a rescale.
+    """The options that the user passed to ``onceflow rescale``.
 
     Attributes:
-        topic: one of the topics that grow together.
-        count: their new partition count.
-        settle_s: how long producers may still use the old partition count.
-        record_keys: per table, a ``module:function`` that maps a table key to its record key; or
-            `SAME_AS_RECORD_KEY` if both are equal, which cannot be verified for a small table.
+        topic: The topic that the user named. Topics with the same partition count grow with it.
+        count: The new partition count.
+        settle_s: How long producers may keep using the old partition count after partitions are
+            added.
+        record_keys: Maps a table's name to a ``module:function`` that converts a table key to the
+            key of its Kafka record. The value `SAME_AS_RECORD_KEY` declares that no conversion is
+            needed. A small table requires this declaration, because it has too few keys to check.
     """
 
     topic: str
@@ -73,13 +83,15 @@ class RescaleRequest:
 
 @dataclass(frozen=True, slots=True)
 class RescaleTableFacts:
-    """The facts about one table that a rescale depends on.
+    """The facts that decide whether and how a rescale can move one table's rows.
 
     Attributes:
-        placing: how its rows are partitioned; None if they were not inspected.
-        needs_stop: why the table requires stopped producers; "" if it does not.
-        cannot: why its rows cannot be moved; "" if they can.
-        has_known_partitioner: whether onceflow itself keys and partitions the table's input.
+        placing: The result of checking that each row is in the partition that its key hashes to.
+            None if the rows were not checked.
+        needs_stop: The reason why producers must be stopped to rescale this table, or "".
+        cannot: The reason why the table's rows cannot be moved, or "".
+        has_known_partitioner: Whether onceflow itself chooses the keys and partitions of the
+            table's input records.
     """
 
     table: str
@@ -95,18 +107,22 @@ class RescaleFacts:
     """The current state of the application, from which a rescale is planned.
 
     Attributes:
-        growth: the rescale that is in progress, if any.
-        earlier: the topics that grew in earlier rescales.
-        topics: the topics that grow together.
-        taken: other input topics that already have the requested partition count.
-        inputs: the subset of ``topics`` that external producers write to.
-        between: the subset of ``topics`` that only the application writes to.
-        outboxes: the outbox topics among ``topics``, and whether each has pending rows.
-        stray: an unread record that the move would separate from its state; "" if none.
-        now_ms: the wall-clock time.
-        took_s: how long it took to read the changelogs.
-        has_more: whether partitions were already added externally, so that no worker can start.
-        misplaced: a record that is not in its key's partition; "" if none was found.
+        growth: The rescale that is in progress, or None.
+        earlier: The topics that got more partitions in earlier rescales.
+        topics: The topics that get more partitions in this rescale.
+        taken: Other input topics that already have the requested partition count.
+        inputs: The subset of ``topics`` that external producers write to.
+        between: The subset of ``topics`` that only the application writes to.
+        outboxes: Maps each outbox topic in ``topics`` to whether it has rows that are not yet in
+            their sink.
+        stray: Describes an unread record that would stay behind when the state of its key moves to
+            a new partition. "" if there is no such record.
+        now_ms: The current wall-clock time.
+        took_s: How long it took to read the changelogs.
+        has_more: Whether another tool has already added partitions. No worker can start in that
+            case.
+        misplaced: Describes a record that is not in the partition that its key hashes to. "" if no
+            such record was found.
     """
 
     state: StoppedAppState
@@ -127,17 +143,18 @@ class RescaleFacts:
 
 @dataclass(frozen=True, slots=True)
 class RescalePlan:
-    """The next step of a rescale.
+    """Describes what the next ``onceflow rescale`` step will do, and what blocks it.
 
     Attributes:
-        stage: the stage that this step reaches.
-        before, count: the old and the new partition count.
-        topics: the topics that grow.
-        refusals: the reasons that block the rescale, each with advice.
-        rows: the maximum number of rows to move.
-        expected_s: the estimated duration of the move.
-        forms: per table, how to derive the record key from the table key.
-        way: whether rows move forward, or back for ``--undo``.
+        stage: The stage that the rescale is in after this step.
+        before, count: The old and the new partition count.
+        topics: The topics that get more partitions.
+        refusals: The reasons that block the rescale, each with advice for the user.
+        rows: The maximum number of table rows to move.
+        expected_s: The estimated time to move the rows.
+        forms: Maps each table's name to the name of the function that converts its keys to Kafka
+            record keys.
+        way: Whether rows move to the new partitions, or back for ``--undo``.
     """
 
     app_id: str
@@ -264,7 +281,10 @@ def plan_rescale(app_id: str, request: RescaleRequest, facts: RescaleFacts) -> R
 
 
 _MOVE_TO_READ_RATIO = 4
-"""Moving rows takes about this many times as long as reading them."""
+"""The time to move a changelog's rows, as a multiple of the time to read them.
+
+This estimate is used to predict the duration of a rescale.
+"""
 
 
 def _find_missing_offset_blockers(facts: RescaleFacts) -> Iterator[str]:
@@ -280,7 +300,10 @@ def _find_missing_offset_blockers(facts: RescaleFacts) -> Iterator[str]:
 
 
 def _find_unclean_stop_blockers(facts: RescaleFacts) -> Iterator[str]:
-    """Yield a reason that blocks the rescale if a worker did not release its partitions."""
+    """Yield a reason that blocks the rescale if a worker did not shut down cleanly.
+
+    After a clean shutdown, the offset metadata marks the worker's partitions as released.
+    """
     held: list[str] = []
     for partition, at in _iter_committed_offsets(facts):
         if at is None or at.offset is None:
@@ -302,7 +325,10 @@ def _find_unclean_stop_blockers(facts: RescaleFacts) -> Iterator[str]:
 def _iter_committed_offsets(
     facts: RescaleFacts,
 ) -> Iterator[tuple[Partition, OffsetAndMetadata | None]]:
-    """Yield a (partition, committed offset) pair for each pre-rescale input partition."""
+    """Yield (partition, committed offset) for the input partitions of the rescaled topics.
+
+    The partitions that the rescale adds are left out.
+    """
     for name in sorted(facts.inputs | facts.between):
         for number in range(facts.topics[name].before):
             partition = Partition(name, number)
@@ -351,7 +377,7 @@ def _find_producer_blockers(facts: RescaleFacts) -> Iterator[str]:
 
 
 def _find_row_move_blockers(request: RescaleRequest, facts: RescaleFacts) -> Iterator[str]:
-    """Yield the reasons why rows cannot be moved yet."""
+    """Yield the reasons why a rescale cannot move table rows to the new partitions yet."""
     rescale = facts.growth
     if rescale is not None:
         left_s = rescale.since_ms / 1000 + request.settle_s - facts.now_ms / 1000
@@ -379,7 +405,10 @@ def _find_row_move_blockers(request: RescaleRequest, facts: RescaleFacts) -> Ite
 def _plan_rescale_undo(
     app_id: str, request: RescaleRequest, facts: RescaleFacts, rescale: RescaleState
 ) -> RescalePlan:
-    """Plan moving the rows back to their original partitions, with the reasons that block it."""
+    """Return the plan for ``--undo``, which moves table rows back to their old partitions.
+
+    The plan includes the reasons that block the undo.
+    """
     before, count = next((each.before, each.count) for each in rescale.topics.values())
     blockers = [*find_state_change_blockers(app_id, facts.state)]
     markers = [
@@ -432,5 +461,5 @@ def check_rescale_allowed(plan: RescalePlan) -> None:
 
 
 def is_rescale_in_progress(committed: Mapping[Partition, OffsetAndMetadata]) -> bool:
-    """Return whether a running or interrupted rescale has locked these committed offsets."""
+    """Return whether the offset metadata shows a running or interrupted rescale."""
     return any(each.metadata.startswith(RESCALE_GUARD) for each in committed.values())

@@ -1,13 +1,14 @@
-"""Detects, before any topic grows, the cases in which a rescale would give wrong results.
+"""Detects the cases in which increasing the partition count would give wrong results.
 
-There are three cases:
+The checks run before any partition is added. There are three cases:
 
-- Until all producers know the new partition count, workers process only the old partitions. Some
-  tables would then act without the records that wait in the new partitions.
-- The unmatched records of an outer join cannot be moved, because the names of their timers contain
-  offsets of the old partition.
-- A producer may partition keys differently from `kafka.partitioner`. A rescale would then separate
-  those keys from their state.
+- Workers process only the old partitions until all producers know the new partition count.
+  Meanwhile, records wait in the new partitions. A table could, for example, expire a window without
+  these records.
+- An outer join keeps a timer for each unmatched record. The timer's name contains an offset of the
+  old partition, so the record cannot be moved.
+- A producer may partition keys differently from `kafka.partitioner`. A rescale would then put a
+  key's records and the key's state in different partitions.
 """
 
 from __future__ import annotations
@@ -40,7 +41,10 @@ def is_outer_join_timer_table(runtime: EngineRuntime, source: Any) -> bool:
 
 
 def explain_why_producers_must_stop(runtime: EngineRuntime, source: Any, settle_s: float) -> str:
-    """Return why a table requires stopped producers during a rescale, or "" if it does not."""
+    """Return why this table can be rescaled only while the input producers are stopped.
+
+    Return "" if the producers may keep running.
+    """
     if is_outer_join_timer_table(runtime, source):
         return "would still hold unmatched records of an outer join when the state is moved"
     if not isinstance(source, StoredTable):
@@ -73,9 +77,9 @@ def explain_why_producers_must_stop(runtime: EngineRuntime, source: Any, settle_
 def explain_immovable_table(
     runtime: EngineRuntime, source: Any, rows: ChangelogRowAccessor, old_count: int
 ) -> str:
-    """Return the reason why a table's rows cannot be moved, or "" if they can.
+    """Return why a rescale cannot move this table's rows to new partitions.
 
-    This call does blocking I/O.
+    Return "" if the rows can be moved. This call does blocking I/O.
     """
     joined = {
         table.name
@@ -113,15 +117,13 @@ def find_misplaced_record(
     starts: Mapping[Partition, int],
     present: Mapping[str, int],
 ) -> str:
-    """Describe a record that is in the wrong partition for its key.
+    """Find a record that is in the wrong partition for its key, and return its description.
 
-    This call does blocking I/O.
+    A partition is wrong if the key hashes to it with neither the current nor an earlier partition
+    count. Return "" if there is no such record. This call does blocking I/O.
 
-    A partition is wrong if the key does not hash to it with the current or any earlier partition
-    count. Return "" if there is no such record.
-
-    ``starts`` has the offsets from which to read. ``present`` has the current partition counts,
-    because partitions may have been added externally.
+    ``starts`` has the offsets from which to read. ``present`` has the actual partition count of
+    each topic, because another tool may have added partitions.
     """
     for partition, start in starts.items():
         at = topics[partition.topic]
@@ -137,14 +139,13 @@ def find_misplaced_record(
 def find_unread_record_with_moving_key(
     config: ClientConfig, starts: Mapping[Partition, int], count: int, before_ms: float = inf
 ) -> str:
-    """Describe an unread record whose key would move to another partition.
+    """Find an unread record whose key hashes to another partition after the rescale.
 
-    This call does blocking I/O.
+    Return a description of the record, or "" if there is no such record. This call does blocking
+    I/O.
 
-    ``count`` is the new partition count. Return "" if there is no such record.
-
-    ``starts`` has the first unread offset of each partition. Records with a timestamp of
-    ``before_ms`` or later are ignored.
+    ``count`` is the new partition count. ``starts`` has the first unread offset of each partition.
+    Records with a timestamp of ``before_ms`` or later are ignored.
     """
     for partition, start in starts.items():
         for run in _read_partition_records(config, partition, start):

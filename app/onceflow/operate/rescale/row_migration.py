@@ -1,17 +1,18 @@
-"""Derives the record key of each table row, and moves rows between changelog partitions.
+"""Moves table rows to their new changelog partitions during a rescale.
 
-A row is in the partition of the record that wrote it. The changelog has the table key, which is
-usually the record key, either as JSON or as the record's raw bytes. The current placement of the
-rows shows which of these two encodings applies, and whether the table uses record keys at all
-(`KeyPartitioningChecker`).
+A row belongs in the same partition as the input record that wrote it. So the move needs that
+record's key, but the changelog has only the table key. The two keys are usually equal, though the
+table key may be stored as JSON or as the record's raw bytes. `KeyPartitioningChecker` tests each
+encoding against the partitions that the rows are in now. This test also shows whether the table
+uses record keys at all.
 
-Rows are first copied, chunk by chunk in changelog order, and only then deleted from their old
-partition. A deletion in between could let Kafka compact away rows that are not yet copied. Memory
-is limited by the chunk size and by the cache of keys to delete.
+All rows are copied first, chunk by chunk in changelog order. Only then are they deleted from their
+old partition. An earlier deletion could let Kafka compact away rows that are not yet copied. Memory
+use is limited to one chunk and a bounded cache of the keys to delete.
 
 If the copy of a partition was interrupted, the new partitions are emptied and the copy restarts.
-Resuming would be unsafe: Kafka drops tombstones after ``delete.retention.ms``, so the rest of the
-changelog may lack the tombstone of a row that was already copied.
+Resuming would be unsafe, because Kafka drops tombstones after ``delete.retention.ms``. A row could
+already be copied while its later tombstone is gone.
 """
 
 from __future__ import annotations
@@ -78,9 +79,10 @@ PLAIN_KEY_FORMS: Final[Mapping[str, KeyForm]] = {
     "text": _unquote_text_keys,
     "json": _keep_json_keys,
 }
-"""The functions that convert the keys of a non-windowed table to record keys, by name.
+"""The named functions that convert a non-windowed table's keys to Kafka record keys.
 
-A non-windowed table stores bytes keys unchanged, so these keys need no decoding.
+"text" removes the quotes from JSON strings, and "json" keeps the keys unchanged. Bytes keys need no
+conversion, because a non-windowed table stores them unchanged.
 """
 
 _WINDOWED_KEY_FORMS: Final[Mapping[str, KeyForm]] = {
@@ -98,14 +100,17 @@ assumes that such a key is the string.
 def select_record_key_converters(
     decoder: RowDecoder, form: str, import_function: Callable[[str], Any], *, has_bytes: bool
 ) -> Mapping[str, KeyForm]:
-    """Return the candidate functions that derive record keys from table keys, by name.
+    """Return the functions that might convert this table's keys to Kafka record keys.
+
+    The result maps each function's name to the function.
 
     Args:
-        decoder: the table's row layout.
-        form: the name of one candidate; or a ``module:function`` that takes the table key; or
-            `SAME_AS_RECORD_KEY` for all built-in candidates.
-        import_function: imports the object that ``module:name`` refers to.
-        has_bytes: whether the application reads keys as bytes.
+        decoder: The table's row layout.
+        form: Selects the functions. It is the name of a built-in conversion, or the user's
+            ``module:function``, which takes a table key. `SAME_AS_RECORD_KEY` selects all built-in
+            conversions.
+        import_function: Imports the object that ``module:name`` refers to.
+        has_bytes: Whether the application reads keys as bytes.
     """
     if isinstance(decoder, AggregateRowDecoder | JoinBufferDecoder):
         known = {"json": _keep_json_keys}  # these store the raw record keys
@@ -141,9 +146,9 @@ def select_record_key_converters(
 def inspect_row_placement(
     config: ClientConfig, rows: ChangelogRowAccessor, before: int
 ) -> KeyPartitioningChecker:
-    """Compare each row's partition with the one that its key hashes to.
+    """Check whether each changelog row is in the partition that its key hashes to.
 
-    This call does blocking I/O.
+    ``before`` is the partition count before the rescale. This call does blocking I/O.
     """
     placement = KeyPartitioningChecker([*rows.forms], before)
     for number in range(before):
@@ -160,12 +165,12 @@ def inspect_row_placement(
 
 
 class RowCopyBatch(NamedTuple):
-    """The rows that one transaction of a rescale copies to the new partitions.
+    """The table rows that one transaction of a rescale copies to the new partitions.
 
     Fields:
-        written: the records for the new partitions.
-        left: the keys of the rows that leave the old partition.
-        copied: the progress of the copy after this transaction.
+        written: The changelog records to write to the new partitions.
+        left: The keys of the copied rows, which are later deleted from the old partition.
+        copied: How far the old partition is copied once this transaction commits.
     """
 
     written: list[OutgoingPartitionBatch]
@@ -174,9 +179,10 @@ class RowCopyBatch(NamedTuple):
 
 
 class MovedKeyCache:
-    """Remembers the keys of copied rows, which must be deleted from their old partition.
+    """Caches the keys of rows that a rescale has copied to new partitions.
 
-    Keys beyond the memory limit are not cached, and must be read from the changelog again.
+    These rows must later be deleted from their old partition. Once the cache reaches its memory
+    limit, further keys must be read from the changelog again.
     """
 
     def __init__(self, at: PartitionCopyProgress | None) -> None:
@@ -209,9 +215,10 @@ class RowPartitionMover:
     def iter_copy_batches(
         self, number: int, at: PartitionCopyProgress | None
     ) -> Iterator[RowCopyBatch]:
-        """Yield the batches that copy a partition's rows to the new partitions.
+        """Yield the batches that copy rows from old partition ``number`` to the new partitions.
 
-        ``at`` is the progress of an interrupted run, or None if there was none.
+        ``at`` is the progress of an interrupted copy, or None. After an interruption, the first
+        batches empty the new partitions, and the copy starts over.
         """
         if at is not None:
             begun = at._replace(position=LOG_START)
@@ -277,7 +284,7 @@ class RowPartitionMover:
     def _group_by_new_partition(
         self, number: int, changed: ChangedRows
     ) -> Mapping[int, KeysAndValues]:
-        """Return the rows that leave a partition, grouped by their new partition."""
+        """Group the rows that must move out of partition ``number`` by their new partition."""
         keys = [*changed]
         records = self.rows.forms[self.form](self.rows.extract_table_keys(keys))
         others = list_new_partitions_for_split(number, self.before, self.count)

@@ -1,20 +1,23 @@
-"""Collects the facts from which a reset is planned, and executes the plan.
+"""Executes ``onceflow reset``, and collects the facts that are needed to plan it.
 
-Collecting changes nothing. The steps are ordered so that the command can be killed at any time:
+Collecting the facts changes nothing. The reset's steps are ordered so that the command can be
+killed at any time:
 
-1. Fence the worker instances that did not release their partitions, so that a process that was only
-   suspended cannot write when it wakes up.
-2. Set the guard: give the committed offsets metadata that no worker accepts. Kafka allows this only
-   while the group has no members. From now on, starting workers exit with code 4. The offset backup
-   gets the guard too, because Kafka deletes offsets after a week.
-3. Write a tombstone to the changelogs for each row, and a discard for each member of a set.
-4. Write the new offset backup, and delete its metadata records about topics. Remove this machine's
-   local stores and the pinned topic ids (``topics.json``).
+1. Fence the worker instances that did not release their partitions. A suspended worker then cannot
+   write when it resumes.
+2. Lock out workers by committing a *guard*, which is offset metadata that no worker accepts. Kafka
+   allows this commit only while the group has no members. From now on, starting workers exit with
+   code 4. The guard is also written to the offset backup, because Kafka deletes offsets after a
+   week.
+3. Empty the tables. Write a tombstone to the changelogs for each row, and a discard operation for
+   each member of a set.
+4. Write the new offsets to the offset backup, and delete the backup's metadata records about
+   topics. Remove this machine's local stores and the saved topic ids (``topics.json``).
 5. Replace the guard with the new offsets, in one request.
 
-All steps are idempotent, so an interrupted reset is simply run again. The guard identifies the run
-that set it. A run that was suspended may wake up and find that its guard was replaced or removed.
-That run then makes no further changes.
+All steps are idempotent, so an interrupted reset is simply run again. Each reset puts a unique id
+in its guard. A reset makes no further changes once it finds its guard replaced or removed, for
+example after being suspended.
 """
 
 from __future__ import annotations
@@ -176,7 +179,8 @@ def find_store_directories(app: Any) -> list[Path]:
 RESET_WRITER_NAME = "reset"
 """The name from which the transactional id of resets and rescales is built.
 
-All resets and rescales of an application share this id, so a later run fences an earlier run.
+All resets and rescales of an application share this id, so a later command fences an earlier
+command.
 """
 
 
@@ -225,10 +229,10 @@ def execute_reset(app: Any, plan: ResetPlan, report: PrintLine) -> dict[str, int
 
 @dataclass(frozen=True, slots=True)
 class WorkerLockoutGuard:
-    """Keeps workers from starting during one run of a reset or rescale.
+    """Keeps workers from starting while a reset or rescale is in progress.
 
-    The guard is offset metadata that no worker accepts. In every partition, that metadata begins
-    with ``text``.
+    The guard commits offset metadata that no worker accepts. In every partition, that metadata
+    begins with ``text``.
     """
 
     config: ClientConfig
@@ -249,7 +253,10 @@ class WorkerLockoutGuard:
         commit_as_non_member(self.config, self.plan.app_id, guarded)
 
     def check_still_held(self) -> None:
-        """Raise `DataAtRisk` if another run has replaced this run's lock on the offsets."""
+        """Raise `DataAtRisk` if another reset or rescale has overwritten this guard.
+
+        The guard is the offset metadata that this command committed to lock out workers.
+        """
         partitions = frozenset(move.partition for move in self.plan.moves)
         with closing(CommittedOffsetReader(self.config)) as offsets:
             found = offsets.read_blocking(
@@ -310,9 +317,11 @@ def build_offset_backup_records(
 ) -> Iterator[OutgoingRecord]:
     """Yield the records that a reset writes to the offset backup and checkpoint topics.
 
-    The records store the new offsets, if the application has an offset backup topic. They also
-    delete the stored metadata about topics, so that the next worker accepts the topics as they are.
-    If the application has a state history, one more record marks the end of that history.
+    For the offset backup topic, these are the new offsets, and tombstones for the saved metadata
+    about topics. The tombstones make the next worker accept the topics as they are. The offsets are
+    omitted if the application has no offset backup topic.
+
+    If the application has a state history, a checkpoint marks the end of that history.
     """
     if plan.has_past:
         yield OutgoingRecord(
@@ -334,9 +343,9 @@ def build_offset_backup_records(
 def take_over_reset_transactional_id(
     writer: CliTransactionWriter, guard: WorkerLockoutGuard
 ) -> None:
-    """Take over the transactional id that resets and rescales share.
+    """Acquire the transactional id that resets and rescales share, fencing earlier commands.
 
-    Raise `DataAtRisk` if another reset has locked the offsets since this run did.
+    Raise `DataAtRisk` if a newer reset has replaced this command's lock on the offsets.
     """
     # If another reset has set its guard, end here without fencing that reset.
     guard.check_still_held()

@@ -1,18 +1,18 @@
-"""Plans a reset: the offsets, tables and stores that it changes, and the reasons that block it.
+"""Plans ``onceflow reset``: what the reset will change, and which reasons block it.
 
-A reset lets an application start over. It empties the tables and sets the committed offsets. Three
-things must change together, but are in different places: offsets, changelogs and local stores. No
-worker may see a half-done reset. So the offsets first get a *guard*, which is offset metadata that
-no worker accepts. While the guard is there, every worker that gets a partition exits with code 4
-and shows the guard in its error. The last step replaces the guard by the new offsets, in one
-request. If the reset is interrupted, the guard stays. Running the reset again then does everything.
+A reset lets an application start over. It empties the tables and sets the committed offsets.
+Offsets, changelogs and local stores must change together, and no worker may see a half-done reset.
+So the reset first commits a *guard*, which is offset metadata that no worker accepts. A worker that
+finds the guard exits with code 4, and shows the guard in its error. The last step replaces the
+guard with the new offsets, in one request. If the reset is interrupted, the guard stays. Running
+the reset again then repeats all steps.
 
-The reset writes tombstones instead of deleting records from changelogs. A store on another machine
-is at an older offset of the changelog. It reads the tombstones and becomes empty too. If the log
-had been truncated or created again, that store would not notice.
+The reset empties changelogs by writing tombstones, not by deleting records. A store on another
+machine later reads the tombstones, and becomes empty too. That store would not notice if the
+changelog had been truncated or recreated.
 
-Earlier results stay in their topics and sinks, which get them a second time after the reset. The
-plan names these topics and sinks.
+Earlier results stay in the output topics and sinks, so reprocessing writes these results a second
+time. The plan lists the affected topics and sinks.
 """
 
 from __future__ import annotations
@@ -39,15 +39,17 @@ from onceflow.kafka.offsets import OffsetAndMetadata
 
 
 class DuplicatedOutputs(NamedTuple):
-    """The topics and sinks that would receive the same results again after a reset. They are found
-    by analyzing the application's code.
+    """The topics and sinks that would receive the same results again after a reset.
+
+    These outputs are found by analyzing the application's code.
 
     Fields:
-        topics: topics to which agents and tables send results again.
-        sinks: sinks that get rows again; rows with a key replace the existing ones.
-        read_twice: the subset of ``topics`` that the application also reads, starting before its
-            earlier results. It would process both the earlier and the new results.
-        sink_labels: the display names of ``sinks``, in the same order.
+        topics: The topics to which agents and tables would send their results again.
+        sinks: The sinks that would get their rows again. A row with a key replaces the existing
+            row.
+        read_twice: The subset of ``topics`` from which the application would read both its earlier
+            results and its new results.
+        sink_labels: The display names of ``sinks``, in the same order.
     """
 
     topics: tuple[str, ...] = ()
@@ -61,13 +63,16 @@ RESET_GUARD = "unfinished onceflow reset: run it again with --execute"
 
 Workers reject offset metadata that they did not write, and show it in their error message.
 
-The prefix is followed by the id of the reset run, in parentheses. If the reset empties the tables,
-`EMPTYING_SUFFIX` comes last. Otherwise the original metadata (the commit marker) comes last, so
-that a repeated run can restore it.
+The prefix is followed by a unique id of the reset, in parentheses. If the reset empties the tables,
+`EMPTYING_SUFFIX` comes last. Otherwise the offset's original metadata comes last, so that a
+repeated reset can restore that metadata.
 """
 
 RESCALE_GUARD = "unfinished onceflow rescale: run it again with --execute"
-"""Prefix of the offset metadata while a rescale moves rows; see `RESET_GUARD`."""
+"""The prefix of the offset metadata that locks out workers while a rescale moves rows.
+
+See `RESET_GUARD` for the format.
+"""
 
 EMPTYING_SUFFIX = "emptying tables"
 """The suffix of the offset metadata during a reset that empties the tables."""
@@ -97,11 +102,12 @@ class TableResetMode(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ResetRequest:
-    """Options of a reset.
+    """The options that the user passed to ``onceflow reset``.
 
     Attributes:
-        start_at: the start position of partitions that ``offsets`` and ``at_end`` do not cover.
-        at_end: topics to read from their end, because the application writes them itself.
+        start_at: Where reading starts after the reset. ``offsets`` and ``at_end`` override this
+            position for the partitions and topics that they list.
+        at_end: The topics to read from their end, because the application writes them itself.
     """
 
     start_at: ResetStartPosition = ResetStartPosition.EARLIEST
@@ -112,7 +118,11 @@ class ResetRequest:
 
 
 class OffsetBounds(NamedTuple):
-    """A partition's start and end offsets, and its first offset at the requested time, if any."""
+    """The offsets of a partition to which a reset can move the application.
+
+    ``low`` and ``high`` are the start and end offsets. ``at_time`` is the first offset at or after
+    the time that the user requested, or None.
+    """
 
     low: int
     high: int
@@ -130,8 +140,8 @@ class CommittedOffsetChange(NamedTuple):
 class ChangelogInfo(NamedTuple):
     """The name, partitions and size of a table's changelog topic.
 
-    ``offsets`` is the total length of the topic in offsets. ``partitions`` is empty if the topic
-    does not exist.
+    ``offsets`` is the size: end offset minus start offset, summed over all partitions.
+    ``partitions`` is empty if the topic does not exist.
     """
 
     table: str
@@ -145,19 +155,24 @@ class StoppedAppState:
     """The current state of a stopped application, from which a reset is planned.
 
     Attributes:
-        committed: offset and metadata of each partition that the group committed or reads.
-        bounds: the start and end offsets of the partitions that still exist.
-        open_on: partitions of the application's own topics with an open transaction.
-        is_pending: whether an open transaction holds committed offsets.
-        directories: directories with stores on this machine.
-        kept: the offset backup.
-        topic_ids: the current topic ids; empty if the application has no offset backup topic.
-        followed: topics that are materialized into tables.
-        between: the internal repartition topics that are known when the application is imported.
-        of_followers: the internal topics of joins that involve a materialized table.
-        made_again: partitions whose last position belongs to a topic that was deleted since.
-        known_topics: the topics for which workers have written a metadata record.
-        has_past: whether the topic of replay checkpoints exists.
+        committed: The committed offset and metadata of each partition that the consumer group reads
+            or has an offset for.
+        bounds: The start and end offsets of the partitions that still exist.
+        open_on: The partitions of the application's internal topics that have an open transaction.
+        is_pending: Whether an open transaction includes offsets of the consumer group.
+        directories: The directories on this machine that contain state stores.
+        kept: The backup of each partition's committed offset, from the offset backup topic.
+        topic_ids: The current Kafka id of each topic. Empty if the application has no offset backup
+            topic.
+        followed: The topics that are materialized into tables.
+        between: The internal repartition topics that are known when the application is imported.
+        of_followers: The internal topics of joins that involve a materialized table.
+        made_again: The partitions whose saved offset is obsolete, because their topic was deleted
+            since.
+        known_topics: The topics about which workers have written a metadata record to the offset
+            backup topic.
+        has_past: Whether the application has a state history, that is, a topic of replay
+            checkpoints.
     """
 
     committed: Mapping[Partition, OffsetAndMetadata]
@@ -182,11 +197,12 @@ class StoppedAppState:
 
 
 class PreservedOffsetMetadata(NamedTuple):
-    """The metadata that a partition's offset retains when a reset keeps the tables.
+    """The metadata that is kept for a partition when a reset does not empty the tables.
 
     Fields:
-        marker: the commit marker for its offset, including the watermark; "" if none is known.
-        tables: the table names from the partition's ``OffsetBackupRecord``, if it has one.
+        marker: The encoded offset metadata (commit marker), which includes the watermark. "" if no
+            metadata is known.
+        tables: The table names from the partition's ``OffsetBackupRecord``, or None.
     """
 
     marker: str = ""
@@ -195,20 +211,22 @@ class PreservedOffsetMetadata(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ResetPlan:
-    """The steps of a reset.
+    """Describes what a reset will change, and which reasons block it.
 
     Attributes:
-        moves: changes of committed offsets, sorted by partition.
-        directories: directories on this machine whose stores are removed.
-        to_fence: incarnations that did not release their partitions.
-        refusals: the reasons that block the reset, each with advice.
-        is_unfinished: whether an earlier reset was interrupted. This reset then repeats all steps.
-        topic_ids: the current topic ids; empty if the application has no offset backup topic.
-        again: topics and sinks that get results twice.
-        known_topics, has_past: copied from the `StoppedAppState` that the plan is based on.
-        notes: further records for the offset backup topic, as key and value.
-        obsolete_letters: how many dead letters can no longer be replayed, because their original
-            records are processed again.
+        moves: The changes of committed offsets, sorted by partition.
+        directories: The directories on this machine whose state stores are removed.
+        to_fence: The worker instances that must be fenced, because they did not release their
+            partitions.
+        refusals: The reasons that block the reset, each with advice for the user.
+        is_unfinished: Whether an earlier reset was interrupted. This reset then repeats all steps.
+        topic_ids: The current Kafka id of each topic. Empty if the application has no offset backup
+            topic.
+        again: The topics and sinks that will receive the same results a second time.
+        known_topics, has_past: Copies of the `StoppedAppState` fields with these names.
+        notes: Additional (key, value) records to write to the offset backup topic.
+        obsolete_letters: The number of dead-letter records that can no longer be replayed from the
+            DLQ, because the reset reprocesses the original records.
     """
 
     app_id: str
@@ -313,8 +331,8 @@ def _choose_start_offset(
 ) -> int | None:
     """Return the offset at which the application will read a partition after the reset.
 
-    ``known`` is the partition's last known offset. Return None if the reset should keep that
-    offset, but ``known`` is None.
+    ``known`` is the partition's committed or backed-up offset. The result is None if the user asked
+    to keep the current offset, but no offset is known.
     """
     bounds, topic = state.bounds[partition], partition.topic
     is_internal = topic in state.between or topic.endswith(REPARTITION_SUFFIX)
@@ -344,7 +362,10 @@ def _choose_start_offset(
 def _check_start_offsets(
     starts: Mapping[Partition, int | None], bounds: Mapping[Partition, OffsetBounds]
 ) -> None:
-    """Reject offsets at which workers could not start."""
+    """Raise `ConfigError` if a start offset is unknown or out of range.
+
+    Also raise it for a partition that does not exist.
+    """
     names = {each: f"{each.topic}[{each.number}]" for each in sorted(starts)}
     missing = [name for each, name in names.items() if starts[each] is None]
     if missing:
@@ -371,7 +392,10 @@ def strip_offset_guard(metadata: str) -> str:
 
 
 def _parse_marker_or_none(metadata: str) -> CommitMarker | None:
-    """Parse a commit marker. Return None for any other metadata, which a reset overwrites."""
+    """Parse offset metadata as onceflow's `CommitMarker`, or return None if it is not one.
+
+    Invalid metadata is not an error here, because a reset overwrites it.
+    """
     try:
         return parse_marker(strip_offset_guard(metadata))
     except DataAtRisk:
@@ -381,14 +405,16 @@ def _parse_marker_or_none(metadata: str) -> CommitMarker | None:
 def _get_preserved_metadata(
     partition: Partition, state: StoppedAppState
 ) -> PreservedOffsetMetadata:
-    """Return the offset metadata and the table names that a partition keeps in a reset.
+    """Return the metadata to keep for a partition when a reset does not empty the tables.
 
-    The metadata (the commit marker) holds the watermark. Without the watermark, closed windows
-    would reopen. The metadata also names the partition's owner. A table-table join uses the owner
-    to detect that the application ran without the join.
+    The result has the offset metadata (commit marker), and the table names from the offset backup.
 
-    The list of two-phase sinks is removed from the metadata, because the reset may rewind the
-    offset.
+    The offset metadata is kept for two reasons. It has the watermark, without which closed windows
+    would reopen. It also names the partition's last owner, from which a table-table join detects
+    that the application ran without the join.
+
+    The list of two-phase-commit sinks is removed from the metadata, because the reset may rewind
+    the offset.
     """
     committed, backup = state.committed[partition], state.kept.get(partition)
     last = committed if committed.offset is not None or backup is None else backup
@@ -447,10 +473,13 @@ def _find_unfinished_run_blockers(request: ResetRequest, state: StoppedAppState)
 def block_reset_if_redrives_duplicate(
     plan: ResetPlan, redriven: Iterable[tuple[Partition, int]]
 ) -> ResetPlan:
-    """Block the plan if it would reprocess both failed records and their redriven copies.
+    """Block a reset that would process records twice because they were replayed from the DLQ.
 
-    ``redriven`` has the partition and offset of each failed record that was replayed from the DLQ.
-    Its copy is at a later offset.
+    A DLQ replay (redrive) appends a copy of a failed record at a later offset. A reset that rewinds
+    to the original would read both the original and the copy. In that case, return the plan with an
+    added refusal.
+
+    ``redriven`` has the partition and offset of each original.
     """
     starts = {partition: after for partition, _, after in plan.moves}
     duplicates = [at for partition, at in redriven if at >= starts.get(partition, at + 1)]

@@ -1,9 +1,11 @@
-"""Imports the application afresh for each simulated process, and replaces its sinks.
+"""Imports a fresh copy of the application for each simulated worker process.
 
-All simulated processes share one interpreter. Each process has its own copies of the application's
-modules. So a variable exists once per process, and is lost in a crash. A process's copies are in
-`sys.modules` while one of its threads runs. Imports inside functions therefore find the right copy
-too.
+The application's sinks are replaced with simulated databases.
+
+All simulated processes share one interpreter, but each has separate copies of the application's
+modules. So a global variable exists once per process, and is lost in a crash. While a thread of a
+process runs, `sys.modules` contains that process's copies. Imports inside functions therefore find
+the right copy too.
 """
 
 from __future__ import annotations
@@ -34,11 +36,14 @@ class _SimulatedProcessModules(NamedTuple):
 
 
 class AppModuleIsolator:
-    """An import hook that separates the application's modules by process, and patches libraries.
+    """An import hook that gives each simulated process its own copy of the app's modules.
+
+    The hook also patches libraries when they are imported.
 
     Args:
         code: Identifies the modules of the application.
-        patches: By module name, a function that is applied as soon as that module is imported.
+        patches: Maps a module's name to a function that patches the module as soon as it is
+            imported.
     """
 
     def __init__(self, code: UserCodeDetector, patches: Mapping[str, Patch]) -> None:
@@ -55,7 +60,10 @@ class AppModuleIsolator:
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, _: ModuleType | None = None, /
     ) -> ModuleSpec | None:
-        """Record the name of an imported module, or arrange for a library to be patched."""
+        """Record the name of a module that is being imported, and let Python import it normally.
+
+        For a library that must be patched, instead return a spec that applies the patch.
+        """
         if name in self._patches and (
             spec := find_import_spec_with_patch(name, path, self._patches[name])
         ):
@@ -71,7 +79,7 @@ class AppModuleIsolator:
         return own
 
     def switch_to_process(self, process: SimulatedProcess) -> None:
-        """Swap the application's modules in `sys.modules` for those of ``process``."""
+        """Put this simulated process's copies of the application's modules into `sys.modules`."""
         if process is self._owner or process not in self._namespaces:
             return
         modules = self.get_app_modules()
@@ -97,7 +105,10 @@ class AppModuleIsolator:
 
 
 class _SimulatedCustomSinkDatabase(SimulatedDatabase):
-    """A simulated database that replaces a custom sink, and accepts values that are not rows."""
+    """A simulated database that stands in for a user-defined sink.
+
+    It accepts any value. A value that is not a valid row is stored as ``{"value": value}``.
+    """
 
     def encode(self, value: object) -> EncodedRows:
         try:
@@ -107,10 +118,10 @@ class _SimulatedCustomSinkDatabase(SimulatedDatabase):
 
 
 class SimulatedAppFactory:
-    """Creates the application for each worker process.
+    """Creates a fresh copy of the application for each simulated worker process.
 
     Attributes:
-        databases: The model database that replaces each sink, by the name of the sink.
+        databases: Maps each sink's name to the simulated database that replaces the sink.
     """
 
     def __init__(self, app_path: str, scheduler: Scheduler, modules: AppModuleIsolator) -> None:
@@ -121,7 +132,10 @@ class SimulatedAppFactory:
         scheduler.on_switch.append(modules.switch_to_process)
 
     def create_app(self) -> Any:
-        """Import the application into the running process. Its real sinks are never opened."""
+        """Import a fresh copy of the application for the current simulated process.
+
+        Simulated databases replace the application's sinks, so the real sinks are never opened.
+        """
         self._modules.start_empty_namespace(self._scheduler.current)
         app = import_app(self._app_path)
         runtime = prepare_runtime(app)
@@ -148,7 +162,10 @@ class SimulatedAppFactory:
 
 
 def allow_duplicate_metrics(module: Any) -> None:
-    """Disable Prometheus registration, so that module copies can define the same metrics."""
+    """Disable Prometheus registration, so that a metric can be defined more than once.
+
+    Each simulated worker imports the application again, and so redefines its metrics.
+    """
 
     def skip_registration(_: object) -> None:
         """Ignore a request to register a Prometheus collector."""

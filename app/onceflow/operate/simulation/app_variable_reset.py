@@ -1,8 +1,10 @@
-"""Finds the variables of a running application, and resets them as a restart would.
+"""Finds the Python variables of a simulated application, and resets them like a restart.
 
-A variable is a global of one of the application's modules, an attribute of one of its classes, a
-closure variable or default argument of one of its functions, or a local variable of an agent. Its
-value includes the containers and the instances of the application's classes that it refers to.
+These count as the application's variables: module globals, class attributes, closure variables,
+default arguments, and the local variables of agents.
+
+A variable also counts as changed when an object that it refers to is modified. This applies to
+containers, and to instances of the application's classes.
 """
 
 from __future__ import annotations
@@ -73,10 +75,11 @@ class VariableSnapshot:
 
 
 class VariableChangeTracer:
-    """A trace function that finds the line and the record that first change each variable.
+    """Traces the application to find where each of its variables is first changed.
 
     Attributes:
-        found: The origin of the first change, by the name of the variable.
+        found: Maps each variable's name to the line of code and the input record that first changed
+            the variable.
     """
 
     def __init__(
@@ -111,7 +114,10 @@ class VariableChangeTracer:
 def snapshot_variables(
     app: Any, modules: Iterable[ModuleType], code: UserCodeDetector
 ) -> list[VariableSnapshot]:
-    """Return the variables of an application whose agents have started."""
+    """Return a snapshot of the current value of each Python variable in the application.
+
+    The application's agents must have started.
+    """
     bindings: list[_VariableBinding] = []
     definitions: list[Any] = [agent.fun for agent in app.agents.values()]
     for module in modules:
@@ -151,7 +157,11 @@ def get_agent_frames(agent: Any, code: UserCodeDetector) -> list[FrameType]:
 
 
 def _find_variable_bindings(definition: Any, code: UserCodeDetector) -> list[_VariableBinding]:
-    """Return the variables that a class, function or bound method of the application holds."""
+    """Return the variables that belong to one of the application's classes or functions.
+
+    These are attributes, default arguments and closure variables. For a bound method, the only
+    variable is ``self``.
+    """
     kind = _get_real_type(definition)
     if issubclass(kind, type) and _is_user_class(definition, code):
         return _create_attribute_bindings(
@@ -223,7 +233,10 @@ def _get_real_type(value: object) -> type[object]:
 
 
 def _is_user_class(cls: type[Any], code: UserCodeDetector) -> bool:
-    """Return whether the application defines a class, and no library defines one of its bases."""
+    """Return whether a class and all its base classes are defined in the user's application.
+
+    Base classes from `builtins`, `abc` and `typing` are ignored.
+    """
     files = [
         vars(sys.modules[base.__module__]).get("__file__")
         for base in cls.__mro__

@@ -1,4 +1,7 @@
-"""Compares the results of runs, and finds the causes of differences by experiments."""
+"""Compares the results of simulated runs, and finds out why the results differ.
+
+To test a possible cause, the fault-free run is repeated with only that cause changed.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +22,10 @@ from onceflow.operate.simulation.sandbox_messages import (
 )
 
 SUSPECTS_MAX: Final = 12
-"""The maximum number of possible causes of a difference that are tested individually.
+"""The maximum number of variables, clock reads or random draws to test one by one.
 
-A possible cause is a variable, a clock read or a random draw. The limit applies separately to each
-of these three kinds.
+Each test checks whether the application's results depend on that variable or call. The limit
+applies separately to each of the three kinds.
 """
 
 _STAGGERED_SEEDS: Final = (1, 2, 3)
@@ -63,7 +66,11 @@ _FINDING_TEMPLATES: Final = {
 
 
 class ResultDifference(NamedTuple):
-    """An example of how the results in one destination differ from those of the reference run."""
+    """An example of a result that differs between the fault-free run and another run.
+
+    ``expected`` is from the fault-free run, and ``actual`` is from the other run. A field is None
+    if its run has no such result.
+    """
 
     expected: ObservedResult | None
     actual: ObservedResult | None
@@ -100,18 +107,20 @@ def compare_run_outcomes(
 
 
 class FindingWithAffectedOutputs(NamedTuple):
-    """A finding, and the topics, sinks and tables whose differences it explains."""
+    """A mistake found in the application, with the topics, sinks and tables that it affects."""
 
     finding: Finding
     destinations: frozenset[str]
 
 
 class NondeterminismCauseFinder:
-    """Finds the causes of differences by repeating the reference run with one change at a time.
+    """Finds the variables, clock reads and random draws that affect an application's results.
+
+    It repeats the fault-free simulated run (the reference run) with one change at a time.
 
     Args:
-        perform: Performs a run.
-        workload: The workload of the reference run.
+        perform: Executes a simulated run and returns its outcome.
+        workload: The input and settings of the reference run.
         reference: The outcome of the reference run.
     """
 
@@ -167,8 +176,10 @@ class NondeterminismCauseFinder:
     def _run_experiment(
         self, cause: NondeterminismCause, names: list[str]
     ) -> tuple[SandboxTaskOutcome, dict[str, ResultDifference]]:
-        """Repeat the fault-free run with the named variables or calls changed. Return its outcome,
-        and the differences that the change causes.
+        """Repeat the fault-free run while changing the variables or calls in ``names``.
+
+        Variables are reset, and clock reads and random draws return other values. Return the run's
+        outcome, and the differences in results that the change causes.
         """
         outcome = self._perform(Run(self._workload, cause=cause, suspects=names))
         differences = self._compare_with_reference(outcome)
@@ -211,9 +222,10 @@ class NondeterminismCauseFinder:
 def _find_likely_origin(
     difference: ResultDifference, reads: Sequence[OperationOrigin]
 ) -> OperationOrigin:
-    """Return the clock read or random draw that most likely caused a difference.
+    """Return the clock read or random draw that most likely caused a result to differ.
 
-    A read in the same input step and with the same key as the differing result is preferred.
+    The best match happened in the same group of input records (step) as the result, and for the
+    same key.
     """
     result = difference.expected or difference.actual
     if result is None:

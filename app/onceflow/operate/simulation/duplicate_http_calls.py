@@ -42,12 +42,16 @@ class _AttemptHttpRequests:
 
 
 class HttpCallRecorder:
-    """Responds to the application's HTTP requests, and detects harmful repetitions.
+    """Responds to a simulated application's HTTP requests, and detects unsafe repeats.
+
+    A repeat is unsafe if reprocessing a record sends a non-idempotent request again without a
+    stable idempotency key.
 
     Attributes:
-        findings: By line of code, the first harmful repetition.
-        unanswered: The endpoints that got the default response.
-        on_first_call: Called when a line of code makes its first request that has an effect.
+        findings: Maps each line of code to the finding for its first unsafe repeat.
+        unanswered: The endpoints that got the default response, because no configured response
+            matched.
+        on_first_call: Called the first time that a line of code sends a request with side effects.
     """
 
     def __init__(
@@ -63,7 +67,10 @@ class HttpCallRecorder:
         self._lines = set[str | None]()
 
     def create_responder(self) -> Responder:
-        """Return the responder for a request that the running code is about to make."""
+        """Return a function that responds to the HTTP request the application is about to send.
+
+        The function remembers the calling line of code and the record being processed.
+        """
         frame = self._origins.code.find_innermost_frame()
         origin = self._origins.capture_origin(frame and format_frame_location(frame))
         event = current_event()
@@ -74,7 +81,11 @@ class HttpCallRecorder:
     def _get_first_and_latest_attempts(
         self, event: RecordEvent, origin: OperationOrigin
     ) -> tuple[_AttemptHttpRequests, _AttemptHttpRequests]:
-        """Return the first and the latest attempt to process the current records."""
+        """Return this line's HTTP requests in the first and the current processing attempt.
+
+        The attempts are those for the record of ``event``, and the line of code is given by
+        ``origin``. The current attempt is registered if it is new.
+        """
         if isinstance(event, AheadEvent):
             records: object = tuple(event.offsets)
         else:
@@ -142,7 +153,11 @@ class HttpCallRecorder:
 def _find_repeated_request(
     request: HttpRequest, first: _AttemptHttpRequests, current: _AttemptHttpRequests
 ) -> HttpRequest | None:
-    """Return the request of the first attempt that ``request`` repeats, or None."""
+    """Return the earlier HTTP request that ``request`` repeats, or None.
+
+    ``first`` and ``current`` have the requests of the first and the current attempt to process a
+    record. The earlier request is taken from ``first``.
+    """
     key = _get_idempotency_key(request)
     for earlier in first.requests:  # concurrent requests may be made in another order
         if (_get_idempotency_key(earlier) == key) if key else (earlier.url == request.url):

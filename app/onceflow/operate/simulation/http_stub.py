@@ -1,7 +1,8 @@
 """Responds to the HTTP requests of a simulated application, without a network.
 
-aiohttp, urllib and urllib3 (which requests uses) get connections that end in this process, so their
-own code still builds the requests and parses the responses. httpx gets a replaced transport.
+aiohttp, urllib and urllib3 (which requests uses) get fake in-memory connections. These libraries
+therefore still build the requests and parse the responses themselves. In httpx, the transport is
+replaced instead.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from onceflow.operate.simulation.sandbox_messages import StubResponse
 
 
 class HttpRequest(NamedTuple):
-    """A request of the application. The names of its headers are in lower case."""
+    """An HTTP request that the simulated application sent. Header names are in lower case."""
 
     method: str
     url: str
@@ -36,10 +37,11 @@ Responder = Callable[[HttpRequest], StubResponse]
 
 
 class HttpStub:
-    """Connects the HTTP libraries to a function that responds to their requests.
+    """Patches HTTP client libraries, so that a local function responds to their requests.
 
     Args:
-        connect: Called on the stack of the code that makes a request. Returns its responder.
+        connect: Returns the function that responds to one request. It is called directly from the
+            requesting code, so it can inspect that code's stack.
     """
 
     def __init__(self, connect: Callable[[], Responder]) -> None:
@@ -148,7 +150,7 @@ class _StubSocket:
 
 
 class _StubTransport(asyncio.Transport):
-    """The transport of an aiohttp connection."""
+    """A fake asyncio transport that passes aiohttp's request to the stub, not the network."""
 
     def __init__(self, exchange: _StubServerConnection, protocol: asyncio.Protocol) -> None:
         super().__init__()

@@ -1,8 +1,10 @@
-"""Records the clock reads and random draws of the application, and varies them in experiments.
+"""Records a simulated application's clock reads and random draws, and can alter them.
+
+Altering a value shows whether the application's results depend on it.
 
 This module patches functions of the standard library. The patches are never undone, because each
-process performs only one run. Calls that do not come from the application go to the original
-function.
+process performs only one simulated run. Calls that do not come from the application go to the
+original function.
 """
 
 from __future__ import annotations
@@ -37,7 +39,10 @@ _IGNORED_PACKAGES: Final = frozenset(
     {"asyncio", "logging", "structlog", "loguru", "prometheus_client", "opentelemetry", "tempfile"}
     | {"aiohttp", "http", "httpx", "httpx2", "requests", "urllib", "urllib3", "importlib"}
 )
-"""Packages that use the clock and random numbers only for their own purposes."""
+"""Packages whose clock reads and random draws are not attributed to the application.
+
+These packages use the clock and random numbers only internally.
+"""
 
 _SHIFT_S: Final = 400 * 86_400 + 11_843.567
 """How far the clock is set back to test whether results depend on it, in seconds.
@@ -51,11 +56,11 @@ _DRIFT_S: Final = 0.0013
 
 
 class NondeterminismCallPatcher:
-    """Patches the clocks and random sources, to record and vary the application's reads.
+    """Patches clock and random functions, to record the application's calls and alter results.
 
     Attributes:
-        reads: The origins of the clock reads and random draws. They are keyed first by cause, and
-            then by ``function() at file:line``.
+        reads: Where the application read the clock or drew a random number. The outer key is the
+            cause (clock or random), and the inner key is ``function() at file:line``.
     """
 
     def __init__(self, run: Run, origins: OperationOriginTracker) -> None:
@@ -78,7 +83,8 @@ class NondeterminismCallPatcher:
     ) -> tuple[bool, bool]:
         """Record a call that reads the clock or draws a random number.
 
-        Return whether the application made the call, and whether this run must change its result.
+        Return two flags. The first is true if the application made the call. The second is true if
+        the current experiment must alter the call's result.
         """
         frame = self._origins.code.find_calling_frame(_IGNORED_PACKAGES)
         if frame is None:

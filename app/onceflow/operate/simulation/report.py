@@ -24,8 +24,8 @@ class FindingKind(StrEnum):
 class RecordPosition:
     """The topic, partition and offset of a record in a simulation.
 
-    ``input`` is the input file and line of the record. It is None if the application produced the
-    record.
+    ``input`` names the input file and the line that the record came from. It is None if the
+    application produced the record.
     """
 
     topic: str
@@ -40,18 +40,19 @@ class RecordPosition:
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One mistake in an application.
+    """A mistake that the simulation found in an application.
 
     Attributes:
         kind: The kind of mistake, as a string such as `"state_in_variable"`.
         summary: One sentence that states the mistake.
-        advice: How to fix it.
-        code: The file and line, if they are known.
+        advice: How to fix the mistake.
+        code: The source file and line of the mistake, if they are known.
         agent: The agent that ran this code. None in callbacks and at import time.
         record: The record that was being processed, with the attributes `topic`, `partition`,
             `offset` and `input` (file and line).
-        seed: The first seed that shows the mistake, or None if it was found without a crash.
-        evidence: The results or calls that differ.
+        seed: The first random seed whose run shows the mistake. None if the mistake was found
+            without a crash.
+        evidence: The results or HTTP calls that differed between runs or attempts.
     """
 
     kind: FindingKind

@@ -1,4 +1,7 @@
-"""Collects the results of a run in a form that does not depend on order or on Kafka timestamps."""
+"""Collects the output records, sink rows and table entries of a simulated run.
+
+The results are stored so that runs can be compared regardless of order and Kafka timestamps.
+"""
 
 from __future__ import annotations
 
@@ -38,14 +41,14 @@ _TIMED_METHODS: Final = frozenset(
 
 
 class RunResultCollector:
-    """Collects the results of a simulated run.
+    """Collects the output records, sink rows and table entries of a simulated run.
 
-    The input is fed in numbered steps. Each result is stored with the number of the step after
-    which it first appeared.
+    The input is fed in numbered groups, called steps. Each result is stored with the number of the
+    step that produced it.
 
     Attributes:
-        results: The observed results, by destination.
-        errors: The errors of the dead-letter records.
+        results: Maps each topic, sink and table to the results that were observed there.
+        errors: The error text of each dead-letter record.
     """
 
     def __init__(self, kafka: Cluster, inputs: Container[tuple[str, int, int]]) -> None:
@@ -80,7 +83,7 @@ class RunResultCollector:
             ]
 
     def collect_tables(self, runtime: EngineRuntime) -> None:
-        """Add the final entries of all tables, apart from the internal ones of joins."""
+        """Add the final entries of each table to ``results``, skipping internal join tables."""
         join_tables = {part for join in runtime.context.joins for part in join.parts}
         for table in runtime.state_registry.list_state_sources():
             if f"table:{table.name}" in join_tables:

@@ -1,9 +1,11 @@
 """Keeps a simulated application away from real databases, services and programs.
 
-An audit hook blocks the operations of Python code, and identifies the calling line. C libraries
-such as libpq and librdkafka bypass audit hooks, so on Linux a seccomp filter blocks the system
-calls as well. Both are permanent. They protect against accidents; they are not a security boundary
-against hostile code.
+An audit hook blocks such access from Python code, and identifies the calling line. C libraries such
+as libpq and librdkafka bypass audit hooks. So on Linux, a seccomp filter also blocks the system
+calls.
+
+The hook and the filter cannot be removed. They protect against accidents; they are not a security
+boundary against hostile code.
 """
 
 from __future__ import annotations
@@ -20,7 +22,10 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple, cast
 
 _BLOCKED_ERRNO: Final = 64
-"""The errno of blocked system calls: ENONET on Linux, which nothing else returns."""
+"""The errno with which the sandbox fails a blocked system call.
+
+It is ENONET on Linux. Nothing else returns this errno, so it identifies a blocked call.
+"""
 
 BLOCKED_TEXT: Final = os.strerror(_BLOCKED_ERRNO)
 
@@ -46,13 +51,16 @@ _AUDITED_EVENTS: Final = frozenset(
 
 
 class Sandbox:
-    """Blocks this process from using the network, databases and other programs. Creating the object
-    installs the sandbox, so create it before any thread is started.
+    """Blocks this process from using the network, databases and other programs.
+
+    Creating the object installs the sandbox, so create it before any thread is started.
 
     Attributes:
-        has_kernel_filter: Whether system calls are blocked as well.
-        on_attempt: Receives a description of each operation before it is blocked. A new thread is
-            blocked only if this function raises, because the simulation itself starts threads.
+        has_kernel_filter: Whether a seccomp filter blocks system calls, in addition to Python's
+            audit hook.
+        on_attempt: Called with a description of each operation, just before the operation is
+            blocked. It is also called before a thread starts. The thread is blocked only if this
+            function raises, because the simulation itself needs threads.
     """
 
     def __init__(self) -> None:
@@ -82,7 +90,10 @@ class Sandbox:
 
 
 def _describe_blocked_operation(event: str, arguments: tuple[Any, ...]) -> str | None:
-    """Describe the operation of an audit event, or return None if it stays within the process."""
+    """Return a description of the operation if the sandbox must block this audit event.
+
+    Return None if the operation is allowed because it stays within the process.
+    """
     if event in _NETWORK_EVENTS:
         return f"use the network address {arguments[_NETWORK_EVENTS[event]]!r}"
     if event in _PROGRAM_EVENTS:

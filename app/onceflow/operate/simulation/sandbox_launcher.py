@@ -1,4 +1,4 @@
-"""Runs tasks in sandboxed subprocesses, and interprets their results and crashes."""
+"""Runs simulation tasks in sandboxed subprocesses, and interprets results and crashes."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ class SandboxLauncher:
     """A context manager that runs each simulation task in a new sandboxed process.
 
     Attributes:
-        preload: Modules that the fork servers of `run_all_in_parallel` import in advance.
+        preload: The modules to import once before `run_all_in_parallel` forks its processes, so
+            that each process need not import them.
     """
 
     def __init__(self, app_path: str) -> None:
@@ -57,14 +58,17 @@ class SandboxLauncher:
         self._cleanup.close()
 
     def perform(self, task: Inspect | Run) -> SandboxTaskOutcome:
-        """Run one task and return its outcome. Successive calls reuse one fork server."""
+        """Run one simulation task in a new sandboxed process, and return its outcome.
+
+        Successive calls fork their processes from the same fork server.
+        """
         self._waiting.append(task)
         return next(self._serial)[1]
 
     def run_all_in_parallel(
         self, runs: Sequence[Run], jobs: int
     ) -> Generator[tuple[Run, SandboxTaskOutcome]]:
-        """Perform runs in parallel, and yield each with its outcome in order of completion."""
+        """Execute simulated runs in parallel, and yield (run, outcome) as each run finishes."""
         if min(jobs, len(runs)) == 1:  # a new server would take longer than a small run
             return ((run, self.perform(run)) for run in runs)
         return self._run_on_fork_servers(runs, jobs)
@@ -112,7 +116,11 @@ def build_blocked_operation_finding(operation: str, origin: OperationOrigin) -> 
 
 
 def build_input_error(error: ConfigError, file: str) -> ConfigError:
-    """Reword an input error of ``onceflow try`` for ``onceflow simulate`` and add the file name."""
+    """Return an error about an invalid input line, worded for ``onceflow simulate``.
+
+    ``error`` comes from the line parser and is worded for ``onceflow try``. The file name is added
+    to the message.
+    """
     text = str(error).replace("The preceding lines were processed", "Nothing was simulated")
     return ConfigError(text if file in text else f"{file}: {text}")
 

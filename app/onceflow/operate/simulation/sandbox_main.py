@@ -1,4 +1,4 @@
-"""The entry point of the sandboxed processes. Each one runs a single task and exits."""
+"""The entry point of a sandboxed process, which runs one simulation task and exits."""
 
 from __future__ import annotations
 
@@ -51,7 +51,10 @@ from onceflow.simulation.scheduler import Scheduler, SimulationError
 from onceflow.simulation.simulation import Simulation
 
 _HARMLESS_CALLERS: Final = frozenset({"platform", "ctypes", "uuid"})
-"""Standard library modules that run programs to probe the system, and tolerate failure."""
+"""Standard library modules whose blocked operations are not reported as mistakes.
+
+These modules run programs only to inspect the system, and they tolerate failure.
+"""
 
 _KAFKA_CLIENTS: Final = frozenset({"Producer", "Consumer", "AdminClient"})
 
@@ -61,10 +64,10 @@ for _name in ("onceflow.engine.adapter.app", *os.environ.get(PRELOAD_VARIABLE, "
 
 
 class _SandboxMonitor:
-    """Installs the sandbox, and turns the operations that it blocks into findings.
+    """Installs the sandbox, and reports a blocked operation as a mistake in the application.
 
     Attributes:
-        scheduler: The scheduler of the run, which the first blocked operation ends.
+        scheduler: The simulation's scheduler. It is aborted at the first blocked operation.
     """
 
     def __init__(self, request: SandboxTaskRequest, outcome: SandboxTaskOutcome) -> None:
@@ -139,8 +142,10 @@ async def _getaddrinfo(self: object, host: Any, port: Any, **options: Any) -> li
 
 
 def perform(message: Any) -> Any:
-    """Run the task of a `SandboxTaskRequest` and return its `SandboxTaskOutcome`, both as plain
-    JSON values.
+    """Run one simulation task inside the sandbox, and return its outcome.
+
+    ``message`` is a `SandboxTaskRequest`, and the result is a `SandboxTaskOutcome`. They are passed
+    as plain JSON values.
     """
     request, outcome = msgspec.convert(message, SandboxTaskRequest), SandboxTaskOutcome()
     monitor = _SandboxMonitor(request, outcome)

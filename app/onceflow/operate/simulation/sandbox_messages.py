@@ -1,4 +1,4 @@
-"""The messages between the parent process and the processes that run the application."""
+"""The messages between ``onceflow simulate`` and its sandboxed subprocesses."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from onceflow.operate.simulation.report import Finding, RecordPosition
 
 
 class StubResponse(Struct, forbid_unknown_fields=True):
-    """The response to the HTTP requests that match a method and a URL pattern."""
+    """A canned response for simulated HTTP requests that match ``method`` and ``url``.
+
+    ``url`` is a glob pattern.
+    """
 
     url: str = "*"
     method: str | None = None
@@ -36,7 +39,10 @@ class InputFile(Struct):
 
 
 class InputRecord(Struct, array_like=True):
-    """An encoded input record. ``source`` is its file and line."""
+    """An encoded Kafka record for the simulation's input.
+
+    ``source`` names the input file and the line that the record came from.
+    """
 
     topic: str
     key: bytes | None
@@ -55,10 +61,13 @@ class NondeterminismCause(StrEnum):
 
 
 class RunSchedule(StrEnum):
-    """The way in which a run receives its input, and whether faults are injected."""
+    """The way in which a simulated run receives its input, and whether faults are injected."""
 
     REFERENCE = "reference"
-    """One worker, no faults. The records of a step arrive together."""
+    """The baseline run, with one worker and no faults.
+
+    The input is fed in groups, and all records of a group arrive at the same time.
+    """
     STAGGERED = "staggered"
     """One worker and no faults, but partitions receive their records at different times."""
     FAULTS = "faults"
@@ -82,10 +91,10 @@ class SimulationWorkload(Struct):
 
 
 class Run(Struct, tag=True):
-    """A sandbox task that simulates one run of the application.
+    """A request to the sandboxed process to simulate the application once.
 
-    If ``cause`` is set, the run is an experiment. An experiment changes the variables, clock reads
-    or random draws that are listed in ``suspects``.
+    If ``cause`` is set, the run is an experiment. It alters the variables, clock reads or random
+    draws that ``suspects`` lists, to test whether the results depend on them.
     """
 
     workload: SimulationWorkload
@@ -107,7 +116,11 @@ class SandboxTaskRequest(Struct):
 
 
 class OperationOrigin(Struct, frozen=True):
-    """The line of code, agent, record and input step at which an operation occurred."""
+    """Where a simulated application performed an operation, such as reading the clock.
+
+    It has the line of code, the agent, the record being processed, and the number of the current
+    group of input records (``step``).
+    """
 
     code: str | None
     agent: str | None = None
@@ -117,7 +130,10 @@ class OperationOrigin(Struct, frozen=True):
 
 
 class ObservedResult(Struct, frozen=True, array_like=True):
-    """An output record, sink row, dead-letter record or table entry, as text."""
+    """One result of a simulated run, as text.
+
+    A result is an output record, a sink row, a dead-letter record or a table entry.
+    """
 
     key: str
     value: str
@@ -125,15 +141,18 @@ class ObservedResult(Struct, frozen=True, array_like=True):
 
 
 class SandboxTaskOutcome(Struct):
-    """The observations that a sandboxed task returns to the parent process.
+    """The observations that a sandboxed simulation task returns to the parent process.
 
     Attributes:
         error: Why the task did not complete. ``exit_code`` is the exit code for this error.
-        results: The observed results by destination, such as ``topic totals``.
-        suspects: The origins of the clock reads, random draws and changes of variables. They are
-            keyed first by cause, and then by name.
-        commit_times: The virtual times of all commits. Runs with equal times had the same schedule.
-        is_order_independent: Whether the structure of the application rules out results that
+        results: Maps each destination, such as ``topic totals``, to the results that were observed
+            there.
+        suspects: Where the application read the clock, drew a random number or changed a variable.
+            The outer key is the kind of operation, and the inner key is the name of the call or
+            variable.
+        commit_times: The simulated times of all commits. Two runs with equal commit times were
+            scheduled identically.
+        is_order_independent: Whether the application's structure guarantees that its results do not
             depend on timing.
         dead_letters: The errors of the records that failed.
         unanswered: The HTTP requests that no configured response matched.

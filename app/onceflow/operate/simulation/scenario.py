@@ -1,7 +1,8 @@
-"""One run of the application: feeds the input in steps, injects faults and collects the results.
+"""Simulates the application once: feeds the input, injects faults and collects the results.
 
-Each step is committed before the next one begins. So runs differ in the order of records only
-within a step, and between two steps no record is in flight and variables can be reset.
+The input is fed in groups of records, called steps. Each step is committed before the next step
+begins. So the order of records can differ between simulated runs only within a step. Between steps,
+no record is in flight, so the application's variables can be reset.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.worker import WorkerExit, WorkerUnavailable
 
 _SINGLE_STEPS: Final = 2
-"""How many of the first input records are each appended and committed on their own.
+"""How many records at the start of the simulated input are fed and committed one by one.
 
 Even a tiny input therefore takes several commits.
 """
@@ -75,9 +76,9 @@ _FAULT_DURATIONS_S: Final = (0.2, 0.2, 0.2, 1.0, 12.0)
 """Possible fault durations. The longest exceeds the session timeout and causes a rebalance."""
 
 _STALL_S: Final = 1.0
-"""How long to wait without progress before the next group of input is appended.
+"""How long the simulation waits for a stalled application before it feeds more input.
 
-The waiting records may depend on input that comes later.
+The unprocessed records may be waiting for input that comes later.
 """
 
 _STAGGER_S: Final = (0.0, 0.03, 0.25)
@@ -115,7 +116,10 @@ class SimulationScenario:
         simulation.scheduler.now = run.workload.start_s - START_WALL_S
 
     def run(self) -> None:
-        """Run the scenario. This must be the main thread of the simulation."""
+        """Simulate the application once, and store the observations in the outcome.
+
+        Call this from the main thread of the simulation.
+        """
         simulation, run = self._simulation, self._run
         probes = NondeterminismCallPatcher(run, self._origins)
         probes.install()
@@ -175,7 +179,10 @@ class SimulationScenario:
         )
 
     def _abort_on_unexpected_exit(self, ended: WorkerExit) -> None:
-        """Abort the run if a worker exits on its own, which no injected fault causes."""
+        """Abort the simulated run if a worker exited without being stopped or killed.
+
+        No injected fault makes a worker exit by itself.
+        """
         if ended.was_requested:
             return
         error = ended.error
@@ -185,9 +192,10 @@ class SimulationScenario:
         self._simulation.scheduler.abort(error)
 
     def _watch_variables(self) -> VariableChangeTracer:
-        """Record the values that the application's variables have after startup.
+        """Snapshot the application's variables after startup, and return a tracer of changes.
 
-        If this run is an experiment on variables, also trace where each of those variables changes.
+        Only a reference run (one worker, no faults) takes the snapshot. The tracer is started only
+        if the run tests whether the results depend on variables.
         """
         run, worker, code = self._run, self._simulation.workers[0], self._origins.code
         if run.schedule is not RunSchedule.REFERENCE:
@@ -216,7 +224,10 @@ class SimulationScenario:
         return Fault(kind, 0.0, worker, duration_s, point)
 
     def _kill_requesting_worker(self) -> None:
-        """Kill the worker that has just made a request, so that the request is repeated."""
+        """Kill the worker that has just sent an HTTP request, to make it reprocess the record.
+
+        The simulation can then check the repeated request.
+        """
         scheduler = self._simulation.scheduler
         process = scheduler.current
 
@@ -250,7 +261,10 @@ class SimulationScenario:
                 variable.reset()
 
     def _append_records_with_pauses(self, topics: list[list[InputRecord]]) -> None:
-        """Append the records of each topic in their order, with pauses, one topic at a time."""
+        """Append the input records one topic at a time, with random pauses between records.
+
+        The topics are shuffled, but the order within each topic is kept.
+        """
         self._random.shuffle(topics)
         for records in topics:
             pauses = self._random.choices(range(len(records)), k=len(_STAGGER_S))

@@ -1,4 +1,4 @@
-"""Simulates an application with many seeds, and turns the outcomes into a report."""
+"""Simulates an application once per random seed, and turns the outcomes into a report."""
 
 from __future__ import annotations
 
@@ -39,22 +39,27 @@ from onceflow.operate.simulation.sandbox_messages import (
 from onceflow.simulation.scheduler import START_WALL_S
 
 RECORDS_MAX: Final = 10_000
-"""Maximum number of input records. Every seed processes the whole input, and a few hundred records
-usually cover the same code.
+"""The maximum number of input records of a simulation.
+
+The whole input is processed once per random seed. A few hundred records usually exercise as much
+code as a larger input.
 """
 
 _YEAR_S: Final = 365 * 86_400
 _DEFAULT_RECORD_AGE_S: Final = 86_400
-"""How old an input record without a timestamp is made to appear.
+"""The age that the simulation gives to input records that have no timestamp.
 
-The records then count as historical data, whose watermark does not follow the wall clock. So
-simulated downtime does not close windows.
+Records of this age count as historical data, so the watermark does not follow the wall clock.
+Simulated downtime therefore does not close windows.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class SimulationOptions:
-    """Options of a simulation. ``on_progress`` receives the number of finished seeds."""
+    """The options of a simulation.
+
+    ``on_progress`` is called with the number of runs that have finished. There is one run per seed.
+    """
 
     seeds: Sequence[int]
     workers: int
@@ -148,7 +153,11 @@ def parse_stub_responses(raw: object) -> list[StubResponse]:
 def run_simulation(
     launcher: SandboxLauncher, files: Sequence[InputFile], options: SimulationOptions
 ) -> SimulationReport:
-    """Run the fault-free reference run, all seeds and the experiments, and return the report."""
+    """Simulate the application with and without faults, and return a report of its mistakes.
+
+    One run has no faults, and one run per seed has faults. Further runs test whether the results
+    depend on variables, the clock or random numbers.
+    """
     count = sum(len(file.lines) for file in files)
     if not 0 < count <= RECORDS_MAX:
         raise ConfigError(
@@ -215,7 +224,10 @@ def _merge_by_timestamp(records: Sequence[InputRecord]) -> list[InputRecord]:
 
 
 class _SeedOutcomeCollector:
-    """Accumulates the outcomes of all seeds, and keeps the lowest seed for each finding."""
+    """Collects the outcomes of the simulated runs with faults, one run per seed.
+
+    A mistake that several runs show is reported once, with the lowest seed.
+    """
 
     def __init__(self, reference: SandboxTaskOutcome, diagnosis: NondeterminismCauseFinder) -> None:
         self.faults = Counter[str]()
@@ -240,7 +252,10 @@ class _SeedOutcomeCollector:
             self._findings.append(replace(failure, seed=seed))
 
     def build_findings_and_notes(self) -> tuple[list[Finding], list[str]]:
-        """Run the experiments, and return the findings and the notes."""
+        """Return the mistakes (findings) and the other observations (notes) for the report.
+
+        This call performs further simulated runs, to find out why results differ.
+        """
         unique: dict[object, Finding] = {}
         for finding in sorted(self._findings, key=lambda each: each.seed or 0):
             unique.setdefault((finding.kind, finding.code), finding)

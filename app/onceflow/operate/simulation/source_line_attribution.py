@@ -1,4 +1,7 @@
-"""Attributes an operation to a line of the application, and to the record being processed."""
+"""Finds the application's source line and input record behind a simulated operation.
+
+An operation is, for example, a clock read or an HTTP request.
+"""
 
 from __future__ import annotations
 
@@ -49,10 +52,13 @@ class UserCodeDetector:
         return path.startswith(self._installed_app) or not path.startswith(self._libraries)
 
     def find_calling_frame(self, ignored: frozenset[str] = frozenset()) -> FrameType | None:
-        """Return the frame of the application that has caused the current call, if there is one.
+        """Return the stack frame of the application code that made the current call.
+
+        Return None if there is no such frame, or if the call came through a framework or an import.
 
         Args:
-            ignored: Further packages whose calls do not count as calls of the application.
+            ignored: Packages to treat like frameworks. Their calls are not attributed to the
+                application.
         """
         for frame in iter_stack_frames():
             path = frame.f_code.co_filename
@@ -65,7 +71,10 @@ class UserCodeDetector:
         return None
 
     def find_innermost_frame(self) -> FrameType | None:
-        """Return the innermost application frame on the stack, even below framework calls."""
+        """Return the innermost stack frame that runs application code, or None.
+
+        Unlike `find_calling_frame`, this method searches past the frames of frameworks.
+        """
         return next(
             (each for each in iter_stack_frames() if self.has_file(each.f_code.co_filename)), None
         )
@@ -74,9 +83,12 @@ class UserCodeDetector:
 class OperationOriginTracker:
     """Attributes the application's operations to a line of code, an agent and an input record.
 
+    An operation is, for example, a clock read or an HTTP request.
+
     Attributes:
-        sources: The file and line of each input record, by topic, partition and offset.
-        step: The number of the input step that was appended last.
+        sources: Maps (topic, partition, offset) to the input file and line that the record came
+            from.
+        step: The number of the group of input records that the simulation fed last.
     """
 
     def __init__(self, code: UserCodeDetector) -> None:
@@ -85,7 +97,7 @@ class OperationOriginTracker:
         self.step = -1
 
     def capture_origin(self, line: str | None) -> OperationOrigin:
-        """Return the origin of an operation in this line of code, with the current record."""
+        """Return an `OperationOrigin` for this line of code and the record being processed."""
         event = current_event()
         if event is None:
             return OperationOrigin(line, step=self.step)
@@ -117,7 +129,10 @@ def format_location(file: str, number: int) -> str:
 
 
 def current_event() -> RecordEvent | None:
-    """Return the event of the running agent, ``ahead=`` function or callback."""
+    """Return the event that is being processed, or None if there is no such event.
+
+    The event belongs to the running agent, async I/O (``ahead=``) function or callback.
+    """
     reference = get_current_ref(None)
     event = None if reference is None else reference()
     return cast("RecordEvent", event) if isinstance(event, RecordEvent) else None

@@ -40,16 +40,17 @@ The key is the changelog key. For a member of a set table, it is the state store
 Keys = Sequence[bytes]
 
 KeyForm = Callable[[Keys], Keys]
-"""A function that derives record keys from table keys."""
+"""A function that converts table keys to the keys of the input records that wrote them."""
 
 
 @dataclass(frozen=True, slots=True)
 class ChangelogRowAccessor:
-    """Reads and writes the changelog rows of a table or an aggregate.
+    """Reads the changelog of a table or aggregate, and builds records to write to it.
 
     Fields:
-        forms: the candidate functions that derive record keys from table keys, by name.
-        seen: called with the progress of reading a partition.
+        forms: The functions that might convert the table's keys to input record keys, by name.
+        seen: A progress callback. It receives the number of records read and the number of offsets
+            left.
     """
 
     table: str
@@ -125,7 +126,10 @@ class ChangelogRowAccessor:
     def read_partition_chunks(
         self, config: ClientConfig, number: int, start: int = LOG_START, end: int | None = None
     ) -> Iterator[LogChunk]:
-        """Yield a changelog partition as `read_log_chunks` does, and report progress."""
+        """Yield the records of a changelog partition in chunks, and report progress to ``seen``.
+
+        See `read_log_chunks` for the chunks.
+        """
         records = 0
         for chunk in read_log_chunks(config, Partition(self.topic, number), start, end):
             records += sum(map(len, chunk.runs))
@@ -163,9 +167,10 @@ class LogChunk(NamedTuple):
 def read_log_chunks(
     config: ClientConfig, partition: Partition, start: int = LOG_START, end: int | None = None
 ) -> Iterator[LogChunk]:
-    """Yield a partition in chunks of limited size, up to ``end`` or its current end.
+    """Read a partition's records, and yield them in chunks of limited size.
 
-    This call does blocking I/O.
+    Reading stops at the offset ``end``, or by default at the partition's current end. This call
+    does blocking I/O.
     """
     runs: list[RecordRun] = []
     records = size_bytes = 0

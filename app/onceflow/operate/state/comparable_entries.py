@@ -1,8 +1,11 @@
-"""Converts changelog rows to entries, so that two copies of a table can be compared.
+"""Decodes a table's stored rows into entries, so that two copies can be compared.
 
-Some data in the rows depends on the timing of commits: timer index entries, the division of
-sessions into pages, the timers of a join, and windows that are due but not yet closed. The entries
-omit this data. Both the audit and the check of a rebuilt table compare entries.
+Two correct copies of a table can have different rows, because rows depend on the timing of commits.
+The entries therefore omit the timer index, the division of sessions into pages, the timers of a
+join, and windows that are due but not yet closed.
+
+``onceflow audit`` compares such entries, and so does the check of a table that an upgrade has
+rebuilt.
 """
 
 from __future__ import annotations
@@ -25,9 +28,9 @@ class EntryKey(NamedTuple):
     """Identifies a table entry within a partition.
 
     Attributes:
-        inner: the encoded key.
-        member: the encoded member of a set.
-        ordinal: distinguishes the records of a join that have the same key and time.
+        inner: The entry's encoded key, without the window.
+        member: The encoded member, if the table is a set table.
+        ordinal: A counter that distinguishes a join's buffered records with the same key and time.
     """
 
     inner: bytes
@@ -44,7 +47,10 @@ def is_internal_row(decoder: RowDecoder, store_key: bytes) -> bool:
 def extract_comparable_entries(
     decoder: RowDecoder, rows: Iterable[tuple[bytes, bytes | None]]
 ) -> dict[EntryKey, Any]:
-    """Return the entries in these (store key, row) pairs. User-encoded values remain bytes."""
+    """Decode (store key, stored value) pairs into table entries that can be compared.
+
+    Deleted and internal rows are skipped. Values that use the application's serializer stay bytes.
+    """
     if not isinstance(decoder, AggregateRowDecoder | JoinBufferDecoder):
         decoder = replace(decoder, decode=bytes)
     entries: dict[EntryKey, Any] = {}
@@ -65,10 +71,11 @@ def is_entry_window_expired(decoder: RowDecoder, key: EntryKey, closed_ms: int |
     """Return whether an entry's window has expired, so that a worker may have removed it.
 
     Args:
-        decoder: the row layout of the table.
-        key: the key of the entry.
-        closed_ms: the table's stream time minus its retention period; None if unknown. The
-            retention period counts from the end of a window, or from the last record of a session.
+        decoder: The row layout of the table.
+        key: The key of the entry.
+        closed_ms: The table's stream time minus its retention period, or None if unknown. A window
+            has expired if it ended by this time. A session has expired if its last record is no
+            later than this time.
     """
     if closed_ms is None or key.window is None:
         return False

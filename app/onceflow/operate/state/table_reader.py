@@ -1,12 +1,14 @@
 """Reads the committed state of a table from the workers or its changelog, for ``onceflow state``.
 
-The last committed record of each key in the changelog is the present row. The changelog is read up
-to the end that it has when the reading starts. This works on any machine, and while workers run.
-Local stores are not read: a worker locks them, they may be an epoch behind, and other machines have
-the other partitions.
+A key's current value is its last committed changelog record. The changelog is read up to the end
+offsets at the start of the read. This works on any machine, and while workers run.
 
-A key is searched in all partitions, because a row is in the partition of the *record* that wrote
-it. That record's key may differ from the table key, or may be encoded differently.
+Local stores are not read. A worker locks them, they may be one transaction behind, and they have
+only this machine's partitions.
+
+A key is searched in all partitions, because its partition cannot be computed. An entry is in the
+partition of the input record that wrote it. That record's key may differ from the table key, or may
+be encoded differently.
 """
 
 from __future__ import annotations
@@ -83,9 +85,11 @@ def fold_changelog_to_rows(
 
 
 class TableChangelogSource(NamedTuple):
-    """A table or aggregate, with its changelog topic, row decoder and partitions to read.
+    """Describes how to read a table or aggregate from its changelog.
 
-    ``ttl_cutoffs_ms`` has the latest write time that has expired, by partition.
+    It has the topic, the row decoder (``shape``) and the partitions to read (``numbers``).
+    ``ttl_cutoffs_ms`` maps each partition to a time. Entries that were written at or before that
+    time have expired.
     """
 
     table: str
@@ -101,7 +105,11 @@ ChangelogBatch = tuple[Sequence[bytes | None], Sequence[bytes | None]]
 
 @dataclass(frozen=True, slots=True)
 class StateQueryResult:
-    """Entries of a table, and the changelog offsets as of which they were read."""
+    """The entries that a query found in a table.
+
+    ``ends`` maps each partition to the changelog offset that the entries reflect. ``is_cut`` is
+    true if the limit cut off further entries.
+    """
 
     source: TableChangelogSource
     rows: list[StateRow]
@@ -110,7 +118,10 @@ class StateQueryResult:
 
 
 async def find_table_changelog(app: Any, table: str, number: int | None) -> TableChangelogSource:
-    """Look up a table by name, and select one or all partitions of its changelog."""
+    """Look up a table by name, and return the information needed to read its changelog.
+
+    ``number`` selects one partition, and None selects all partitions.
+    """
     runtime = get_runtime(app)
     sources = {source.name: source for source in runtime.state_registry.list_state_sources()}
     source = sources.get(table)
@@ -143,17 +154,17 @@ def read_state_from_changelog(
     on_progress: Callable[[int, int], None],
     historical_ends: Mapping[Partition, int] | None = None,
 ) -> StateQueryResult:
-    """Read up to ``limit`` rows, partition by partition.
+    """Read up to ``limit`` table entries from the changelog, partition by partition.
 
     This call does blocking I/O.
 
-    ``on_progress`` is called with the number of records read and of offsets left.
-    ``historical_ends`` has the changelog's end offsets at an earlier time, for a point-in-time
-    read.
+    ``on_progress`` is called with the number of records read and the number of offsets left. To
+    read the table as of an earlier time, pass the changelog's end offsets at that time in
+    ``historical_ends``.
 
     Raises:
-        OnceflowError: more rows of a partition match than fit into memory.
-        DeserializationError, TaskCorrupted: the topic is not the changelog of this table.
+        OnceflowError: The matching entries of a partition do not fit into memory.
+        DeserializationError, TaskCorrupted: The topic is not the changelog of this table.
     """
     rows: list[StateRow] = []
     ends: dict[int, int] = {}
@@ -232,10 +243,12 @@ def materialize_entries_from_changelog(
     limit: int,
     selection: RowFilter | None = None,
 ) -> list[StateRow]:
-    """Apply a partition's changes, and return its first ``limit`` entries that match ``selection``.
+    """Rebuild one partition of a table from changelog records, and return its entries.
+
+    Only the first ``limit`` entries that match ``selection`` are returned.
 
     Raises:
-        DeserializationError, TaskCorrupted: the changes are not of this table.
+        DeserializationError, TaskCorrupted: The changelog records do not belong to this table.
     """
     selection = selection or RowFilter()
     matching: dict[RowKeyParts, bytes] = {}
@@ -268,7 +281,7 @@ def _apply_matching_row_changes(
     selection: RowFilter,
     changed: Mapping[bytes, bytes | None],
 ) -> None:
-    """Apply changed rows to ``matching``, ignoring those that do not match the selection."""
+    """Update the dict ``matching`` with the changed rows that pass the filter ``selection``."""
     for store_key, row in changed.items():
         if store_key in source.shape.metadata_keys or store_key < source.shape.rows_from:
             continue

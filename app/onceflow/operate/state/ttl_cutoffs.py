@@ -1,7 +1,8 @@
 """Determines which entries of a table with a TTL have expired, without asking a worker.
 
-A *cutoff* is the latest write time that has expired. In event time, it follows from the watermarks
-in the commit markers or in the state history.
+An entry has expired if it was last written at or before the *cutoff*, which is the current time
+minus the TTL. For an event-time TTL, the current time is the watermark. The watermark is read from
+the offset metadata or from the state history.
 """
 
 from __future__ import annotations
@@ -27,10 +28,13 @@ from onceflow.operate.lag import (
 async def fetch_ttl_cutoffs_ms(
     runtime: EngineRuntime, table: object, partition_count: int
 ) -> dict[int, int]:
-    """Return a table's present cutoffs by partition. Partitions without one are omitted.
+    """Return, by partition, the time up to which a table's entries have expired by TTL.
 
-    Call this before reading the changelog. A later watermark could hide an entry that was renewed
-    in the meantime.
+    An entry has expired if it was last written at or before this time. A partition is omitted if it
+    has no such time.
+
+    Call this before reading the changelog. Otherwise, an entry that was renewed after the read
+    could wrongly appear expired.
     """
     if not isinstance(table, StoredTable) or (ttl_ms := table.kind.ttl_ms) is None:
         return {}
@@ -76,7 +80,11 @@ def find_past_ttl_cutoffs_ms(
     checkpoints: Iterable[ReplayCheckpoint],
     timestamp_ms: int,
 ) -> dict[int, int]:
-    """Return the cutoffs that a table's partitions had at the last checkpoint before a time."""
+    """Return, by partition, the TTL cutoff that applied to a table at ``timestamp_ms``.
+
+    An entry had expired if it was last written at or before the cutoff. For an event-time TTL, the
+    cutoff is derived from the last checkpoint before ``timestamp_ms``.
+    """
     if not isinstance(table, StoredTable) or (ttl_ms := table.kind.ttl_ms) is None:
         return {}
     if not table.follows_clock:

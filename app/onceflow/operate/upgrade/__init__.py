@@ -1,6 +1,6 @@
 """The commands of a blue/green upgrade: status, cutover, rollback and finish.
 
-The commands use the metadata that both versions publish in Kafka, so they need the code of only one
-version. They use `env` for time and Kafka clients, and therefore also run in the deterministic
-simulation.
+The old and the new application version each publish metadata in Kafka. The commands use this
+metadata, so they need the code of only one version. The commands get the time and their Kafka
+clients from `env`, so they also run in the deterministic simulation.
 """

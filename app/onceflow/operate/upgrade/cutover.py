@@ -1,9 +1,13 @@
-"""Makes the standby the active version, at exact input offsets.
+"""Performs the cutover of a blue/green upgrade, which makes the standby version active.
 
-`decisions.upgrade.cutover` describes the steps. Each step is a transaction that changes the roles
-of both versions. Only one command at a time can perform steps, because each command takes over the
-active version's transactional id. A command that finds an interrupted cutover cancels it and begins
-again. So the output resumes immediately, and no check is skipped.
+The standby takes over at exact input offsets. `decisions.upgrade.cutover` describes the steps. Each
+step is a transaction that changes the roles of the two versions.
+
+Only one command at a time can perform steps, because each command takes over the active version's
+transactional id.
+
+A command that finds an interrupted cutover cancels it and starts over. Cancelling resumes the
+output immediately, and starting over ensures that no check is skipped.
 """
 
 from __future__ import annotations
@@ -65,14 +69,14 @@ if TYPE_CHECKING:
 PrintMessage: TypeAlias = Callable[[str], None]
 
 _PAUSED_POLL_MS: Final = 30
-"""Interval between reads of both versions while the output is paused."""
+"""How often a cutover polls the old and the new version while the output is paused."""
 
 _POLL_S: Final = 0.2
-"""Interval between reads of both versions while the standby catches up."""
+"""How often a cutover polls the old and the new version while the standby catches up."""
 
 _CAUGHT_UP_S: Final = 2.0
 _CAUGHT_UP_COMMITS: Final = 3
-"""How many commits the two versions may take to clear their backlog before a cutover.
+"""How many commits an upgrade's versions may need for their backlog, to count as caught up.
 
 A cutover pauses the output only if the backlog clears within this many commits, or within
 `_CAUGHT_UP_S`. Several commits are allowed because a record needs one commit for each topic that it
@@ -80,26 +84,31 @@ passes through.
 """
 
 _ROUND_S_MAX: Final = 10.0
-"""Timeout for one attempt to clear the backlog."""
+"""The timeout of one attempt to let the old and new version catch up before a cutover."""
 
 _REPORT_INTERVAL_S: Final = 5.0
 """Interval at which a waiting cutover reports why it is waiting."""
 
 _WATERMARK_STALL_S: Final = 12.0
-"""How long the watermark may stall while a cutover waits for a window boundary."""
+"""How long the watermark may stall before a waiting cutover fails.
+
+This applies while the cutover waits for the window boundaries of the old and the new version to
+coincide.
+"""
 
 _TRANSIENT_ERRORS: Final = (Unreachable, OffsetsPending, OutcomeUnknown, TransactionAborted)
 
 
 @dataclass(frozen=True, slots=True)
 class CutoverOptions:
-    """The options of a cutover or rollback.
+    """The options of a blue/green cutover or rollback.
 
     Attributes:
-        accept: whether to proceed despite blockers.
-        now: whether to accept that the first windows overlap a period that was already emitted.
-        wait_s: how long to wait for the standby to start and to catch up.
-        with_calls: whether an inactive version may call external services while it catches up.
+        accept: Whether to proceed even if the checks find that results could be wrong.
+        now: Whether to switch without waiting for a common window boundary. The standby's first
+            windows may then overlap a period that was already emitted.
+        wait_s: How long to wait for the standby to start and to catch up.
+        with_calls: Whether an inactive version may call external services while it catches up.
     """
 
     accept: bool = False
@@ -109,19 +118,21 @@ class CutoverOptions:
 
 
 class CutoverDirection(Enum):
-    """Which version of a pair is to become active."""
+    """Which application version a cutover makes active: the new one, or the old one (rollback)."""
 
     NEW = auto()
     OLD = auto()
 
 
 async def cut_over(runtime: EngineRuntime, options: CutoverOptions, report: PrintMessage) -> float:
-    """Make the new version active; return for how many seconds the output was paused.
+    """Perform a blue/green cutover: make the new application version active.
+
+    Return the number of seconds for which the output was paused.
 
     Raises:
-        ConfigError: there is no upgrade, or a third version is active.
-        DataAtRisk: a check has failed.
-        OnceflowError: the cutover timed out. The roles are unchanged.
+        ConfigError: There is no upgrade, or a third version is active.
+        DataAtRisk: A check found that the cutover could give wrong results.
+        OnceflowError: The cutover timed out. The old version is still active.
     """
     with closing(await open_version_pair(runtime, options.wait_s, report)) as versions:
         return await activate_version(versions, CutoverDirection.NEW, options, report) or 0.0
@@ -171,7 +182,10 @@ async def activate_version(
 
 
 class CutoverExecutor:
-    """Exchanges the roles of the active version and the standby. Close it after use."""
+    """Performs a blue/green cutover: activates the standby, and deactivates the other version.
+
+    Close the executor after use.
+    """
 
     def __init__(
         self, versions: VersionPairReader, options: CutoverOptions, report: PrintMessage
@@ -188,7 +202,7 @@ class CutoverExecutor:
         self._warnings: set[str] = set()
 
     def close(self) -> None:
-        """Close the Kafka clients, and release the transactional id for role changes."""
+        """Close the Kafka clients, including the producer that writes the versions' roles."""
         self._risk_checker.close()
         self._release_transactional_id()
 
@@ -217,7 +231,10 @@ class CutoverExecutor:
         return paused_s
 
     async def cancel_interrupted(self) -> None:
-        """Cancel an interrupted cutover, so that the active version is not left draining."""
+        """Cancel a cutover that an earlier command left unfinished, if there is one.
+
+        Otherwise the active version would stay in the draining stage, in which it reads no input.
+        """
         active, standby = await self._versions.read_both_versions()
         await self._versions.check_can_take_over(active, standby)
         if (
@@ -292,10 +309,10 @@ class CutoverExecutor:
         return await self._verify_roles_unchanged(*await self._versions.read_both_versions())
 
     async def _read_progress_while_paused(self, stability: OffsetReadConsistency) -> Progress:
-        """Read the state of both versions concurrently, and return the upgrade's progress.
+        """Read the state of the active and standby versions, and return the upgrade's progress.
 
-        ``stability`` controls how the active version's committed offsets are read. These offsets
-        become the cutover offsets.
+        The two reads run concurrently, because the output is paused. ``stability`` controls how the
+        active version's committed offsets are read. The standby will take over at these offsets.
         """
         versions = self._versions
         active = asyncio.ensure_future(
@@ -309,7 +326,10 @@ class CutoverExecutor:
     async def _verify_roles_unchanged(
         self, active: VersionSnapshot, standby: VersionSnapshot
     ) -> Progress:
-        """Check that nobody else has changed the roles, and return the upgrade's progress."""
+        """Return the upgrade's progress, or raise if another process changed the versions' roles.
+
+        A role is a version's part in the upgrade, such as active or shadow mode.
+        """
         versions = self._versions
         if {active.role.number, standby.role.number} != {self._role_number}:
             self._release_transactional_id()
@@ -327,9 +347,10 @@ class CutoverExecutor:
         standby: UpgradeStage,
         metadata: Mapping[str, Iterable[MetadataRecord]] | None = None,
     ) -> None:
-        """Write new roles for both versions to Kafka.
+        """Write the next upgrade stage of the active version and of the standby to Kafka.
 
-        Each change gets a new role number, which the workers acknowledge in their reports.
+        Each such change gets a new sequence number (the role number). Workers acknowledge the
+        change by repeating this number in their reports.
         """
         if self._writer is None or not self._writer.holds_transactional_id:
             raise Unreachable("the connection for changing the roles was lost")
@@ -359,7 +380,8 @@ class CutoverExecutor:
     async def _wait_for_catch_up(self, *, is_final: bool) -> Progress:
         """Wait until the standby has caught up with the active version.
 
-        With ``is_final``, also wait until the window boundaries of both versions coincide.
+        With ``is_final``, also wait until the window boundaries of the two versions coincide,
+        unless the user passed ``--now``.
         """
         stall_detector = _WatermarkStallDetector()
         while True:
@@ -392,7 +414,7 @@ class CutoverExecutor:
         )
 
     async def _wait_for_backlog(self) -> tuple[Progress, list[str]]:
-        """Wait briefly for both versions to process their current backlog.
+        """Wait briefly for the active version and the standby to process their current backlog.
 
         Return the upgrade's progress, and the reasons why the cutover cannot start yet.
         """
@@ -425,7 +447,11 @@ class CutoverExecutor:
                 return progress, [*causes, *unacked]
 
     async def _pause_output_and_switch_roles(self) -> bool:
-        """Pause the output and switch the roles. Return False if the attempt must be repeated."""
+        """Pause the active version's output, and make the standby active.
+
+        Return False if the switch was abandoned because the two versions' windows would overlap.
+        The output is then resumed, and the caller must try again.
+        """
         self._paused_at_s = env.monotonic()
         await self._assign_roles(UpgradeStage.DRAINING, UpgradeStage.SHADOW)
         progress = await self._wait_until_stopped()
@@ -444,7 +470,10 @@ class CutoverExecutor:
         return True
 
     async def _wait_until_stopped(self) -> Progress:
-        """Wait until both versions have stopped at the cutover offsets, with nothing left to do."""
+        """Wait until the active version and the standby have stopped at the same input offsets.
+
+        Their internal topics must also be drained. Return the upgrade's progress.
+        """
         while True:
             progress = await self._read_progress_while_paused(OffsetReadConsistency.LATEST)
             active, standby = progress.active, progress.standby
@@ -507,7 +536,7 @@ def _has_standby_become_active(standby: VersionSnapshot, active: VersionSnapshot
 
 
 def _describe_unacked_workers(version: VersionSnapshot) -> Iterator[str]:
-    """Describe the workers that have not yet acknowledged their version's latest role."""
+    """Describe each worker that has not acknowledged its version's latest upgrade stage."""
     acked = {name for name, at in version.reports.items() if at.number == version.role.number}
     return describe_busy_workers(version, {*version.owners.values()} - acked)
 
@@ -535,7 +564,10 @@ def _describe_unfinished_workers(progress: Progress) -> list[str]:
 
 
 def _describe_changing_versions(before: Progress, after: Progress) -> list[str]:
-    """Describe the versions that changed between two reads, although they should be stopped."""
+    """Describe each application version that is still changing, although it should be stopped.
+
+    ``before`` and ``after`` are two consecutive reads during a cutover.
+    """
     pairs = [(before.active, after.active)]
     if after.standby.role.stage is UpgradeStage.READY:
         pairs.append((before.standby, after.standby))

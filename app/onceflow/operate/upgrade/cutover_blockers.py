@@ -1,4 +1,4 @@
-"""Finds the obstacles to a cutover: unprocessed records, and workers that are not ready."""
+"""Finds what a blue/green cutover must wait for: unprocessed records and unready workers."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class VersionPairOffsets(NamedTuple):
 def find_shared_topics(active: VersionSnapshot, standby: VersionSnapshot) -> set[str]:
     """Return the input topics that both the active and the standby version read.
 
-    Only these topics get cutover offsets.
+    Only in these topics does the standby take over at the active version's offsets.
     """
     plan = standby.plan or StandbyPlan()
     planned = plan.skipped.union(*(table.inputs for table in plan.tables.values()))
@@ -47,7 +47,7 @@ def find_shared_topics(active: VersionSnapshot, standby: VersionSnapshot) -> set
 def pair_input_offsets(
     active: VersionSnapshot, standby: VersionSnapshot
 ) -> list[VersionPairOffsets]:
-    """Return both versions' committed offsets in each input partition that they share.
+    """Return the active and standby versions' committed offsets, per shared input partition.
 
     A missing offset counts as 0.
     """
@@ -71,16 +71,20 @@ class BacklogKind(Enum):
     DRAIN = auto()
     """A version must process the remaining records of one of its internal topics."""
     BEGIN_COPY = auto()
-    """The standby must record the offset from which it copies a table's changelog.
+    """The standby must save the offset at which it starts copying a table's changelog.
 
-    The standby must record this offset even if the changelog is empty.
+    This is required even if the changelog is empty.
     """
     COPY = auto()
-    """The standby must copy the changelog of a table that it keeps instead of rebuilding."""
-    UNASSIGNED_COPY = auto()
-    """The standby should copy a table, but has no task with the table's partition count.
+    """The standby must copy more of a table from the active version's changelog.
 
-    The cutover can proceed only if the table is empty or unchanged.
+    This applies to tables that are carried over instead of being rebuilt.
+    """
+    UNASSIGNED_COPY = auto()
+    """The standby must copy a table from the active version, but no worker can do so.
+
+    None of the standby's input topics has the table's partition count. The cutover can proceed only
+    if the table is empty or unchanged.
     """
 
 
@@ -102,7 +106,8 @@ class BacklogRange(NamedTuple):
     """A range of offsets that must be processed before a cutover. ``end`` is exclusive.
 
     Attributes:
-        subject: the table that is copied, or the version that drains; otherwise "".
+        subject: For a changelog that is being copied, the table's name. For an internal topic, the
+            name of the application version that reads it. Otherwise "".
     """
 
     work: BacklogKind
@@ -113,10 +118,10 @@ class BacklogRange(NamedTuple):
 
 
 class CutoverBacklogReader:
-    """Finds the records that either version must still process before a cutover.
+    """Finds the records that the active or standby version must process before a cutover.
 
     Offsets alone cannot show that a backlog is empty, because transaction markers and aborted
-    records have offsets too. The reader therefore fetches the first record of each range.
+    records have offsets too. The reader therefore fetches the first record of each offset range.
     """
 
     def __init__(self, versions: VersionPairReader) -> None:
@@ -172,7 +177,10 @@ class CutoverBacklogReader:
         return ranges
 
     async def drop_empty_ranges(self, ranges: Iterable[BacklogRange]) -> list[BacklogRange]:
-        """Return the ranges that contain a committed record, or overlap an open transaction."""
+        """Return the offset ranges, without those that are proven to have no committed record.
+
+        A range that overlaps an open transaction is kept.
+        """
         ranges = [each for each in ranges if each.start < each.end and each not in self._empty]
         # These are settled by an exact offset or a metadata record, whether or not there are
         # records.
@@ -233,7 +241,10 @@ def _find_partitions_to_drain(version: VersionSnapshot) -> set[Partition]:
 def describe_backlog(
     active: VersionSnapshot, standby: VersionSnapshot, backlog: Iterable[BacklogRange]
 ) -> list[str]:
-    """Return one sentence per cause of the backlog, with its partitions and their offsets."""
+    """Explain the backlog that delays a cutover, in one sentence per cause.
+
+    Each sentence lists the affected partitions and their offsets.
+    """
     grouped: dict[tuple[BacklogKind, str], list[BacklogRange]] = {}
     for each in backlog:
         grouped.setdefault((each.work, each.subject), []).append(each)
@@ -249,7 +260,10 @@ def describe_backlog(
 
 
 def describe_missing_workers(active: VersionSnapshot, standby: VersionSnapshot) -> list[str]:
-    """Describe why the workers of either version are not ready for a cutover."""
+    """Return the reasons why the active or standby version's workers cannot cut over yet.
+
+    For example, no worker is running, or a partition has no owner.
+    """
     problems: list[str] = []
     shared = find_shared_topics(active, standby)
     inputs = {each.partition for each in pair_input_offsets(active, standby)}

@@ -1,4 +1,4 @@
-"""Finds the dead letters that matter to a cutover, a reset or the removal of a version."""
+"""Finds the dead-letter records that affect a cutover, a reset or a version's removal."""
 
 from __future__ import annotations
 
@@ -58,7 +58,10 @@ _REPAIR_POLL_S: Final = 0.1
 async def read_agent_failures(
     runtime: EngineRuntime, family: AppVersionFamily, version: str
 ) -> list[DeadLetterLocation]:
-    """Return the dead letters of a version's agents, in the order of its queue."""
+    """Return the dead-letter records that the agents of one application version wrote.
+
+    The records are in DLQ order. Each one is marked with whether it was replayed from the DLQ.
+    """
     failures = await DeadLetterReader(runtime.clients, version).read_new_dead_letters()
     receipts = await _read_redrive_receipts(runtime, family, version) if failures else {}
     return [structs.replace(each, was_replayed=each.place in receipts) for each in failures]
@@ -107,7 +110,10 @@ async def count_shadow_failures(runtime: EngineRuntime, standby: str) -> int:
 async def _count_unprocessed_records(
     runtime: EngineRuntime, version: str, records: Collection[tuple[Partition, int]]
 ) -> int:
-    """Wait up to `_REPAIR_S_MAX` for a version to process records; return how many remain."""
+    """Return how many of these records an application version has not yet committed.
+
+    First wait up to `_REPAIR_S_MAX` for the count to reach zero.
+    """
     if not records:
         return 0
     partitions, until_s = sorted({each for each, _ in records}), env.monotonic() + _REPAIR_S_MAX
@@ -125,11 +131,12 @@ async def _count_unprocessed_records(
 async def add_version_effects_to_reset_plan(
     runtime: EngineRuntime, plan: ResetPlan, state: StoppedAppState
 ) -> tuple[ResetPlan, list[tuple[Partition, int]]]:
-    """Extend a reset plan with its effects on dead letters and on other versions.
+    """Add a reset's effects on dead-letter records and other app versions to its plan.
 
     Returns:
-        The extended plan, and a list of (partition, offset) pairs. Each pair locates a failed
-        record that was replayed from the DLQ, and whose copy the application would process.
+        The extended plan, and the (partition, offset) of failed records that were replayed from the
+        DLQ. The caller needs this list because a reset could process such a record twice: as the
+        original and as the replayed copy.
     """
     own, family = plan.app_id, await read_version_family(runtime)
     metadata, is_standby = family.notes[own], family.get_role(own).stage in SHADOW_STAGES
@@ -163,7 +170,12 @@ async def add_version_effects_to_reset_plan(
 def _build_lineage_reset_records(
     metadata: MetadataRecords, tables: TableResetMode
 ) -> Iterator[tuple[bytes, bytes | None]]:
-    """Yield the records that delete a version's metadata about the origin of its state."""
+    """Yield tombstones for the upgrade metadata that a reset makes obsolete.
+
+    This metadata says where the application's state came from: the first input offsets that were
+    read, manual edits, and a standby's progress. If the reset empties a standby's tables, a record
+    that notes the reset is also yielded.
+    """
     outdated = [*iter_first_offset_keys(metadata)]
     if tables is TableResetMode.EMPTIED:
         outdated += iter_correction_keys(metadata)
@@ -177,11 +189,11 @@ def _build_lineage_reset_records(
 def _find_reprocessed_failures(
     failures: Iterable[DeadLetterLocation], plan: ResetPlan, state: StoppedAppState
 ) -> list[DeadLetterLocation]:
-    """Return the dead letters whose original records are processed again after a reset.
+    """Return the dead-letter records whose original records a reset would process again.
 
-    A failed record in a repartition topic is written again if its upstream input record is read
-    again. The dead letter does not identify that input record. So the failed record counts as
-    reprocessed if the reset rewinds any input.
+    An original in a repartition topic counts if the reset rewinds any input. Such an original is
+    produced again from an upstream input record, but the dead-letter record does not say from
+    which.
     """
     starts = {p: after for p, _, after in plan.moves if p not in state.made_again}
     is_rewound = any(before is None or after < before for _, before, after in plan.moves)

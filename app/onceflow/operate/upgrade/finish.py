@@ -1,11 +1,12 @@
 """Finishes an upgrade: deletes old versions' topics, consumer groups and sink bookkeeping.
 
-The first step is one transaction that marks the old versions as retired. It writes to the offset
-backup topics of the old versions and of the active version. It also copies the metadata that later
-versions need to the active version's topic. From then on, workers of a retired version do not
-start, and no cutover can activate that version. All further steps only delete resources. A
-version's offset backup topic lists the version's other topics, and is deleted last. So a command
-that was killed at any point can be run again.
+First, one transaction marks the old versions as retired, in their offset backup topics and in the
+active version's offset backup topic. The transaction also copies the metadata that later versions
+need to the active version's topic. From then on, workers of a retired version do not start, and no
+cutover can activate that version.
+
+All further steps only delete resources. A version's offset backup topic is deleted last, because it
+lists the version's other topics. So a killed command can always be run again.
 """
 
 from __future__ import annotations
@@ -85,13 +86,14 @@ _CHANGELOG_SUFFIX: Final = "-changelog"
 
 @dataclass(frozen=True, slots=True)
 class UpgradeFinishOptions:
-    """The options of ``upgrade finish``.
+    """The options of ``upgrade finish``, which removes unused application versions.
 
     Attributes:
-        abandon: remove the standbys that were never active, instead of the inactive versions.
-        accept: proceed despite dead letters that were not replayed, and sinks that cannot be
-            checked.
-        only: the id of the one version to remove; "" for all.
+        abandon: Whether to remove the standbys that were never active. By default, the formerly
+            active versions are removed.
+        accept: Whether to proceed even if dead-letter records were not replayed, or a sink cannot
+            be checked.
+        only: The application id of the only version to remove. "" sets no such limit.
     """
 
     abandon: bool = False
@@ -101,14 +103,16 @@ class UpgradeFinishOptions:
 
 @dataclass(frozen=True, slots=True)
 class VersionRemovalPlan:
-    """The resources of one version that are deleted.
+    """Lists what ``upgrade finish`` deletes and keeps for one application version.
 
     Attributes:
-        version: its application id, which is also the name of its consumer group.
-        topics: its internal topics.
-        kept_topics: other topics whose names begin with its id, and that no version uses.
-        dead_letters: how many of its dead letters were not replayed, and are lost.
-        is_resumed: whether an earlier command has already retired it.
+        version: The version's application id, which is also the name of its consumer group.
+        topics: The version's internal topics, which are deleted.
+        kept_topics: Other unused topics whose names begin with the version's id. They are not
+            deleted, because onceflow may not have created them.
+        dead_letters: The number of the version's dead-letter records that were never replayed, and
+            will be lost.
+        is_resumed: Whether an earlier, interrupted command has already begun to remove the version.
     """
 
     version: str
@@ -120,13 +124,14 @@ class VersionRemovalPlan:
 
 @dataclass(frozen=True, slots=True)
 class UpgradeFinishPlan:
-    """The steps of ``upgrade finish``.
+    """Describes what ``upgrade finish`` will delete, and which reasons block it.
 
     Attributes:
-        removals: empty if the upgrade is already finished.
-        sinks: the names of the sinks whose bookkeeping is deleted.
-        refusals: the reasons that block the command, each with advice.
-        remains: descriptions of the resources that the command does not remove.
+        removals: One plan for each application version to remove. Empty if the upgrade is already
+            finished.
+        sinks: The names of the sinks in which onceflow's bookkeeping for these versions is deleted.
+        refusals: The reasons that block the command, each with advice for the user.
+        remains: Descriptions of the resources that the command does not remove.
     """
 
     active: str
@@ -140,10 +145,12 @@ class UpgradeFinishPlan:
 async def plan_upgrade_finish(
     runtime: EngineRuntime, options: UpgradeFinishOptions
 ) -> UpgradeFinishPlan:
-    """Plan the deletions that finish an upgrade. ``runtime`` may belong to any version.
+    """Return a plan for deleting the resources of unused versions after an upgrade.
+
+    ``runtime`` may belong to any version of the application.
 
     Raises:
-        ConfigError: the options select no version that could be removed.
+        ConfigError: The options select no version that could be removed.
     """
     return await _build_finish_plan(
         runtime, await read_version_family(runtime, options.only), options
@@ -187,7 +194,10 @@ def _select_versions_to_remove(
     options: UpgradeFinishOptions,
     existing: Collection[str],
 ) -> list[str]:
-    """Return the versions to remove, and those whose removal was interrupted."""
+    """Return the ids of the application versions that ``upgrade finish`` should remove.
+
+    The result includes versions whose earlier removal was interrupted.
+    """
     active, retired = family.active, find_retired_versions(family.inherited_metadata)
     if family.get_role(active).stage in SHADOW_STAGES or not family.notes[active]:
         raise ConfigError(
@@ -301,7 +311,8 @@ def _list_topics_in_use(
 def _find_topics_with_id_prefix(version: str, topics: Collection[str]) -> set[str]:
     """Return the topics whose names begin with a version's application id.
 
-    Topics of another application whose id begins with the same text are excluded.
+    The topics of an application with a longer id are excluded. For example, the result for ``shop``
+    omits the topics of ``shop-v2``.
     """
     ids = [
         each.removesuffix(POSITIONS_SUFFIX) for each in topics if each.endswith(POSITIONS_SUFFIX)
@@ -315,7 +326,10 @@ def _find_topics_with_id_prefix(version: str, topics: Collection[str]) -> set[st
 async def _count_unreplayed_dead_letters(
     runtime: EngineRuntime, family: AppVersionFamily, version: str
 ) -> int:
-    """Return the number of a version's dead letters that no version has processed."""
+    """Count the records in an application version's DLQ that were never replayed.
+
+    A record does not count if a reset reprocesses it, or if it failed in shadow mode.
+    """
     dlq, routing = (
         await open_dlq_of_version(runtime, family, version),
         RedriveVersionRouter(family, version),
@@ -400,11 +414,13 @@ def check_finish_allowed(plan: UpgradeFinishPlan) -> None:
 async def execute_upgrade_finish(
     runtime: EngineRuntime, plan: UpgradeFinishPlan, report: Callable[[str], None]
 ) -> None:
-    """Retire the versions in a plan, and delete their resources.
+    """Mark the plan's application versions as retired, and delete their resources.
+
+    A retired version can never start or become active again.
 
     Raises:
-        DataAtRisk: the plan is blocked, or the versions have changed since it was made.
-        OutcomeUnknown, Unreachable: run the command again.
+        DataAtRisk: The plan is blocked, or the versions have changed since the plan was made.
+        OutcomeUnknown, Unreachable: The removal may be incomplete. Run the command again.
     """
     check_finish_allowed(plan)
     if not plan.removals:
@@ -425,7 +441,11 @@ async def execute_upgrade_finish(
 async def _retire_versions(
     runtime: EngineRuntime, plan: UpgradeFinishPlan, report: Callable[[str], None]
 ) -> Sequence[VersionRemovalPlan]:
-    """Recheck the plan while cutovers are locked out, and mark its versions as retired."""
+    """Mark the plan's application versions as retired, so that they can never run again.
+
+    First lock out cutovers, fence the versions' workers, and check the plan again. Return the
+    updated removal plans.
+    """
     config, versions = runtime.clients.config, [each.version for each in plan.removals]
     seen = await read_version_family(runtime, *versions)
     other_version, manifest = (
@@ -477,7 +497,11 @@ async def _fence_workers(
 async def _build_retirement_records(
     runtime: EngineRuntime, family: AppVersionFamily, versions: Sequence[str]
 ) -> list[OutgoingRecord]:
-    """Return the records of the transaction that retires versions."""
+    """Return the metadata records that mark application versions as retired.
+
+    The records also copy the metadata that later versions need to the active version. They must be
+    written in one transaction.
+    """
     active, role = family.active, family.get_role(family.active)
     recorded = find_former_versions(family.notes[active]).keys() | {active}
     active_records: list[MetadataRecord] = [

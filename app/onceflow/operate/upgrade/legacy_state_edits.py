@@ -1,9 +1,11 @@
 """Finds manual table edits that earlier onceflow releases made without recording them.
 
-The changelog record of such an edit looks like any other record, except that it was written while
-all workers were stopped. The offset backup topic shows when the workers were stopped. Compaction
-removes this information after four hours or more. The topic does not show a downtime that began
-because a worker was killed.
+In the changelog, such an edit looks like any other write. But it can be recognized by its
+timestamp, because it was made while all workers were stopped.
+
+The offset backup topic shows when the workers were stopped, with two limits. Compaction removes
+this information after four hours or more. And the topic does not show a downtime that began because
+a worker was killed.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ _SKEW_MS: Final = 250
 
 
 class AppDowntime(NamedTuple):
-    """A period in which no worker owned a partition, in Unix time."""
+    """A period in which all workers of an application were stopped, in Unix milliseconds."""
 
     from_ms: int
     until_ms: float
@@ -44,10 +46,10 @@ class AppDowntime(NamedTuple):
 def find_downtimes(clients: KafkaClients, app_id: str) -> list[AppDowntime]:
     """Return the periods in which all workers of an application were stopped.
 
-    This call does blocking I/O.
+    Only periods under earlier onceflow releases are returned, because those releases did not record
+    manual table edits. Periods with a reset or a rescale are left out.
 
-    Only periods before this onceflow release first ran are returned. Periods with a reset or a
-    rescale are left out.
+    This call does blocking I/O.
     """
     found, held, since_ms = list[AppDowntime](), set[bytes](), None
     for key, metadata, at_ms in _read_backed_up_markers(clients, app_id):
@@ -68,10 +70,11 @@ def find_downtimes(clients: KafkaClients, app_id: str) -> list[AppDowntime]:
 
 
 def _read_backed_up_markers(clients: KafkaClients, app_id: str) -> Iterator[tuple[bytes, str, int]]:
-    """Yield the entries that earlier onceflow releases wrote to the offset backup topic.
+    """Yield the offset backups that earlier onceflow releases wrote.
 
-    Each entry is the record's key, the offset metadata (commit marker) and the record's timestamp.
-    Reading stops at the first manifest record, because earlier releases wrote no manifests.
+    Each item is a tuple of the backup record's key, the offset metadata (commit marker) and the
+    timestamp. Reading stops at the first manifest, a kind of record that earlier releases never
+    wrote.
     """
     manifest_key = encode_backup_record(*build_manifest_record(Manifest())).key
     start = {Partition(offset_backup_topic_name(app_id), 0): LOG_START}
@@ -87,9 +90,10 @@ def _read_backed_up_markers(clients: KafkaClients, app_id: str) -> Iterator[tupl
 def find_corrections_during(
     downtimes: Sequence[AppDowntime], run: RecordRun
 ) -> Iterator[StateCorrection]:
-    """Yield the changelog records that were written while all workers were stopped.
+    """Yield the manual table edits in a batch of changelog records.
 
-    Such a record is a manual correction. The changelog must belong to a plain (non-windowed) table.
+    A record counts as a manual edit if it was written while all workers were stopped. The changelog
+    must belong to a plain (non-windowed) table.
     """
     times_ms = run.kafka_timestamps
     for from_ms, until_ms in downtimes:

@@ -1,4 +1,4 @@
-"""Finds input that the standby needs to rebuild a table, but can no longer read.
+"""Finds input that an upgrade's standby needs to rebuild a table, but can no longer read.
 
 Retention and DeleteRecords remove the beginning of a partition. Compaction removes records from the
 middle. A removed record does not matter in three cases: the active version never read it, the
@@ -50,7 +50,7 @@ class RebuildInputChecker:
         self._standby: VersionSnapshot
         self._log_starts: Mapping[Partition, int] = {}
         self._first_seen: dict[Partition, int] = {}
-        """The log start offsets as they were at the first `refresh`.
+        """The log start offset of each input partition when `refresh` first saw that partition.
 
         The standby began to read at these offsets or earlier.
         """
@@ -88,7 +88,7 @@ class RebuildInputChecker:
                 self._is_compacted[topic] = is_compacted
 
     def _has_offset_gaps(self, partition: Partition) -> bool:
-        """Return whether offsets have gaps, from compaction or transaction markers.
+        """Return whether a partition's offsets have gaps, from compaction or transaction markers.
 
         This call does blocking I/O.
         """
@@ -101,7 +101,10 @@ class RebuildInputChecker:
         return False
 
     def describe_deleted_input(self, table: StandbyTablePlan) -> str:
-        """Describe the records that were deleted before the standby read them, or return ""."""
+        """Describe a table's input records that Kafka deleted before the standby read them.
+
+        Return "" if there are no such records.
+        """
         active, standby = self._active.offsets, self._standby.offsets
         ranges = {
             partition: range(standby[partition], min(log_start, active[partition]))
@@ -119,15 +122,15 @@ class RebuildInputChecker:
         *,
         is_paused: bool,
     ) -> str:
-        """Describe the input records that the standby is missing for one table.
+        """Describe the input records that the standby lacks for rebuilding one table.
 
         Return "" if no records are missing.
 
         Args:
-            table: the plan of the table.
-            closed: the watermarks that the standby has reported.
-            comparison: the comparison with its predecessor, if there is one.
-            is_paused: whether the output is paused, so that no records may be read.
+            table: The standby's plan for filling the table.
+            closed: The watermarks that the standby has reported for the table.
+            comparison: The comparator of this table and the active version's table, or None.
+            is_paused: Whether a cutover has paused the output. If so, this method reads no records.
         """
         causes: list[str] = []
         ranges = self._find_unread_ranges(table)
@@ -203,7 +206,7 @@ class RebuildInputChecker:
         return max(self._first_times_ms[each] for each in ranges) + margin_ms < start_ms
 
     async def _fetch_timestamps_after_gaps(self, ranges: Mapping[Partition, range]) -> None:
-        """Look up the timestamps of the first records after these ranges."""
+        """Fetch and cache the timestamp of the first record after each range of missing input."""
         clients = self._clients
         positions = {
             partition: max(unread.stop, self._log_starts[partition])

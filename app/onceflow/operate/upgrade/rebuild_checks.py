@@ -1,13 +1,16 @@
-"""Checks the tables that a standby rebuilds from the input, before it becomes active.
+"""Checks the tables that an upgrade's standby rebuilds from the input, before the cutover.
 
-A rebuilt table may differ from the active version's table on purpose, so a difference alone does
-not block a cutover. A difference blocks only if it may have a cause outside the code. Such causes
-are missing input, a manual correction, the order of several inputs, and timers or ``on_expire``
-calls that are pending in only one version.
+A rebuilt table may differ from the active version's table on purpose. So a difference blocks the
+cutover only if something other than the new code may have caused it:
+
+- Input records are missing.
+- An entry was edited manually.
+- Several input topics may have been processed in another order.
+- A timer or an ``on_expire`` call is pending in only one version.
 
 While the active version runs, the standby lags behind. The comparison then covers only the rows
-that neither version is changing. If that is not enough to rule out a risk, the risk is reported as
-a warning. The check is repeated while the output is paused, when both versions are at the same
+that neither version is changing. A risk that cannot be ruled out this way is reported as a warning.
+The check is repeated once the cutover has paused the output, when the two versions are at the same
 offsets.
 """
 
@@ -64,7 +67,10 @@ if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import EngineRuntime
 
 _CATCH_UP_S: Final = 10.0
-"""Timeout per comparison for each version to catch up with the other's offsets."""
+"""How long a table comparison waits for the active and standby versions to catch up.
+
+Each version must reach the offsets that the other version had.
+"""
 
 _POLL_S: Final = 0.1
 
@@ -81,14 +87,14 @@ _UNDECIDED_SUFFIX: Final = (
 
 
 class RebuiltTableReport(NamedTuple):
-    """The result of checking one computed table.
+    """The result of checking a table that an upgrade's standby has rebuilt from the input.
 
     Attributes:
-        compared: the number of entries that were compared with the predecessor.
-        differing: how many of them differ.
-        examples: a few of the differences, one line each.
-        blockers: why a cutover would give wrong results, and what to do.
-        warnings: risks that do not block a cutover, or not yet.
+        compared: The number of entries that were compared with the active version's table.
+        differing: The number of entries that differ from the active version's table.
+        examples: A few of the differences, one line each.
+        blockers: The reasons why a cutover would give wrong results, each with advice.
+        warnings: The risks that do not currently block a cutover.
     """
 
     name: str
@@ -104,12 +110,13 @@ class _RebuiltTableCheckState:
     """A table that the standby rebuilds from the input, and the results of checking it.
 
     Attributes:
-        comparison: compares the table with the active version's table. It is None if the active
-            version has no comparable table.
-        outcome: the result of the last comparison; None if the standby was too far behind.
-        missing: a description of the needed input that the standby has not read.
-        corrections: the store keys that were edited manually in the active version only.
-        unrecorded: the manual edits that earlier onceflow releases made without recording them.
+        comparison: Compares the table with the active version's table. None if the active version
+            has no comparable table.
+        outcome: The result of the last comparison. None if the standby was too far behind.
+        missing: Describes the input that the table needs, but the standby has not read.
+        corrections: The store keys of the entries that were edited manually in the active version,
+            but not in the standby.
+        unrecorded: The manual edits that earlier onceflow releases made without recording them.
     """
 
     name: str
@@ -122,7 +129,11 @@ class _RebuiltTableCheckState:
     unrecorded: list[StateCorrection] = field(default_factory=list[StateCorrection])
 
     def apply_run(self, run: RecordRun, downtimes: Sequence[AppDowntime]) -> None:
-        """Apply changelog records, if they belong to this table in either version."""
+        """Pass a batch of changelog records to this table's comparison, and note manual edits.
+
+        The records may come from the active version or the standby. Records of other tables are
+        ignored.
+        """
         if self.comparison is not None and run.topic in self.comparison.changelogs:
             self.comparison.apply_run(run)
             is_plain = self.plan.definition.traits["kind"] == "table"
@@ -137,7 +148,8 @@ class _RebuiltTableCheckState:
     def may_close_more_entries(self) -> bool:
         """Whether the standby has yet to close windows that the active version has closed.
 
-        This is always assumed for the timers of an outer join.
+        The value is always True for the timer table of an outer join, because that table is not
+        compared.
         """
         definition = self.plan.definition
         # An outer join emits its unmatched records through timers, which are not compared.
@@ -150,10 +162,10 @@ class _RebuiltTableCheckState:
 
 
 class RebuiltTableChecker:
-    """Compares rebuilt tables with their predecessors, and reports cutover blockers.
+    """Compares the standby's rebuilt tables with the active version's, before a cutover.
 
-    It holds the keys of both versions' tables in memory, so that each `refresh` reads only new
-    changelog records. Close it after use.
+    It reports the differences that block the cutover. It keeps the keys of both versions' tables in
+    memory, so that each `refresh` reads only new changelog records. Close it after use.
     """
 
     def __init__(
@@ -182,13 +194,13 @@ class RebuiltTableChecker:
     ) -> list[RebuiltTableReport]:
         """Check every table that the standby rebuilds, and return one report per table.
 
-        Return an empty list if the standby has not yet published its plan.
+        Return an empty list if the standby has not yet published which tables it rebuilds.
 
         Args:
-            active: the current state of the active version.
-            standby: the current state of the standby.
-            is_paused: whether both versions have stopped at the cutover offsets. If so, a table is
-                compared exactly, but only if the result can block the cutover.
+            active: The current state of the active version.
+            standby: The current state of the standby.
+            is_paused: Whether the cutover has stopped the two versions at the same offsets. The
+                comparison is then exact, but covers only the tables that could block the cutover.
         """
         self._active, self._standby, plan = active, standby, standby.plan
         if plan is None:
@@ -268,10 +280,10 @@ class RebuiltTableChecker:
     # -- comparing --
 
     async def _compare_while_running(self) -> None:
-        """Compare the rebuilt tables with their predecessors, without pausing the output.
+        """Compare the rebuilt tables with the active version's tables, without pausing output.
 
-        Each version first catches up with the other. Rows that change during that time are not
-        compared.
+        First wait until each version has processed the input that the other version had processed.
+        Rows that change during this wait are not compared.
         """
         for table in self._tables:
             table.outcome, table.examples = None, []
@@ -301,7 +313,10 @@ class RebuiltTableChecker:
                 table.comparison.ignore_further_writes(is_active=version == self._active.name)
 
     async def _wait_for_catch_up(self, version: str, until_s: float) -> bool:
-        """Wait until a version has processed its present backlog, and read its changelogs."""
+        """Wait until an application version clears its current backlog, then read its changelogs.
+
+        Return False if the deadline ``until_s`` passes first.
+        """
         if self._versions is None:
             self._versions = VersionPairReader(self._runtime, self._active.name, self._standby.name)
         versions, backlog = self._versions, CutoverBacklogReader(self._versions)
@@ -325,7 +340,7 @@ class RebuiltTableChecker:
         return True
 
     async def _read_changelogs(self, version: str) -> None:
-        """Apply a version's changelogs up to their present ends."""
+        """Read one application version's new changelog records into the in-memory table copies."""
         reader = self._readers[version]
         reader.high_watermarks |= await self._runtime.clients.admin.fetch_end_offsets(
             reader.high_watermarks
@@ -370,7 +385,7 @@ class RebuiltTableChecker:
         return None if source is None else source.ttl, table.plan.definition.ttl
 
     def _has_on_expire(self, table: _RebuiltTableCheckState) -> bool:
-        """Return whether a table has ``on_expire`` in both versions."""
+        """Return whether a table has ``on_expire`` in the active version and in the standby."""
         return all(each is not None and each.has_callback for each in self._get_ttls(table))
 
     def _get_reported_watermarks(
@@ -405,7 +420,11 @@ class RebuiltTableChecker:
             )
 
     def _must_equal_predecessor(self, table: _RebuiltTableCheckState) -> bool:
-        """Return whether a table must equal its predecessor for the cutover to proceed."""
+        """Return whether a rebuilt table must equal the active version's table for a cutover.
+
+        Equality is required if a difference could have a cause other than the new code, such as
+        missing input.
+        """
         has_cause = (
             bool(table.missing)
             or self._depends_on_input_order(table)
@@ -415,9 +434,10 @@ class RebuiltTableChecker:
         return has_cause and not self._was_standby_active_before
 
     def _depends_on_input_order(self, table: _RebuiltTableCheckState) -> bool:
-        """Return whether the order of the input topics could explain a table's differences.
+        """Return whether a rebuilt table may differ because inputs were interleaved differently.
 
-        This is so if the table has several inputs and the same definition as in the active version.
+        This is possible if the table has several input topics, and has the same definition in the
+        standby and the active version.
         """
         plan, closed = table.plan, self._get_reported_watermarks(table)
         # An earlier release publishes no definitions, but its reports show the window step.
@@ -528,7 +548,10 @@ class RebuiltTableChecker:
             yield f"{text} Alternatively, carry {_CARRY_ADVICE}" if can_carry else text, is_certain
 
     def _describe_unmatched_callbacks(self, table: _RebuiltTableCheckState) -> str:
-        """Describe the callbacks that are pending in one version only; "" if there are none."""
+        """Describe the timers or ``on_expire`` calls that are pending in only one app version.
+
+        After a cutover, these callbacks would be lost or fire twice. Return "" if there are none.
+        """
         lost = [each for each in table.differences if each.standby is None]
         repeated = [each for each in table.differences if each.active is None]
         parts = [
@@ -571,7 +594,10 @@ def _compute_ttl_cutoffs_ms(
     now_ms: int,
     number: int,
 ) -> tuple[int | None, int | None]:
-    """Return the latest write time that has expired in a partition, for each version."""
+    """Return a partition's TTL cutoff in the active version and in the standby.
+
+    An entry has expired if it was last written at or before the cutoff.
+    """
 
     def compute_cutoff_ms(ttl: TtlDefinition | None, watermark_ms: int | None) -> int | None:
         time_ms = now_ms if ttl is not None and ttl.is_wall_clock else watermark_ms
@@ -588,11 +614,11 @@ def _compute_due_times_ms(
     least_ms: int | None,
     number: int,
 ) -> tuple[int | None, int | None]:
-    """Return the times up to which a partition's entries have expired in each version.
+    """Return the times up to which a partition's windows or timers count as closed.
 
     The first time is for the active version, and the second is for the standby. Both times are
-    derived from the active version's stream time, because the standby closes the same entries as
-    the active version. The stream time is assumed to be at least ``least_ms``.
+    derived from the active version's stream time, because the standby will close the same entries.
+    The stream time is assumed to be at least ``least_ms``.
     """
     active, standby = active or standby, standby or active
     if active is None or standby is None:

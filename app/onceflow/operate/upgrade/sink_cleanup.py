@@ -1,7 +1,8 @@
-"""Checks and deletes the data that onceflow keeps in sinks for an old version.
+"""Checks and deletes the bookkeeping that onceflow keeps in sinks for an old app version.
 
 `upgrade finish` uses this module when it removes the version. The old version's code is not
-available. So the sinks of the running code are opened with the old version's scope instead.
+available. So this module opens the sinks of the current code, but under the old version's
+application id.
 """
 
 from __future__ import annotations
@@ -28,11 +29,13 @@ Sink: TypeAlias = Participant | OutboxSink
 
 
 class UnfinishedSinkWork(NamedTuple):
-    """The unfinished work of a version in its sinks, each as a reason with advice.
+    """The problems in an old application version's sinks that block its removal.
+
+    Each item is a message with advice for the user.
 
     Attributes:
-        unfinished: transactions that are in doubt, and rows that were not delivered.
-        unchecked: sinks that cannot be opened from here.
+        unfinished: Messages about in-doubt transactions and undelivered outbox rows.
+        unchecked: Messages about sinks that this command could not open and check.
     """
 
     unfinished: list[str]
@@ -121,10 +124,11 @@ def _has_unread_records(runtime: EngineRuntime, starts: Mapping[Partition, int])
 async def delete_bookkeeping(
     runtime: EngineRuntime, version: str, report: Callable[[str], None]
 ) -> None:
-    """Delete the bookkeeping data that onceflow stores in the sinks for one version.
+    """Delete the bookkeeping that onceflow stores in the sinks for one application version.
 
-    This data consists of the rows that record committed transactions (marker rows), and the
-    delivery progress of outboxes. Data that cannot be deleted is harmless.
+    The bookkeeping consists of rows that record committed transactions (marker rows), and the
+    delivery progress of outboxes. A failure to delete it is only reported, because leftover
+    bookkeeping is harmless.
     """
     scope = Scope.of(await runtime.clients.admin.fetch_cluster_id(), version)
     for name, sink in get_app_sinks(runtime).items():

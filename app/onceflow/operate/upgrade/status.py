@@ -32,13 +32,18 @@ if TYPE_CHECKING:
 
 
 class Progress(NamedTuple):
-    """The progress of an upgrade. Tables are identified by their names in the standby.
+    """How far the standby of a blue/green upgrade has caught up with the active version.
+
+    Tables are identified by their names in the standby.
 
     Attributes:
-        inputs: the offsets in the partitions that both read.
-        only_active, only_standby: the windowed tables and timers that only one version has.
-        overlap_ms: for each computed table, how much of its first window was already emitted.
-        cut_sessions: the computed tables whose sessions close earlier than the active version's.
+        inputs: The two versions' committed offsets in each input partition that they both read.
+        only_active, only_standby: The windowed tables and timers that exist only in the active
+            version, or only in the standby.
+        overlap_ms: Maps each rebuilt table to the length of the period that would be emitted twice:
+            by the active version, and in the standby's first window.
+        cut_sessions: The rebuilt tables whose session windows close earlier in the standby than in
+            the active version.
     """
 
     active: VersionSnapshot
@@ -54,7 +59,7 @@ class Progress(NamedTuple):
         return self.active.descends_from(self.standby.name)
 
     def find_unshared_topics(self, version: VersionSnapshot) -> list[str]:
-        """Return the input topics that ``version`` reads and the other version does not."""
+        """Return the input topics that only ``version`` reads, not the upgrade's other version."""
         shared = find_shared_topics(self.active, self.standby)
         return sorted(version.topics - version.internal_topics - shared)
 
@@ -62,7 +67,10 @@ class Progress(NamedTuple):
 def compute_upgrade_progress(
     runtime: EngineRuntime, active: VersionSnapshot, standby: VersionSnapshot
 ) -> Progress:
-    """Compute an upgrade's progress from both snapshots. ``runtime`` may be of either version."""
+    """Compute an upgrade's progress from snapshots of the active version and the standby.
+
+    ``runtime`` may belong to either version.
+    """
     names = map_renamed_tables_and_agents(active.begun, standby.name, standby.begun)
     carried = (standby.plan or StandbyPlan()).carried
 
@@ -100,7 +108,11 @@ def compute_upgrade_progress(
 
 
 def describe_window_overlap(progress: Progress) -> str:
-    """Explain that a cutover is waiting because the two versions' windows would overlap."""
+    """Return a message that explains why a cutover waits for a common window boundary.
+
+    Until then, the standby's windows would overlap a period that the active version has already
+    emitted.
+    """
     return (
         f"windows of {', '.join(progress.overlap_ms)} would overlap a period that "
         f"{progress.active.name} has already emitted, until the window boundaries of both versions "
@@ -109,12 +121,12 @@ def describe_window_overlap(progress: Progress) -> str:
 
 
 class CutoverRisks(NamedTuple):
-    """The ways in which results could be wrong after a cutover.
+    """The ways in which results could be wrong after a blue/green cutover.
 
     Attributes:
-        blockers: the risks that block the cutover without ``--accept``.
-        warnings: the other risks.
-        tables: the reports on the computed tables.
+        blockers: The risks that block the cutover, unless the user passes ``--accept``.
+        warnings: The risks that do not block the cutover.
+        tables: One report for each table that the standby rebuilds from the input.
     """
 
     blockers: list[str]
@@ -123,8 +135,10 @@ class CutoverRisks(NamedTuple):
 
 
 def find_static_cutover_blockers(progress: Progress) -> Iterator[str]:
-    """Yield the obstacles to a cutover that can be found without reading any table. They follow
-    from the definitions and metadata records of both versions.
+    """Yield the reasons that block a cutover and can be found without reading any table.
+
+    These reasons follow from the metadata that the active version and the standby have published.
+    An example is a table that seems to have been renamed.
     """
     active, standby = progress.active.name, progress.standby.name
     if not progress.is_rollback:  # The old version has always lacked the new version's tables.
@@ -187,7 +201,10 @@ def _describe_possible_renames(progress: Progress) -> Iterator[str]:
 
 
 class CutoverRiskChecker:
-    """Runs all pre-cutover checks, reading only new data on repeated calls. Close it after use."""
+    """Runs all checks that precede a blue/green cutover.
+
+    Repeated checks read only new data from Kafka. Close the checker after use.
+    """
 
     def __init__(self, runtime: EngineRuntime) -> None:
         self._runtime = runtime
@@ -202,7 +219,8 @@ class CutoverRiskChecker:
     async def find_risks(self, progress: Progress, *, is_paused: bool = False) -> CutoverRisks:
         """Return the ways in which a cutover could give wrong results.
 
-        ``is_paused`` means that both versions have stopped at the cutover offsets.
+        ``is_paused`` means that the cutover has stopped the active version and the standby at the
+        same input offsets.
         """
         active, standby = progress.active, progress.standby
         risks = CutoverRisks([*find_static_cutover_blockers(progress)], [], [])
@@ -263,15 +281,17 @@ def report_accepted_blockers(blockers: Iterable[str], report: Callable[[str], No
 
 
 class TableUpgradeStatus(NamedTuple):
-    """How an upgrade fills one table of the standby, and how far that has progressed.
+    """The status of one table in a blue/green upgrade: how it is filled, and how far.
 
     Attributes:
-        treatment: a `TableTreatment`, or "dropped".
-        source: the table's name in the active version; "" if that version lacks the table.
-        copy_lag: for a copied table, the number of changelog offsets by which the standby lags.
-        is_read_in_shadow_mode: whether the table is copied, and running agents use its current
-            contents.
-        report: for a rebuilt table, the comparison with the active version's table.
+        treatment: How the standby fills the table, as a `TableTreatment` value. "dropped" if the
+            standby no longer has the table.
+        source: The table's name in the active version. "" if that version lacks the table.
+        copy_lag: For a table that is copied from the active version, the number of changelog
+            offsets that remain to be copied.
+        is_read_in_shadow_mode: Whether the standby's agents read this table while it is still being
+            copied from the active version.
+        report: For a rebuilt table, the result of comparing it with the active version's table.
     """
 
     name: str
@@ -283,10 +303,11 @@ class TableUpgradeStatus(NamedTuple):
 
 
 class UpgradeStatus(NamedTuple):
-    """The state of an upgrade.
+    """The status of a blue/green upgrade: its progress, its tables and the cutover's risks.
 
     Attributes:
-        waiting_for: the conditions that a cutover would wait for, even with ``--accept``.
+        waiting_for: The reasons why a cutover would have to wait now. ``--accept`` does not
+            override them.
     """
 
     progress: Progress

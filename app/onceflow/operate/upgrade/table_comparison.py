@@ -43,13 +43,16 @@ from onceflow.state.ttl_codec import is_row_expired, strip_write_time
 from onceflow.text_sanitizing import format_timestamp
 
 _ROW_BYTES_MAX: Final = 128
-"""Size above which a value is held in memory only as a prefix and a digest."""
+"""The size above which the comparison keeps only a value's digest and first bytes.
+
+This limits the memory that the compared tables need.
+"""
 
 _EXAMPLE_BYTES: Final = 60
 """Number of bytes of a value that are shown in an example of a difference."""
 
 _DIGEST_PREFIX: Final = b"\xff\x00digest"
-"""The marker at the start of a value that was shortened to a prefix and a digest."""
+"""The bytes that mark a large value as shortened to its digest and first bytes."""
 
 _DIGEST_BYTES: Final = 16
 
@@ -69,21 +72,27 @@ _DECLARED_DECODERS: Final[dict[str, type[RowDecoder]]] = {
     "aggregate": AggregateRowDecoder,
     "session aggregate": SessionAggregateDecoder,
 }
-"""The decoder classes of the table kinds whose row format depends on the app's code."""
+"""Maps each kind of aggregate table to the class that decodes its rows.
+
+The row format of these tables depends on the application's code, so the decoder must come from the
+imported application.
+"""
 
 _DECODE_ERRORS: Final = (DeserializationError, TaskCorrupted, ValueError, TypeError)
-"""The errors that decoding raises for the rows of another kind of table."""
+"""The errors that a decoder raises when it is given rows of the wrong kind of table."""
 
 
 def select_row_decoder(
     table: StandbyTablePlan, declared: Iterable[RowDecoder]
 ) -> RowDecoder | None:
-    """Return the decoder for a standby's table; None if its rows cannot be compared.
+    """Return the row decoder for comparing a standby's table with the active version's.
+
+    Return None if the table's rows cannot be compared.
 
     Args:
-        table: the table's plan.
-        declared: candidate decoders from the imported application. They belong to tables with the
-            same name as this table, or as its source table.
+        table: The standby's plan for filling the table.
+        declared: The candidate decoders from the imported application. They belong to tables that
+            have this table's name in the standby or in the active version.
     """
     kind = table.definition.traits.get("kind", "")
     if (interval := get_join_interval(table)) is not None:
@@ -105,9 +114,10 @@ def is_user_timer_table(table: StandbyTablePlan) -> bool:
 
 
 def get_window_lookback_ms(table: StandbyTablePlan) -> int:
-    """Return the `WindowType.lookback_ms` of a table, without the application's code.
+    """Return the `WindowType.lookback_ms` of a table's windows, or 0 if it has none.
 
-    The value is read from the table definition that the version has published in Kafka.
+    The value is read from the table definition that is published in Kafka, so the application's
+    code is not needed.
     """
     window_type = WINDOW_TYPES.get(table.definition.traits["kind"])
     return 0 if window_type is None else get_table_duration_ms(table, window_type.lookback_trait)
@@ -123,7 +133,10 @@ def get_table_duration_ms(table: StandbyTablePlan, trait: str) -> int:
 
 
 def get_join_interval(table: StandbyTablePlan) -> JoinInterval | None:
-    """Return the interval of a join buffer; None for other tables."""
+    """Return the time interval of the stream-stream join whose records a table buffers.
+
+    Return None if the table is not a join buffer.
+    """
     text = table.definition.traits.get("interval")
     return None if text is None else JoinInterval(*map(int, text.removesuffix(" ms").split(" to ")))
 
@@ -151,13 +164,14 @@ class VersionEntryDifference(NamedTuple):
 
 
 class RebuildComparisonResult(NamedTuple):
-    """The result of comparing a rebuilt table with its predecessor.
+    """The result of comparing the standby's rebuilt table with the active version's table.
 
     Attributes:
-        compared: the number of entries that were compared.
-        differences: the entries that differ, in no particular order.
-        unsettled: the number of rows that were left out because they were changing.
-        has_due: whether the standby has yet to close entries that the active version has closed.
+        compared: The number of entries that were compared.
+        differences: The entries that differ, in no particular order.
+        unsettled: The number of rows that were skipped because they changed during the comparison.
+        has_due: Whether the standby still has windows or timers that the active version has already
+            closed.
     """
 
     compared: int
@@ -169,17 +183,18 @@ class RebuildComparisonResult(NamedTuple):
 class RebuiltTableComparator:
     """Compares a table that the standby has rebuilt with the active version's table.
 
-    The comparator holds the rows of both tables in memory. The caller supplies the rows by applying
-    the records of both changelogs.
+    The comparator keeps a copy of each table in memory. The caller fills the copies by passing
+    changelog records to `apply_run`.
 
     Args:
-        decoder: the decoder for the rows of both tables.
-        changelogs: the topics of the active version's table and of the standby's.
-        is_copartitioned: whether both have the same number of partitions.
-        has_timers: whether the entries are timers, of which a key has at most one.
+        decoder: The decoder for the rows of the two tables.
+        changelogs: The changelog topics of the active version's table and of the standby's table.
+        is_copartitioned: Whether the two changelogs have the same number of partitions.
+        has_timers: Whether the entries are timers. A key has at most one timer.
 
     Attributes:
-        is_readable: False once a row has turned out to belong to another kind of table.
+        is_readable: False once ``decoder`` has failed on a row, which means that the row belongs to
+            another kind of table.
     """
 
     def __init__(
@@ -205,7 +220,10 @@ class RebuiltTableComparator:
         The dict is empty until the first comparison.
         """
         self._changing: dict[str, set[RowLocation]] = {}
-        """Per changelog, the rows written since `ignore_further_writes` was called."""
+        """Maps each changelog topic to the rows that the next comparison should skip.
+
+        These rows were written after the call of `ignore_further_writes`.
+        """
 
     def apply_run(self, run: RecordRun) -> None:
         """Update the in-memory copy of a table with records from its changelog.
@@ -248,15 +266,17 @@ class RebuiltTableComparator:
     def compare(
         self, closed_ms: Callable[[int], tuple[int | None, int | None]], *, is_paused: bool
     ) -> RebuildComparisonResult | None:
-        """Compare the two tables. Return None if their rows cannot be decoded.
+        """Compare the standby's rebuilt table with the active version's table.
 
-        This call blocks.
+        Return None if the rows cannot be decoded. This call blocks.
 
         Args:
-            closed_ms: a function that returns two times for a partition, one for the active
-                version's table and one for the standby's table. Entries have expired up to these
-                times; see `is_entry_window_expired`. For a table with a TTL, they are write times.
-            is_paused: whether both changelogs reflect the same input. If so, no row is skipped.
+            closed_ms: Takes a partition number, and returns an expiry time for the active version
+                and for the standby. Entries that have expired by that time are ignored; see
+                `is_entry_window_expired`. With a TTL, the time is compared with an entry's last
+                write.
+            is_paused: Whether the two changelogs reflect exactly the same input. If so, recently
+                written rows are not skipped.
         """
         changing = set[RowLocation]().union(*(() if is_paused else self._changing.values()))
         self._changing = {}
@@ -304,7 +324,7 @@ class RebuiltTableComparator:
     def _get_open_entries(
         self, rows: dict[bytes, bytes], store_keys: Collection[bytes], closed_ms: int | None
     ) -> tuple[dict[EntryKey, Any], int]:
-        """Return the entries in these rows that have not expired, and the number of the others."""
+        """Return the unexpired entries for these store keys, and a count of the expired ones."""
         stored = {key: rows[key] for key in store_keys if key in rows}
         if self._has_simple_rows and self._decoder.layout is StoreKeyLayout.PLAIN:
             live = [each for each in stored.items() if not is_row_expired(each[1], 0, closed_ms)]
@@ -321,7 +341,10 @@ class RebuiltTableComparator:
         return found, due
 
     def is_entry_different(self, store_key: bytes) -> bool:
-        """Return whether an entry of a plain table differs in any partition."""
+        """Return whether a key's value differs between the active version and the standby.
+
+        All partitions are checked. The table must be a plain (non-windowed) table.
+        """
         return not all(
             _are_values_equivalent(
                 self._active[number].get(store_key), self._standby[number].get(store_key)
@@ -330,7 +353,7 @@ class RebuiltTableComparator:
         )
 
     def find_earliest_window_start_ms(self) -> int | None:
-        """Return the start time of the earliest window or session in either table.
+        """Return the start time of the earliest window or session in the two compared tables.
 
         This call blocks.
         """
@@ -349,7 +372,10 @@ class RebuiltTableComparator:
     def describe_difference(
         self, difference: VersionEntryDifference, versions: tuple[str, str]
     ) -> str:
-        """Format a difference as one line. ``versions`` has the active and standby ids."""
+        """Return one line that shows an entry's value in the active version and in the standby.
+
+        ``versions`` has the application ids of these two versions.
+        """
         key = difference.key
         since = f" in the window from {_format_window_start(key.window)}" if key.window else ""
         values = map(self._describe_value, difference[1:])
@@ -399,7 +425,10 @@ def _compute_digest(value: bytes) -> bytes:
 
 
 def _shorten_value(row: bytes) -> bytes:
-    """Return a row's digest, followed by its first bytes and by its write time, if it has one."""
+    """Return a compact stand-in for a large table value, to save memory.
+
+    The stand-in has the value's digest, its first bytes, and its write time if the table has a TTL.
+    """
     value = strip_write_time(row)
     excerpt = value.lstrip()[: _EXAMPLE_BYTES + 1]
     return _DIGEST_PREFIX + _compute_digest(value) + excerpt + row[len(value) :]

@@ -1,6 +1,7 @@
-"""Reads the roles, metadata records, offsets and workers of both versions of an upgrade from Kafka.
+"""Reads the state of the old and the new version of a blue/green upgrade from Kafka.
 
-A cutover repeats these reads while the output is paused, so `VersionPairReader` keeps its clients
+The state consists of each version's role, metadata records, committed offsets and workers. A
+cutover repeats these reads while the output is paused, so `VersionPairReader` keeps its clients
 open.
 """
 
@@ -50,16 +51,17 @@ _START_POLL_S: Final = 0.5
 
 
 class VersionSnapshot(NamedTuple):
-    """The state of one version of the application at one point in time.
+    """The state of one application version in a blue/green upgrade, at one point in time.
 
     Attributes:
-        name: its application id.
-        begun: its predecessor, output topics and renamed tables.
-        reports: the last report of each worker, by incarnation.
-        committed: its offsets, without the partitions that have none.
-        notes: the contents of its offset backup topic.
-        assigned: the partitions that its workers have been assigned since the command started.
-        members: the number of workers in its consumer group.
+        name: The version's application id.
+        begun: The version's predecessor, output topics and renamed tables.
+        reports: Maps each worker instance's id to that worker's latest report on the upgrade.
+        committed: The version's committed offsets. Partitions without an offset are omitted.
+        notes: The metadata records in the version's offset backup topic.
+        assigned: The partitions that were assigned to the version's workers at any time since the
+            command started.
+        members: The number of workers in the version's consumer group.
     """
 
     name: str
@@ -85,14 +87,18 @@ class VersionSnapshot(NamedTuple):
 
     @property
     def topics(self) -> set[str]:
-        """The topics that this version reads. Its group may also have offsets of former inputs."""
+        """The topics that this application version reads.
+
+        They are taken from the workers' assignments if possible, because the consumer group may
+        still have offsets for former inputs.
+        """
         return {partition.topic for partition in self.assigned or self.committed}
 
     @property
     def internal_topics(self) -> set[str]:
-        """This version's private topics, such as its repartition topics.
+        """The topics that are private to this application version, such as repartition topics.
 
-        This version writes and reads these topics. The other version does not read them.
+        This version writes and reads these topics. The upgrade's other version does not read them.
         """
         if not self.reports and (manifest := self.manifest) is not None:
             return {*manifest.repartition_topics}  # Workers report only once they have a role.
@@ -153,7 +159,10 @@ class _VersionStateReader:
             self._reader.close()
 
     async def read_metadata(self) -> MetadataRecords:
-        """Return the metadata records; raise `OffsetsPending` if a transaction blocks them."""
+        """Return the metadata records in this application version's offset backup topic.
+
+        Raise `OffsetsPending` if an open transaction prevents reading the topic to its end.
+        """
         ends = await self._clients.admin.fetch_end_offsets([self._partition])
         await asyncio.to_thread(self._read_metadata_until_offset, ends[self._partition])
         return dict(self._metadata)
@@ -214,12 +223,15 @@ def _without_leader_topic(partitions: Collection[Partition]) -> frozenset[Partit
 
 
 class VersionPairReader:
-    """Reads the two versions of an upgrade. Close it after use.
+    """Reads the state of an upgrade's active version and standby from Kafka.
+
+    Close the reader after use.
 
     Attributes:
-        runtime: the runtime of either version, which is not started.
-        active, standby: the application ids, by the roles that they had when the command started.
-        readers: provides readers that reuse one consumer.
+        runtime: The unstarted runtime of one of the two versions.
+        active, standby: The application ids of the versions that were active and standby when the
+            command started.
+        readers: A pool of topic readers that reuse one Kafka consumer.
     """
 
     def __init__(self, runtime: EngineRuntime, active: str, standby: str) -> None:
@@ -245,10 +257,10 @@ class VersionPairReader:
         stability: OffsetReadConsistency = OffsetReadConsistency.LATEST,
         timeout_s: float = CUTOVER_S_MAX,
     ) -> VersionSnapshot:
-        """Return the current state of one version.
+        """Return the current state of the application version ``name``.
 
         Raises:
-            OffsetsPending: the open transaction of a killed worker has not ended within
+            OffsetsPending: A killed worker's open transaction blocked the read for longer than
                 ``timeout_s``.
         """
         until_s = env.monotonic() + timeout_s
@@ -298,7 +310,10 @@ class VersionPairReader:
         )
 
     async def _find_active_version(self, version: VersionSnapshot) -> str:
-        """Follow the roles from an inactive version to the active one."""
+        """Return the id of the active application version, starting from an inactive version.
+
+        Each inactive version's role names another version. This method follows that chain.
+        """
         name, role, seen = version.name, version.role, set[str]()
         while role.stage in SHADOW_STAGES and name not in seen:
             seen.add(name)
@@ -326,13 +341,13 @@ async def fetch_version_metadata(runtime: EngineRuntime, name: str) -> MetadataR
 async def open_version_pair(
     runtime: EngineRuntime, wait_s: float = 0.0, report: Callable[[str], None] | None = None
 ) -> VersionPairReader:
-    """Return a reader for both versions of the upgrade that an application is part of.
+    """Return a reader for the two versions of this application's blue/green upgrade.
 
-    If the application's settings name a version that it replaces, wait up to ``wait_s`` for the
-    application's workers to take ownership of their partitions.
+    If this application is the new version and has never run, first wait up to ``wait_s`` for its
+    workers to own their partitions.
 
     Raises:
-        ConfigError: there is no other version.
+        ConfigError: The application has no other version.
     """
     own, predecessor = str(runtime.app.conf.id), runtime.context.settings.predecessor
     metadata, until_s = await fetch_version_metadata(runtime, own), env.monotonic() + wait_s

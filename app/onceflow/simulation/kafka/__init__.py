@@ -1,13 +1,16 @@
-"""A simulated Kafka broker, and simulated librdkafka clients that talk to it.
+"""A simulated Kafka broker, and simulated librdkafka clients that connect to it.
 
-The clients have the API of confluent_kafka as far as ``onceflow.kafka`` uses it, so that package
-runs unchanged in virtual time. Every request and every response is an event of the scheduler.
+The clients implement the parts of the confluent_kafka API that ``onceflow.kafka`` uses. That
+package therefore runs unchanged in virtual time. The simulation's scheduler delivers every request
+and response.
 
-- The broker: ``broker`` (topics, Produce, Fetch), ``log``, ``transactions``, ``offsets``, and the
-  group coordinator in ``group``, ``classic_group`` and ``incremental_group``.
-- The clients: ``client`` (what all have in common), ``producer`` with ``sender``, ``consumer`` with
-  ``fetcher`` and ``member``, and ``admin``.
-- Between them: ``network``. Scenarios use ``cluster``.
+- The broker is in ``broker`` (topics, Produce, Fetch), ``log``, ``transactions`` and ``offsets``.
+- The group coordinator is in ``group``, ``classic_group`` and ``incremental_group``.
+- The producer is in ``producer`` and ``producer_sender``.
+- The consumer is in ``consumer``, ``fetcher`` and ``group_member``.
+- The admin client is in ``admin``. The code that all clients share is in ``client``.
+- ``network`` connects the clients to the broker.
+- ``cluster`` is the entry point for test scenarios.
 
 There is one broker. Replication, leader elections, compression, ACLs and quotas are not modelled.
 The tests ``tests/contract/test_kafka_*.py`` compare this package with a real broker.

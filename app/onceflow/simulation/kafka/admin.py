@@ -42,10 +42,16 @@ _OPERATIONS: Final[list[Any]] = [
     *(admin.AclOperation[name] for name in ("READ", "WRITE", "CREATE", "DELETE", "ALTER")),
     *(admin.AclOperation[name] for name in ("DESCRIBE", "DESCRIBE_CONFIGS", "ALTER_CONFIGS")),
 ]
-"""The operations that every client may perform, as the broker has no ACLs."""
+"""The ACL operations that the simulated broker reports as allowed for every client.
+
+The simulated broker does not enforce ACLs.
+"""
 
 _API_VERSIONS: Final = (("Produce", 0, 13), ("EndTxn", 26, 5), ("DescribeLogDirs", 35, 5))
-"""The name, API key and highest version of some request types in Kafka 4.3."""
+"""The request types that the simulated broker lists in its ApiVersions response.
+
+Each tuple has the name, the API key and the highest version in Kafka 4.3.
+"""
 
 _BROKER_CONFIG: Final = {
     "auto.create.topics.enable": "false",
@@ -61,7 +67,11 @@ _BROKER_CONFIG: Final = {
 
 
 class AdminClient:
-    """An admin client. Each call is one request, and returns a future for each of its items."""
+    """A simulated Kafka admin client.
+
+    Each admin operation sends one request. It returns a future for each topic, partition or group
+    in the request.
+    """
 
     def __init__(self, client: SimulatedClientCore) -> None:
         self.list_topics = client.list_topics
@@ -151,7 +161,7 @@ class AdminClient:
         isolation_level: IsolationLevel = IsolationLevel.READ_UNCOMMITTED,
         **options: Any,
     ) -> Futures[TopicPartition]:
-        """Return the earliest or latest offsets of partitions, or those for timestamps."""
+        """Return each partition's earliest offset, latest offset, or offset for a timestamp."""
 
         def find_partition_offset(row: TopicPartition) -> admin.ListOffsetsResultInfo:
             if row.partition >= self._broker.partition_count(row.topic):

@@ -35,8 +35,8 @@ BROKER_ID: Final = 1
 class ProduceResponse(NamedTuple):
     """The broker's response to a Produce request.
 
-    It has the offset of the first record. It also has the append time, if the broker set the
-    timestamps.
+    ``offset`` is the offset of the batch's first record. ``append_time_ms`` is the broker's
+    timestamp if the topic uses ``LogAppendTime``, and None otherwise.
     """
 
     offset: int
@@ -44,7 +44,10 @@ class ProduceResponse(NamedTuple):
 
 
 class Broker:
-    """The state of the single broker. Methods raise ``BrokerError`` with Kafka's error codes."""
+    """The simulated Kafka broker, with its topics, consumer groups and transactions.
+
+    Methods raise ``BrokerError`` with Kafka's error codes.
+    """
 
     def __init__(self, network: Network) -> None:
         self.network = network
@@ -109,7 +112,7 @@ class Broker:
     def produce(
         self, partition: Partition, batch: ProducerBatch, transactional_id: str | None
     ) -> ProduceResponse:
-        """Append a batch, unless it is a duplicate (Produce)."""
+        """Handle a Produce request: append the batch, unless it was already appended."""
         log = self.get_log(partition)
         transaction = None
         if transactional_id is not None:
@@ -132,7 +135,12 @@ class Broker:
     def list_offset(
         self, partition: Partition, timestamp_ms: int, *, is_read_committed: bool
     ) -> tuple[int, int]:
-        """Return the offset and timestamp for a time or a logical offset (ListOffsetsQuery)."""
+        """Return the offset and timestamp of the first record at or after ``timestamp_ms``.
+
+        Return (-1, -1) if there is no such record. ``timestamp_ms`` may also be
+        ``OFFSET_BEGINNING`` or ``OFFSET_END``. The result is then the partition's start or end
+        offset, with a timestamp of -1. This is Kafka's ListOffsets request.
+        """
         log = self.get_log(partition)
         end = log.last_stable_offset if is_read_committed else log.high_watermark
         if timestamp_ms == OFFSET_BEGINNING:

@@ -1,7 +1,8 @@
-"""The broker's side of the classic group protocol, with static membership (KIP-345).
+"""Simulates the broker's side of Kafka's classic consumer group protocol.
 
-In a rebalance every member sends JoinGroup, and then SyncGroup. The assignment is computed here
-instead of in the group leader, but only when the leader's SyncGroup arrives.
+Static membership (KIP-345) is supported. In a rebalance, every member sends JoinGroup and then
+SyncGroup. In real Kafka, the group leader computes the assignment. Here the broker computes it,
+when the leader's SyncGroup request arrives.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class _BrokerSideClassicMember(BrokerSideMember):
 
 
 class ClassicConsumerGroup(ConsumerGroup[_BrokerSideClassicMember]):
-    """A group under the classic protocol."""
+    """The simulated broker's state of a consumer group that uses the classic protocol."""
 
     def __init__(
         self, group_id: str, network: Network, partition_count_of: Callable[[str], int]
@@ -103,7 +104,10 @@ class ClassicConsumerGroup(ConsumerGroup[_BrokerSideClassicMember]):
             self.rebalance()
 
     def sync(self, metadata: GroupMetadata, reply: ReplyHandle[list[Partition]]) -> None:
-        """Handle SyncGroup. The response waits for the group leader's request."""
+        """Handle a SyncGroup request, and reply with the member's assigned partitions.
+
+        The reply is delayed until the group leader has also sent SyncGroup.
+        """
         member = self._renew_session(metadata)
         if self._state is ConsumerGroupState.STABLE:
             reply.send(member.partitions)
@@ -184,10 +188,11 @@ class ClassicConsumerGroup(ConsumerGroup[_BrokerSideClassicMember]):
     def _add_static_member(
         self, member_id: str, subscription: MemberSubscription
     ) -> tuple[_BrokerSideClassicMember, bool]:
-        """Add a static member. Return the member, and whether a rebalance can be skipped.
+        """Add a static member, and return it with a flag for whether to skip the rebalance.
 
-        The member may replace an earlier member with the same instance id. In a stable group, the
-        new member then inherits the earlier member's partitions, even if its subscription differs.
+        The new member replaces any earlier member with the same instance id. If it replaces a
+        member of a stable group, no rebalance is needed. The new member then inherits the earlier
+        member's partitions, even if its subscription differs.
         """
         member = _BrokerSideClassicMember(member_id, subscription)
         former = self._find_static_member(subscription.instance_id)

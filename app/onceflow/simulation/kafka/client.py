@@ -1,7 +1,7 @@
-"""The common core of the simulated clients: connections, event queue and blocking calls.
+"""The code that the simulated producer, consumer and admin client share.
 
-As in librdkafka, background work never calls the application. It puts events into a queue, and the
-thread that polls the client serves them.
+This covers connections, the callback queue and blocking requests. As in librdkafka, background work
+never calls the application directly. It queues callbacks, which run when a thread polls the client.
 """
 
 from __future__ import annotations
@@ -62,12 +62,14 @@ class PendingResponse(Generic[T]):
 
 
 class SimulatedClientCore:
-    """The part of a client that corresponds to librdkafka's ``rd_kafka_t``.
+    """The connections and the callback queue of one simulated Kafka client.
+
+    This class corresponds to librdkafka's ``rd_kafka_t``.
 
     Attributes:
-        data: the connection for records and metadata.
-        coordinator: the connection to the group or transaction coordinator.
-        events: callbacks that wait for the application to poll.
+        data: The connection for records and metadata.
+        coordinator: The connection to the group or transaction coordinator.
+        events: The queued callbacks. They run when the application polls the client.
     """
 
     def __init__(self, broker: Broker, settings: Mapping[str, Any], number: int) -> None:
@@ -92,13 +94,13 @@ class SimulatedClientCore:
         return float(self.settings.get(setting, default_ms)) / 1000
 
     def close(self) -> None:
-        """Stop all background work."""
+        """Close the client's connections, and stop its background work."""
         self.is_closed = True
         self.data.close()
         self.coordinator.close()
 
     def queue_callback(self, callback: Callable[..., object], *arguments: object) -> None:
-        """Queue a callback for the thread that polls."""
+        """Queue a callback that runs when the application next polls the client."""
         self.events.append(partial(callback, *arguments))
         self.wake()
 
@@ -170,13 +172,16 @@ class SimulatedClientCore:
         )
 
     def log(self, level: int, facility: str, text: str) -> None:
-        """Queue a log line, in the form that confluent_kafka passes to a logger."""
+        """Queue a log message for the client's logger, formatted as in confluent_kafka."""
         logger = self.settings.get("logger")
         if logger is not None:
             self.queue_callback(logger.log, level, "%s [%s] %s", facility, self.name, text)
 
     def emit_statistics(self, describe: Callable[[], dict[str, Any]]) -> None:
-        """Queue a statistics document periodically, if the settings enable statistics."""
+        """Start reporting statistics to ``stats_cb`` periodically, if the settings enable it.
+
+        ``describe`` returns the statistics that are specific to the kind of client.
+        """
         interval_s = self.get_setting_seconds("statistics.interval.ms", 0)
 
         def queue_statistics_callback() -> None:

@@ -1,4 +1,7 @@
-"""The simulated cluster as scenarios see it: it creates clients and gives direct access to logs."""
+"""The interface through which test scenarios use the simulated Kafka cluster.
+
+It creates simulated clients, and reads and writes the partition logs directly.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +28,14 @@ from onceflow.simulation.scheduler import Scheduler
 
 
 class Cluster:
-    """A Kafka cluster with one broker. Its methods take no virtual time and never block.
+    """A simulated Kafka cluster with one broker, which tests can inspect and change directly.
+
+    Its methods take no virtual time and never block.
 
     Attributes:
-        on_commit: called for each committed transaction, once it is fully visible in ``records``
-            and ``committed``. Clients see it slightly later.
+        on_commit: Callbacks that receive each committed transaction. When they run, the methods
+            ``records`` and ``committed`` already show the whole transaction. Kafka clients see the
+            transaction slightly later.
     """
 
     def __init__(self, scheduler: Scheduler) -> None:
@@ -43,7 +49,10 @@ class Cluster:
         )
 
     def client(self, kind: type, settings: Mapping[str, Any]) -> Any:
-        """Create the simulated equivalent of a confluent_kafka client, in the current process."""
+        """Create a simulated client in place of the confluent_kafka class ``kind``.
+
+        The client belongs to the simulated process that is currently running.
+        """
         self.clients_created += 1
         client = SimulatedClientCore(self._broker, settings, self.clients_created)
         if issubclass(kind, confluent_kafka.Producer):
@@ -71,7 +80,9 @@ class Cluster:
         headers: Headers | None = None,
         gap: int = 0,
     ) -> tuple[int, int]:
-        """Append a record outside a transaction, after skipping ``gap`` offsets.
+        """Write a record directly to a topic, without a producer or a transaction.
+
+        ``gap`` is the number of offsets to leave unused before the record.
 
         Returns:
             The record's partition and offset.
@@ -87,9 +98,10 @@ class Cluster:
         return stored.partition, stored.offset
 
     def records(self, topic: str) -> list[StoredRecord]:
-        """Return the live list of all records ever committed to a topic, in commit order.
+        """Return all records that were ever committed to a topic, in commit order.
 
-        Retention, compaction and the last stable offset do not affect it. Do not change it.
+        The result is the cluster's own list: it grows with later commits, and must not be modified.
+        Retention, compaction and the last stable offset do not affect the list.
         """
         found = self._broker.topics.get(topic)
         return [] if found is None else found.committed_records
@@ -104,11 +116,17 @@ class Cluster:
         return self._broker.offsets[group].get_decided_offsets()
 
     def has_members(self, group: str) -> bool:
-        """Return whether a group has members, including those whose session has yet to expire."""
+        """Return whether a consumer group has members.
+
+        A dead consumer counts as a member until its session expires.
+        """
         return group in self._broker.groups and bool(self._broker.groups[group].members)
 
     def lag(self, group: str, topics: Iterable[str]) -> int:
-        """Return the number of committed records at or above a group's committed offsets."""
+        """Return a consumer group's total lag on these topics, as a number of records.
+
+        Only committed records count. The lag is measured from the group's committed offsets.
+        """
         offsets = {p: each.offset or 0 for p, each in self.committed(group).items()}
         known = self._broker.topics
         return sum(
@@ -120,7 +138,7 @@ class Cluster:
         )
 
     def has_open_transactions(self) -> bool:
-        """Return whether any transaction is ongoing, or still lacks a control record."""
+        """Return whether any transaction is open, or its markers are still being written."""
         return self._broker.transactions.has_open_transactions()
 
     def producer_epoch(self, transactional_id: str) -> int:

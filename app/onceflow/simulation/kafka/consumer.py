@@ -27,9 +27,9 @@ _CLOSE_S_MAX: Final = 5.0
 
 
 class AssignableConsumer:
-    """The part of the simulated consumer that manages assigned partitions.
+    """The base class of the simulated consumer, with methods such as assign, pause and seek.
 
-    It does not take part in a consumer group.
+    The subclass `Consumer` adds consumer group membership.
     """
 
     def __init__(self, client: SimulatedClientCore) -> None:
@@ -99,7 +99,7 @@ class AssignableConsumer:
 
 
 class Consumer(AssignableConsumer):
-    """A consumer that never commits offsets by itself."""
+    """A simulated ``confluent_kafka.Consumer``. It does not support auto-commit."""
 
     def __init__(self, client: SimulatedClientCore) -> None:
         super().__init__(client)
@@ -129,12 +129,18 @@ class Consumer(AssignableConsumer):
         self._member.subscribe(topics)
 
     def unsubscribe(self) -> None:
-        """Leave the group, after the next poll has revoked the partitions."""
+        """Start leaving the consumer group.
+
+        The next poll revokes the partitions, and then the consumer leaves.
+        """
         self._require_open()
         self._member.unsubscribe()
 
     def consume(self, num_messages: int = 1, timeout: float | None = None) -> list[Message]:
-        """Serve callbacks until ``num_messages`` messages arrive or the timeout expires."""
+        """Wait for ``num_messages`` messages or the timeout, and return the messages received.
+
+        Queued callbacks, such as rebalance callbacks, run during the wait.
+        """
         self._require_open()
         client, fetcher = self._client, self._fetcher
         deadline_s = client.compute_deadline(timeout)
@@ -155,7 +161,10 @@ class Consumer(AssignableConsumer):
         return messages
 
     def poll(self, timeout: float | None = None) -> Message | None:
-        """Serve callbacks until a message arrives or the timeout expires."""
+        """Return the next message, or None if the timeout expires first.
+
+        Queued callbacks, such as rebalance callbacks, run during the wait.
+        """
         return next(iter(self.consume(1, timeout)), None)
 
     def commit(
@@ -247,7 +256,10 @@ class Consumer(AssignableConsumer):
     def _run_rebalance_callback(
         self, change: RebalanceCallbackKind, partitions: list[Partition]
     ) -> None:
-        """Call a rebalance callback, and change the assignment if the callback did not."""
+        """Run the application's rebalance callback, and make sure the assignment is updated.
+
+        If the callback does not assign or unassign the partitions itself, this method does so.
+        """
         rows = [TopicPartition(*each) for each in partitions]
         callback = self._callbacks[change]
         self._was_assignment_called = False

@@ -2,8 +2,9 @@
 
 This covers the consumer's positions, its prefetched records, and the long poll on the broker.
 
-A real consumer repeats its fetch several times a second. Here a fetch waits on the broker until a
-log changes, and the consumer replaces it when its positions change, so idle consumers cost nothing.
+A real consumer repeats its fetch request several times a second. A simulated request instead waits
+on the broker until a partition log changes, so an idle consumer costs nothing. The consumer
+replaces the request when its positions change.
 """
 
 from __future__ import annotations
@@ -31,7 +32,10 @@ from onceflow.simulation.kafka.log import PartitionLog, StoredRecord
 from onceflow.simulation.kafka.network import BrokerError, ReplyHandle, Request
 
 _SHORT_FETCH_PROBABILITY: Final = 0.1
-"""The probability that a fetch returns only a few records, as at the end of a segment."""
+"""The probability that a simulated fetch returns only a few of the available records.
+
+A real broker does this at the end of a log segment.
+"""
 
 _SHORT_FETCH_BYTES: Final = 200
 
@@ -63,11 +67,14 @@ class _PartitionFetchState:
     """The consumer's fetch progress in one assigned partition.
 
     Attributes:
-        next_offset: the next offset to fetch; may be a logical offset.
-        position: the offset to fetch from if the prefetched records are dropped.
-        app_offset: the offset after the last delivered record; unset after a seek.
-        version: incremented when prefetched records become obsolete.
-        are_ends_current: whether ``ends`` was fetched since the position last changed.
+        next_offset: The next offset to fetch. It may be a logical offset such as ``OFFSET_END``.
+        position: The offset to fetch from if the prefetched records are dropped.
+        app_offset: The offset after the last record that the application received. A seek resets it
+            to ``OFFSET_INVALID``.
+        version: A counter that is incremented to invalidate the prefetched records, for example by
+            a seek.
+        are_ends_current: Whether the partition's end offsets (``ends``) were fetched after the
+            fetch position was last reset.
     """
 
     partition: Partition
@@ -100,10 +107,11 @@ class _PrefetchedChunk(NamedTuple):
 
 
 class _LongPollFetchRequest:
-    """A fetch request on the broker, which waits for new records or new end offsets.
+    """A Fetch request that waits on the broker until records arrive or end offsets change.
 
     Attributes:
-        unchanged_until_s: the last time at which the client's view was known to be up to date.
+        unchanged_until_s: The time at which a log change last woke this request. Until then, the
+            consumer had nothing new to fetch.
     """
 
     def __init__(
@@ -228,7 +236,7 @@ class Fetcher:
             self._discard_prefetched_records(self.cursors.pop(partition))
 
     def pause(self, partitions: Iterable[Partition]) -> None:
-        """Stop delivering partitions, and drop their prefetched records."""
+        """Pause fetching from these partitions, and drop their prefetched records."""
         for partition in partitions:
             self._paused.add(partition)
             if partition in self.cursors:
@@ -251,7 +259,7 @@ class Fetcher:
         self._discard_prefetched_records(cursor)
 
     def suspend_for_rebalance(self) -> None:
-        """Stop delivering records until the rebalance callback has run."""
+        """Drop all prefetched records, and stop fetching until `resume_after_rebalance`."""
         self._is_suspended = True
         for cursor in self.cursors.values():
             self._discard_prefetched_records(cursor)
@@ -262,10 +270,10 @@ class Fetcher:
         self._cancel_and_reschedule_fetch()
 
     def take_messages(self, count: int) -> list[Message]:
-        """Remove and return up to ``count`` prefetched messages.
+        """Remove and return up to ``count`` of the oldest prefetched messages.
 
-        The messages all come from the oldest prefetched chunk. The partition's position advances
-        past them.
+        All returned messages come from one partition and one fetch response. The partition's
+        position advances past them.
         """
         chunk = self.chunks.popleft()
         if len(chunk.messages) > count:
@@ -304,10 +312,10 @@ class Fetcher:
         return {"brokers": {BROKER_NAME: broker}, "topics": topics}
 
     def _update_last_response_time(self) -> None:
-        """Update the time of the last fetch response, for the client's statistics.
+        """Update the time of the last fetch response, which the client's statistics report.
 
-        A real client would receive empty responses while it waits. So a waiting fetch counts as
-        answered.
+        A real broker sends regular empty responses to an idle consumer. The simulated broker keeps
+        the request waiting instead. So a request that is still waiting counts as answered just now.
         """
         if self._poll is not None and self._poll.is_waiting:
             self._last_response_s = self._client.scheduler.now

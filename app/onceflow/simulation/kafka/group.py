@@ -1,6 +1,7 @@
-"""The parts of the broker's group coordinator that both group protocols share.
+"""The base classes of the simulated broker's consumer group coordinator.
 
-These parts are the members, their sessions and the partition assignor.
+They track members, expire sessions and assign partitions. The classic protocol and the KIP-848
+protocol build on them.
 """
 
 from __future__ import annotations
@@ -19,9 +20,10 @@ _METADATA_MAGIC = b"CGMDv2:"
 
 
 class GroupMetadata(NamedTuple):
-    """The group membership that accompanies an offset commit.
+    """The group id, generation and member ids that a consumer sends with an offset commit.
 
-    Under KIP-848 the generation is the member epoch. It is -1 for a client that is not a member.
+    Under KIP-848, the generation is the member epoch. The generation is -1 for a client that is not
+    a member.
     """
 
     group_id: str
@@ -35,7 +37,10 @@ class GroupMetadata(NamedTuple):
         return self.generation < 0 and not self.member_id and self.instance_id is None
 
     def encode(self) -> bytes:
-        """Serialize like librdkafka's ``rd_kafka_consumer_group_metadata_write``."""
+        """Serialize the group metadata in librdkafka's format.
+
+        librdkafka defines the format in ``rd_kafka_consumer_group_metadata_write``.
+        """
         instance = "\x01" if self.instance_id is None else f"\0{self.instance_id}\0"
         names = f"{self.group_id}\0{self.member_id}\0{instance}".encode()
         return _METADATA_MAGIC + self.generation.to_bytes(4, "little", signed=True) + names
@@ -103,7 +108,7 @@ class ConsumerGroup(ABC, Generic[M]):
 
     @abstractmethod
     def validate_commit(self, metadata: GroupMetadata, partitions: Collection[Partition]) -> None:
-        """Reject an offset commit whose membership is not valid any more."""
+        """Reject an offset commit if the sender's group membership is no longer valid."""
 
     @abstractmethod
     def rebalance(self) -> None:

@@ -24,7 +24,7 @@ from onceflow.simulation.kafka.network import ReplyHandle, Request, create_immed
 _FATAL: Final = (KafkaError.FENCED_INSTANCE_ID, KafkaError.UNRELEASED_INSTANCE_ID)
 
 _JOIN_RETRY_S: Final = 2.0
-"""The backoff after the group has rejected a member with a retriable error."""
+"""The delay before a consumer tries again to join a group that has rejected it."""
 
 
 class RebalanceCallbackKind(Enum):
@@ -39,20 +39,21 @@ class RebalanceCallbackKind(Enum):
 
 
 class ClientSideMembership(ABC):
-    """A consumer's membership in its group.
+    """The state machine with which a simulated consumer joins a group and rebalances.
 
     Event handlers only update the membership state. ``_advance_state_machine`` then takes the next
-    step. While a rebalance callback is outstanding, that step is postponed until the callback ends.
+    step. While a rebalance callback is queued or running, that step is postponed until the callback
+    ends.
 
     Args:
-        client: the consumer's client.
-        on_change: queues a rebalance callback, which must end by calling
-            ``finish_rebalance_callback``.
-        on_error: queues an error for the application.
+        client: The consumer's connections and callback queue.
+        on_change: Queues a rebalance callback. ``finish_rebalance_callback`` must be called after
+            that callback has run.
+        on_error: Queues an error for the application.
 
     Attributes:
-        owned: the partitions that the application has been given; None if it has no assignment.
-        polled_s: when the application last polled; None while it is polling.
+        owned: The partitions that are assigned to this consumer, or None if it has no assignment.
+        polled_s: The time at which the application last polled, or None during a poll.
     """
 
     def __init__(
@@ -83,7 +84,7 @@ class ClientSideMembership(ABC):
 
     @property
     def metadata(self) -> GroupMetadata:
-        """The current group metadata."""
+        """The group id, generation and member ids that this consumer sends with a commit."""
         return GroupMetadata(self._group_id, self.generation, self.member_id, self._instance_id)
 
     def subscribe(self, topics: Iterable[str]) -> None:
@@ -117,7 +118,7 @@ class ClientSideMembership(ABC):
     def finish_rebalance_callback(
         self, change: RebalanceCallbackKind, partitions: Iterable[Partition]
     ) -> None:
-        """Continue after a rebalance callback."""
+        """Update the assigned partitions after a rebalance callback, and resume the protocol."""
         self.is_changing = False
         self._update_owned_partitions(change, frozenset(partitions))
         self._advance_state_machine()
@@ -128,7 +129,7 @@ class ClientSideMembership(ABC):
 
     @abstractmethod
     def _on_subscription_change(self) -> None:
-        """React to a new subscription."""
+        """Update the membership state after the subscribed topics have changed."""
 
     @abstractmethod
     def _update_owned_partitions(
@@ -138,11 +139,14 @@ class ClientSideMembership(ABC):
 
     @abstractmethod
     def _take_next_protocol_step(self) -> None:
-        """Take the next protocol step for a subscribed member."""
+        """Send the next group request or start the next rebalance callback, if one is due.
+
+        This is called only while the consumer is subscribed to topics.
+        """
 
     @abstractmethod
     def _send_heartbeat(self) -> None:
-        """Send a heartbeat if the member's state requires one."""
+        """Send a heartbeat to the group coordinator, if the member's state calls for it."""
 
     @abstractmethod
     def _on_max_poll_interval_exceeded(self) -> None:
@@ -263,7 +267,10 @@ class ClientSideMembership(ABC):
 
 
 class ClassicProtocolMembership(ClientSideMembership):
-    """A member under the classic protocol. Each rebalance revokes all of its partitions."""
+    """A simulated consumer's group membership under Kafka's classic group protocol.
+
+    Each rebalance revokes all of the consumer's partitions.
+    """
 
     _is_synced = False
     """Whether the member has received its assignment for the current generation.
@@ -285,7 +292,10 @@ class ClassicProtocolMembership(ClientSideMembership):
         )
 
     def close(self) -> None:
-        """Revoke all partitions. A static member stays in the group until its session expires."""
+        """Revoke all partitions, and leave the group unless the member is static.
+
+        A static member stays in the group until its session expires.
+        """
         self._topics, self._must_leave = (), self._must_leave or self._instance_id is None
         self._on_subscription_change()
 
@@ -390,15 +400,18 @@ class ClassicProtocolMembership(ClientSideMembership):
 
 
 class IncrementalProtocolMembership(ClientSideMembership):
-    """A member under KIP-848. A rebalance revokes only the partitions that move."""
+    """A simulated consumer's group membership under the new consumer protocol (KIP-848).
+
+    A rebalance revokes only the partitions that move to another consumer.
+    """
 
     _target: frozenset[Partition] = frozenset()
     """The partitions that the coordinator last assigned."""
 
     _is_assign_due = False
-    """Whether ``on_assign`` must be called next.
+    """Whether the ``on_assign`` callback is still due after a revocation.
 
-    It is called after each revocation, even if there are no new partitions.
+    ``on_assign`` follows every revocation, even if there are no new partitions.
     """
 
     _reported: tuple[tuple[str, ...], frozenset[Partition]] | None = None

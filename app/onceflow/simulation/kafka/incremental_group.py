@@ -1,7 +1,8 @@
-"""The broker's side of the consumer group protocol of KIP-848, as of Kafka 4.3.
+"""Simulates the broker's side of the new consumer group protocol (KIP-848, Kafka 4.3).
 
-The coordinator computes a target assignment, and moves each member towards it through its
-heartbeats. A partition is given to its next owner only after the former one has revoked it.
+The coordinator computes a target assignment. Its heartbeat responses then move each member towards
+that target step by step. A partition is given to its next owner only after the previous owner has
+revoked it.
 """
 
 from __future__ import annotations
@@ -22,10 +23,16 @@ from onceflow.simulation.kafka.group import (
 from onceflow.simulation.kafka.network import BrokerError
 
 SESSION_TIMEOUT_S: Final = 10.0
-"""``group.consumer.session.timeout.ms`` as ``onceflow kafka start`` sets it."""
+"""The simulated broker's ``group.consumer.session.timeout.ms``, in seconds.
+
+``onceflow kafka start`` sets the same value on a real broker.
+"""
 
 HEARTBEAT_INTERVAL_S: Final = 1.0
-"""``group.consumer.heartbeat.interval.ms`` as ``onceflow kafka start`` sets it."""
+"""The simulated broker's ``group.consumer.heartbeat.interval.ms``, in seconds.
+
+``onceflow kafka start`` sets the same value on a real broker.
+"""
 
 _STATIC_LEAVE_EPOCH: Final = -2
 """The member epoch that marks a static member as having left the group temporarily.
@@ -45,7 +52,8 @@ class MemberAssignment(NamedTuple):
 class _BrokerSideIncrementalMember(BrokerSideMember):
     """The broker's view of a group member under the KIP-848 protocol.
 
-    ``assigned`` and ``revoking`` map each partition to the epoch in which it was assigned.
+    ``assigned`` has the member's partitions. ``revoking`` has the partitions that the member must
+    give up. Each maps a partition to the group epoch in which it was assigned.
     """
 
     member_epoch: int = 0
@@ -57,7 +65,10 @@ class _BrokerSideIncrementalMember(BrokerSideMember):
 
 
 class IncrementalConsumerGroup(ConsumerGroup[_BrokerSideIncrementalMember]):
-    """A group under the protocol of KIP-848. Its generation is the group epoch."""
+    """The simulated broker's state of a consumer group that uses the KIP-848 protocol.
+
+    The ``generation`` attribute holds the group epoch.
+    """
 
     @property
     def state(self) -> ConsumerGroupState:
@@ -99,7 +110,10 @@ class IncrementalConsumerGroup(ConsumerGroup[_BrokerSideIncrementalMember]):
         return MemberAssignment(member.member_epoch, frozenset(member.assigned))
 
     def leave(self, member_id: str) -> None:
-        """Handle the heartbeat with which a member leaves."""
+        """Handle a member's request to leave the group.
+
+        A dynamic member is removed. A static member keeps its partitions until its session expires.
+        """
         member = self._require_member(member_id, None)
         if member.subscription.instance_id is None:
             self._remove_member(member)
@@ -122,7 +136,7 @@ class IncrementalConsumerGroup(ConsumerGroup[_BrokerSideIncrementalMember]):
             raise BrokerError(KafkaError.ILLEGAL_GENERATION)
 
     def rebalance(self) -> None:
-        """Start a group epoch with a new target assignment."""
+        """Increment the group epoch, and compute a new target assignment for all members."""
         self.generation += 1
         for member_id, partitions in self._assign_ranges().items():
             self.members[member_id].target = partitions
@@ -154,7 +168,11 @@ class IncrementalConsumerGroup(ConsumerGroup[_BrokerSideIncrementalMember]):
     def _reconcile_assignment(
         self, member: _BrokerSideIncrementalMember, owned: frozenset[Partition]
     ) -> None:
-        """Take the next step towards the member's target: first revoke, then assign."""
+        """Move a member's assignment one step towards its target assignment.
+
+        The member must first revoke the partitions that it loses. Only then does it get new
+        partitions.
+        """
         now = self._scheduler.now
         if not owned.isdisjoint(member.revoking):
             if now > member.revoke_by_s:

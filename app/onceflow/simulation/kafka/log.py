@@ -41,10 +41,13 @@ BATCH_OVERHEAD_BYTES: Final = 61
 """Size of the header of a record batch."""
 
 _RECORD_OVERHEAD_BYTES: Final = 9
-"""Typical size of a record's lengths, attributes and deltas."""
+"""The typical number of bytes that Kafka's record format adds to a key and value.
+
+These bytes hold lengths, attributes, and the offset and timestamp deltas.
+"""
 
 _DEDUPLICATED_BATCHES: Final = 5
-"""The number of recent batches per producer and partition that are deduplicated."""
+"""How many recent batches a partition remembers per producer, to detect duplicates."""
 
 
 class Record(NamedTuple):
@@ -77,7 +80,7 @@ def estimate_record_bytes(record: Record | StoredRecord) -> int:
 
 
 class ProducerEpoch(NamedTuple):
-    """A producer id with one of its epochs."""
+    """A Kafka producer id together with a producer epoch number."""
 
     producer_id: int
     number: int
@@ -105,9 +108,10 @@ class _PartitionTransaction:
 
 @dataclass(slots=True)
 class _LogEntry:
-    """A record in a partition log, with its transaction.
+    """A record in a partition log, together with the transaction that wrote it, if any.
 
-    A tombstone also has an expiry time. The first compaction that keeps the tombstone sets it.
+    For a tombstone, ``expires_ms`` is the time from which compaction may remove it. That time is
+    set when the tombstone is first compacted.
     """
 
     offset: int
@@ -178,11 +182,14 @@ class Topic:
 
 
 class PartitionLog:
-    """The log of one partition. Control records take an offset, but are not stored.
+    """The simulated log of one partition.
+
+    Transaction markers (control records) use up an offset, but are not stored.
 
     Attributes:
-        committed_offsets: offsets of all committed records that were ever written, sorted.
-        watchers: called after each change of the log's offsets.
+        committed_offsets: The sorted offsets of all records that were ever committed to this
+            partition. These are not consumer group offsets.
+        watchers: Callbacks that run after the log's start offset or end offsets change.
     """
 
     def __init__(self, topic: Topic, number: int) -> None:
@@ -198,7 +205,11 @@ class PartitionLog:
 
     @property
     def last_stable_offset(self) -> int:
-        """The first offset of the oldest open transaction, or else the high watermark."""
+        """The offset up to which ``read_committed`` consumers may read.
+
+        This is the first offset of the oldest open transaction. If no transaction is open, it is
+        the high watermark.
+        """
         for span in self._open_transactions.values():
             return max(span.first_offset, self.start_offset)
         return self.high_watermark
@@ -256,7 +267,7 @@ class PartitionLog:
             insort(self.committed_offsets, record.offset)
 
     def append_control_record(self, producer_id: int, *, is_commit: bool) -> None:
-        """End the transaction that a producer has open in this partition."""
+        """Write a commit or abort marker, which ends a producer's transaction in this log."""
         span = self._open_transactions.pop(producer_id, None)
         if span is not None:
             span.is_aborted = not is_commit
@@ -266,7 +277,11 @@ class PartitionLog:
     def read(
         self, offset: int, size_bytes_max: int, *, is_read_committed: bool
     ) -> tuple[list[StoredRecord], int]:
-        """Return the visible records that start at an offset, and the next offset to read."""
+        """Read records from ``offset`` on; return them and the next offset to read.
+
+        With ``is_read_committed``, aborted records are skipped, and reading stops at the last
+        stable offset.
+        """
         end = self.last_stable_offset if is_read_committed else self.high_watermark
         entries = self._entries
         records: list[StoredRecord] = []
@@ -293,7 +308,11 @@ class PartitionLog:
         return count
 
     def apply_retention(self, now_ms: int) -> int:
-        """Delete the records that exceed retention, one by one; return their number."""
+        """Delete the oldest records according to ``retention.ms`` and ``retention.bytes``.
+
+        Unlike real Kafka, this deletes individual records rather than whole segments. Return the
+        number of deleted records.
+        """
         retention_ms = int(self.topic.config["retention.ms"])
         retention_bytes = int(self.topic.config["retention.bytes"])
         left_bytes = sum(estimate_record_bytes(entry.record) for entry in self._entries)

@@ -31,12 +31,18 @@ This gap keeps the messages in order.
 
 
 class Fate(Enum):
-    """The ways in which a request can fail. In each case the connection breaks."""
+    """The ways in which a simulated network fault can affect a request.
+
+    In each case, the connection also breaks.
+    """
 
     REQUEST_LOST = "request_lost"
     RESPONSE_LOST = "response_lost"
     REQUEST_LATE = "request_late"
-    """The client sends the request again, and the original reaches the broker later."""
+    """The request is delayed and the connection breaks, so the client sends it again.
+
+    The delayed original still reaches the broker later.
+    """
 
 
 class BrokerError(Exception):
@@ -48,15 +54,18 @@ class BrokerError(Exception):
 
 
 class Network:
-    """The simulated network and its faults. Scenarios may change the attributes at any time.
+    """The simulated network between clients and broker, with its latencies and faults.
+
+    Test scenarios may change the attributes at any time.
 
     Attributes:
-        latency_s: one-way latencies to draw from.
-        lateness_s: delays to draw from for ``Fate.REQUEST_LATE``.
-        loss: probability that a request or its response is lost.
-        broker_started_s: when the broker last started; None while it is stopped.
-        session_s_max: the broker expires a session after this time, even if its timeout is longer.
-        on_request: called with the sender and the name of each request when it is sent.
+        latency_s: The possible one-way latencies. One is chosen at random for each message.
+        lateness_s: The possible delays of a request that has the fault ``Fate.REQUEST_LATE``.
+        loss: The probability that a request or its response is lost.
+        broker_started_s: The time at which the broker last started, or None while it is stopped.
+        session_s_max: An upper limit on the session timeout of all consumer group members.
+        on_request: Callbacks that run when a request is sent. They receive the sending process and
+            the request's API name.
     """
 
     def __init__(self, scheduler: Scheduler) -> None:
@@ -80,12 +89,15 @@ class Network:
             connection.break_connection()
 
     def start_broker(self) -> None:
-        """Accept connections again."""
+        """End a simulated broker outage, so that clients can connect again."""
         if self.broker_started_s is None:
             self.broker_started_s = self.scheduler.now
 
     def isolate(self, process: SimulatedProcess) -> None:
-        """Break the connections of one process and reject its new ones."""
+        """Cut a process off from the broker until `heal` is called.
+
+        The process's connections break, and its attempts to reconnect fail.
+        """
         self._isolated.append(process)
         for connection in list(self.connections):
             if connection.process is process:
@@ -115,7 +127,7 @@ class Network:
         return self.latency_s[int(self.random.random() * len(self.latency_s))]
 
     def draw_fate(self, process: SimulatedProcess, request: str) -> Fate | None:
-        """Return the fault of a request that is being sent, or None."""
+        """Choose the network fault for an outgoing request; return None for no fault."""
         if self._fates and (fates := self._fates.get((process, request))):
             return fates.pop(0)
         if self._permanent_fates and (fate := self._permanent_fates.get((process, request))):
@@ -127,14 +139,16 @@ class Network:
 
 @dataclass(slots=True, eq=False)
 class Request(Generic[T]):
-    """A request to the broker.
+    """A request from a simulated client to the broker, with its handler and callbacks.
 
     Attributes:
-        name: the API name, as in Kafka's protocol guide.
-        handle: runs on the broker. It replies now or later, or raises ``BrokerError``.
-        on_response: runs on the client.
-        on_error: runs on the client, with the error code.
-        is_retriable: if False, a broken connection fails the request with ``_TRANSPORT``.
+        name: The API name, as in Kafka's protocol guide.
+        handle: The function that processes the request on the broker. It replies immediately or
+            later, or raises ``BrokerError``.
+        on_response: The client's callback for a successful response.
+        on_error: The client's callback for a failure. It receives the error code.
+        is_retriable: Whether the client resends the request after the connection breaks. If False,
+            the request fails with ``_TRANSPORT`` instead.
     """
 
     name: str
@@ -243,7 +257,11 @@ class Connection:
             self.process.call_later(self._network.draw_latency_s(), self._handle_disconnect)
 
     def is_awaiting_reply(self, reply: ReplyHandle[Any]) -> bool:
-        """Return whether the client would accept this reply."""
+        """Return whether the client is still waiting for this reply.
+
+        A reply is obsolete if its request was cancelled or answered, or if the connection has
+        broken since the request was sent.
+        """
         return reply.socket == self._socket and reply.request in self._pending_requests
 
     def respond(self, reply: ReplyHandle[Any], callback: Callable[[T], object], value: T) -> None:

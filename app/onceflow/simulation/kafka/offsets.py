@@ -20,10 +20,11 @@ Offsets = dict[Partition, OffsetAndMetadata]
 
 
 class _OffsetCommitRecord(NamedTuple):
-    """A committed offset, and its position in the offsets topic.
+    """One offset commit for a partition, as a record in the ``__consumer_offsets`` topic.
 
-    If a partition has several committed offsets, the offset with the highest position wins. The
-    order in which the transactions commit does not matter.
+    ``position`` is the record's position in that topic. If a partition has several such records,
+    the record that was written last wins. The order in which their transactions commit does not
+    matter.
     """
 
     position: int
@@ -31,10 +32,11 @@ class _OffsetCommitRecord(NamedTuple):
 
 
 class GroupOffsets:
-    """The offsets of one group.
+    """The committed and pending offsets of one consumer group on the simulated broker.
 
-    A transaction's offsets are *decided* when its coordinator accepts the commit. Clients see them
-    only when the control record has been written.
+    Offsets in a transaction pass through three states. They are *pending* while the transaction is
+    open. They are *decided* once the transaction coordinator has accepted the commit. They are
+    *visible* to clients once the commit marker has been written.
     """
 
     def __init__(self, scheduler: Scheduler) -> None:
@@ -46,9 +48,10 @@ class GroupOffsets:
         self._stable_reads: list[tuple[Sequence[Partition], ReplyHandle[Offsets]]] = []
 
     def get_decided_offsets(self) -> Offsets:
-        """Return the committed offsets, including those that clients cannot see yet.
+        """Return the group's committed offsets, even if clients cannot see them yet.
 
-        A transaction's offsets count as soon as its coordinator has accepted the commit.
+        A transaction's offsets are included as soon as the transaction coordinator has accepted the
+        commit. Clients see them only after the commit marker is written.
         """
         return {partition: write.committed for partition, write in self._decided.items()}
 
@@ -72,7 +75,11 @@ class GroupOffsets:
         return {partition: write.committed for partition, write in writes.items()}
 
     def apply_control_record(self, producer_id: int, *, is_commit: bool) -> None:
-        """Apply the control record of a producer's transaction."""
+        """Apply a transaction's commit or abort marker to the producer's pending offsets.
+
+        A commit makes the offsets visible to clients, and an abort discards them. OffsetFetch
+        requests that were waiting only for this transaction are then answered.
+        """
         writes = self._pending.pop(producer_id, {})
         if is_commit:
             _merge_offset_commit_records(self._visible, writes)

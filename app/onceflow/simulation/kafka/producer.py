@@ -21,10 +21,16 @@ from onceflow.simulation.kafka.producer_sender import DeliveryCallback, QueuedRe
 T = TypeVar("T")
 
 _RETRY_S: Final = 0.02
-"""The backoff before a retry while the previous transaction is still completing."""
+"""The delay before a request is retried after a ``CONCURRENT_TRANSACTIONS`` error.
+
+That error means that the producer's previous transaction is still completing.
+"""
 
 _REGISTER_S: Final = 0.001
-"""How long librdkafka collects new partitions before it adds them to the transaction."""
+"""How long the producer waits before it sends AddPartitionsToTxn.
+
+As in librdkafka, the wait lets one request cover several new partitions.
+"""
 
 _FRAMING_BYTES: Final = 27
 """The overhead that librdkafka adds to a record's size to check ``message.max.bytes``."""
@@ -61,7 +67,7 @@ _ENDING: Final = (
 )
 """The transaction states in which a commit or an abort is in progress.
 
-In these states the application may only repeat that same call.
+In these states, the application may only retry the unfinished commit or abort.
 """
 
 
@@ -115,7 +121,7 @@ class _TransactionManager:
         self._send_coordinator_request("InitProducerId", init, on_response)
 
     def begin(self) -> None:
-        """Begin a transaction in the client only.
+        """Begin a transaction locally, without sending a request to the broker.
 
         The broker learns of the transaction when the first partition is added to it.
         """
@@ -170,7 +176,10 @@ class _TransactionManager:
             on_transaction_ended(None)
 
     def fail_with_abortable_error(self, code: int) -> None:
-        """Require the application to abort the transaction."""
+        """Mark the current transaction as failed, so that the application must abort it.
+
+        Unsent records are dropped.
+        """
         if self.state in {
             _TransactionState.IN_TRANSACTION,
             _TransactionState.BEGIN_COMMIT,
@@ -273,10 +282,12 @@ def _raise_kafka_error(error: KafkaError) -> None:
 
 
 class Producer:
-    """An idempotent producer; transactional if its settings have a ``transactional.id``.
+    """A simulated ``confluent_kafka.Producer``.
 
-    A transactional call that times out continues in the background, and calling it again resumes
-    it.
+    It is always idempotent. It is also transactional if its settings have a ``transactional.id``.
+
+    If a call such as ``commit_transaction`` times out, the operation continues in the background.
+    Repeat the call to wait for the result.
     """
 
     def __init__(self, client: SimulatedClientCore) -> None:
@@ -426,7 +437,7 @@ class Producer:
         )
 
     def abort_transaction(self, timeout: float | None = None) -> None:
-        """Drop the queued records, wait for those in flight, and abort the transaction."""
+        """Drop unsent records, wait for in-flight records, and abort the transaction."""
         manager, deadline_s = self._transaction_manager, self._client.compute_deadline(timeout)
         if manager.state not in {_TransactionState.ABORTING, _TransactionState.ABORT_NOT_ACKED}:
             manager.require_state(
@@ -487,10 +498,10 @@ class Producer:
 
 
 class AutoClosingProducerProxy:
-    """A proxy for a producer, which closes the producer when it is garbage collected.
+    """Wraps a simulated producer, and closes it when the wrapper is garbage collected.
 
-    Only the application holds the proxy. Timers and tracebacks refer to the producer itself, so
-    they do not keep the proxy alive.
+    The producer itself would not be collected in time, because timers and tracebacks refer to it.
+    Only the application refers to the wrapper.
     """
 
     def __init__(self, producer: Producer, client: SimulatedClientCore) -> None:

@@ -22,7 +22,7 @@ DeliveryCallback = Callable[[KafkaError | None, Message], None]
 _IN_FLIGHT_MAX: Final = 5
 """The maximum number of in-flight batches per partition of a transactional producer.
 
-Other producers have at most one.
+A non-transactional producer has at most one batch in flight per partition.
 """
 
 _METADATA_RETRY_S: Final = 1.0
@@ -44,10 +44,11 @@ class QueuedRecord(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class _PartitionQueue:
-    """The records for one partition.
+    """A simulated producer's unsent and in-flight records for one partition.
 
     Attributes:
-        epoch_bumps: how often a producer without transactions restarted its sequence here.
+        epoch_bumps: How often a non-transactional producer has incremented its producer epoch for
+            this partition. It does so after a failed batch, to restart its sequence numbers.
     """
 
     partition: Partition
@@ -60,17 +61,21 @@ class _PartitionQueue:
 
 
 class RecordSender:
-    """Sends a producer's records in the background.
+    """Batches a simulated producer's records, and sends them in the background.
 
     Attributes:
-        record_count: records whose delivery report has not been served yet.
-        flushes: the number of threads that are flushing; records do not linger meanwhile.
-        registered: partitions to which a transactional producer may send.
-        on_new_partition: called when a record is queued for a partition that is not registered.
-        on_failure: called with the error code when records could not be delivered.
-        has_sequence_gap: whether a batch failed, so that the producer needs a new epoch.
-        has_unrouted_records: whether records failed because their topic or partition does not
-            exist. librdkafka lets their transaction continue, and fails its commit.
+        record_count: The number of produced records whose delivery callback has not run yet.
+        flushes: The number of threads that are in ``flush``. While it is above 0, ``linger.ms`` is
+            ignored.
+        registered: The partitions that have been added to the current transaction. A transactional
+            producer may send only to these partitions.
+        on_new_partition: Called when a record is queued for a partition that is not in the
+            transaction yet.
+        on_failure: Called with the error code when records could not be delivered.
+        has_sequence_gap: Whether a failed batch has left a gap in the sequence numbers. The
+            producer then needs a new producer epoch.
+        has_unrouted_records: Whether records failed because their topic or partition does not
+            exist. As in librdkafka, the transaction continues, but its commit fails.
     """
 
     def __init__(self, client: SimulatedClientCore) -> None:
@@ -101,7 +106,7 @@ class RecordSender:
         self._is_watching_timeouts = False
 
     def start_epoch(self, producer: ProducerEpoch) -> None:
-        """Send under a new producer epoch, whose sequence numbers start at 0."""
+        """Switch to a new producer epoch, reset sequence numbers to 0, and resume sending."""
         self.producer, self.has_sequence_gap = producer, False
         for queue in self._queues.values():
             queue.next_sequence = 0

@@ -1,8 +1,9 @@
-"""The transaction coordinator, for transaction protocol version 1, which librdkafka uses.
+"""Simulates Kafka's transaction coordinator.
 
-In that protocol the producer epoch stays the same from one transaction to the next. The coordinator
-therefore cannot distinguish a late duplicate of EndTxn from a new request, and ends whichever
-transaction of that producer epoch is open (KIP-890 describes this).
+It implements version 1 of the transaction protocol, which librdkafka uses. In that version, the
+producer epoch stays the same from one transaction to the next. The coordinator therefore cannot
+tell a delayed duplicate of an EndTxn request from a new request. Such a duplicate can end the
+producer's next transaction (see KIP-890).
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ TRANSACTION_TIMEOUT_MS_MAX: Final = 900_000
 """Kafka's default ``transaction.max.timeout.ms``."""
 
 _CONTROL_RECORD_DELAYS_S: Final = (0.0005, 0.0005, 0.002, 0.002, 0.005, 0.03)
-"""The possible delays between a commit or abort and the writing of its marker.
+"""The possible delays before the broker writes a transaction marker (commit or abort).
 
 A delay is chosen at random for each partition of the transaction.
 """
@@ -47,16 +48,18 @@ class _BrokerTransactionState(Enum):
     IDLE = "idle"
     ONGOING = "ongoing"
     ENDING = "ending"
-    """The outcome is decided, and control records are being written."""
+    """The transaction is committed or aborted, and its markers are still being written."""
 
 
 @dataclass(slots=True, eq=False)
 class TransactionalIdState:
-    """The coordinator's entry for a transactional id, with its current transaction.
+    """The transaction coordinator's state for one transactional id.
 
     Attributes:
-        was_commit: the last outcome of this producer epoch; None if there is none.
-        participants: the partitions and groups that still need a control record.
+        was_commit: True if the last finished transaction was committed, and False if it was
+            aborted. None if no transaction has finished since the producer was initialized.
+        participants: The partitions and consumer groups in the current transaction. Each is removed
+            when its commit or abort marker has been written.
     """
 
     transactional_id: str
@@ -85,7 +88,7 @@ class TransactionCoordinator:
         self._transactions: dict[str, TransactionalIdState] = {}
 
     def has_open_transactions(self) -> bool:
-        """Return whether any transaction is ongoing, or still lacks a control record."""
+        """Return whether any transaction is open, or its markers are still being written."""
         return any(
             each.state is not _BrokerTransactionState.IDLE for each in self._transactions.values()
         )
@@ -98,9 +101,10 @@ class TransactionCoordinator:
     def init_producer(
         self, transactional_id: str, timeout_ms: int, current: ProducerEpoch | None
     ) -> ProducerEpoch:
-        """Start a new producer epoch, which fences all earlier ones (InitProducerId).
+        """Handle InitProducerId: start a new producer epoch, and fence earlier producers.
 
-        A producer that only wants to reset its sequence numbers passes its ``current`` epoch.
+        A new producer passes None as ``current``. A running producer passes its current epoch when
+        it needs to reset its sequence numbers.
         """
         if timeout_ms > TRANSACTION_TIMEOUT_MS_MAX:
             raise BrokerError(KafkaError.INVALID_TRANSACTION_TIMEOUT)
@@ -154,7 +158,11 @@ class TransactionCoordinator:
         producer: ProducerEpoch,
         participant: PartitionLog | GroupOffsets,
     ) -> TransactionalIdState:
-        """Return the ongoing transaction that a write belongs to, or reject the write."""
+        """Check that a producer may write to a partition or group, and return its transaction.
+
+        Raise ``BrokerError`` if the producer is fenced, or if ``participant`` has not been added to
+        the producer's open transaction.
+        """
         transaction = self._require_current_epoch(transactional_id, producer)
         if (
             transaction.state is not _BrokerTransactionState.ONGOING
@@ -167,7 +175,11 @@ class TransactionCoordinator:
     def end_transaction(
         self, transactional_id: str, producer: ProducerEpoch, *, is_commit: bool
     ) -> None:
-        """Commit or abort the ongoing transaction (EndTxn). A retry succeeds too."""
+        """Handle EndTxn: commit or abort the producer's open transaction.
+
+        If the transaction has already ended with the requested outcome, the request is treated as a
+        retry and succeeds.
+        """
         transaction = self._require_current_epoch(transactional_id, producer)
         if transaction.state is _BrokerTransactionState.ONGOING:
             self._commit_or_abort(transaction, is_commit=is_commit)

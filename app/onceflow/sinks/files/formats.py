@@ -1,15 +1,15 @@
-"""The file formats of the file sink.
+"""Encodes rows for the file sink, and defines the layout of the sink's buffer files.
 
 Output files are JSON Lines or Parquet. A row's partition column selects its output directory. The
 column's value is stored in the directory name (Hive's ``column=value`` layout), not in the file.
 
-Rows wait in a buffer file until they are written to an output file. A buffer file, also called a
-*segment*, is a hidden file with the rows of one sink transaction. It has one section per output
+Rows are first stored in a hidden buffer file, and later written to an output file. A buffer file,
+also called a *segment*, holds the rows of one sink transaction. It has one section per output
 directory, then a JSON footer (`BufferFileFooter`), and then a 16-byte trailer. The trailer holds
-the footer's length, its checksum and a magic number. Each transaction has only one buffer file, so
-that preparing it costs one ``fsync`` of data.
+the footer's length, the footer's checksum and a magic number. Each transaction has only one buffer
+file, so preparing the transaction costs one ``fsync`` of data.
 
-Must never import Faust or Kafka; Arrow comes through ``onceflow.columns``.
+This module must never import Faust or Kafka. It uses Arrow only through ``onceflow.columns``.
 """
 
 from __future__ import annotations
@@ -54,12 +54,16 @@ class BufferFileSection(msgspec.Struct, frozen=True, array_like=True):
 
 
 class BufferFileFooter(msgspec.Struct, frozen=True):
-    """The table of contents of a buffer file, which holds the rows of one transaction.
+    """The table of contents at the end of a buffer file.
+
+    The file sink keeps the rows of one transaction in a buffer file until they are written to
+    output files.
 
     Attributes:
-        kind: the row format: ``json``, or ``parquet`` and a checksum of the schema. Only
-            rows of one kind go into one file.
-        sections: the sections, in file order.
+        kind: The format of the rows: ``json``, or ``parquet:`` followed by a checksum of the
+            schema. Rows in different formats never share a file.
+        sections: Describes the rows for each output directory, in the order in which they appear in
+            the file.
     """
 
     kind: str
@@ -67,9 +71,10 @@ class BufferFileFooter(msgspec.Struct, frozen=True):
 
 
 class BufferFileSectionLocation(NamedTuple):
-    """The position of one output directory's rows within a file of buffered rows.
+    """A section of a buffer file, together with the byte offset at which it starts.
 
-    It is a tuple because many of them are created whenever output files are written.
+    A section holds the rows for one output directory. This class is a tuple for speed, because
+    writing output files creates many instances.
     """
 
     section: BufferFileSection
@@ -176,13 +181,14 @@ class OutputDirectoryRows:
 
 
 class RowFormat(ABC):
-    """Encodes yielded rows in a file format.
+    """The base class of the file sink's formats, which encode the rows that agents yield.
 
     Args:
-        partition_by: the column that selects the output directory, or None.
+        partition_by: The column that selects a row's output directory, or None.
 
     Attributes:
-        kind: identifies the format of packed rows; a file holds rows of only one kind.
+        kind: A string that identifies the format, such as ``json``. Rows in different formats never
+            share a file.
     """
 
     kind: str
@@ -273,9 +279,10 @@ def _estimate_row_bytes(values: RowValues) -> int:
 
 
 def extract_rows(value: object) -> Sequence[Row]:
-    """Return the rows in a yielded mapping, record or list.
+    """Convert a value that an agent yielded to a list of rows for the file sink.
 
-    A `Delete` is rejected, because files do not support deletions.
+    The value may be a mapping, a record or a list. A `Delete` is rejected, because files do not
+    support deletions.
     """
     items = to_rows_or_deletions(value)
     rows = [item for item in items if not isinstance(item, Delete)]

@@ -1,28 +1,34 @@
-"""Writes committed rows from buffer files to the output files that readers see.
+"""Writes committed rows from hidden buffer files to the output files that readers see.
 
-One such operation is called a *roll*. A buffer file is also called a *segment*.
+One such operation is called a *roll*. A buffer file, also called a *segment*, holds the rows of one
+transaction. It is named after the worker instance (incarnation) and the number of the commit
+(commit epoch).
 
 ::
 
-    waiting/<incarnation>.<commit epoch>    committed rows
-    rolling/<roll>/<segment>                rows that one roller has claimed
-    rolling/<roll>/<n>.<roll>.out           a file being written
-    rolling/<roll>/manifest                 these segments are in these files, which are complete
+    waiting/<incarnation>.<commit epoch>    a buffer file with committed rows
+    rolling/<roll>/<segment>                a buffer file that a roll is processing
+    rolling/<roll>/<n>.<roll>.out           an output file that is being written
+    rolling/<roll>/manifest                 lists the buffer files and the finished output files
 
-No locks: claiming a segment is a ``rename``, so that each is in one roll only. Until the manifest
-exists, nothing is visible, and a roll can be redone from its segments. Then its files are moved
-to their places, each by one ``rename`` that cannot happen twice; the segments that the manifest
-names are removed, and finally the manifest itself.
+A roll needs no locks. It has these steps:
 
-A worker touches the directory of its roll as long as it works on it. If a directory is not touched
-any more, because its worker died, another worker takes the roll by renaming the directory. If the
-first worker resumes later, it finds nothing under the old name. Only a claim that was in flight at
-that time, perhaps at an unresponsive file server, may still arrive: such a segment is in no output
-file, and is moved back to ``waiting``.
+1. Move the buffer files into the roll's directory. The ``rename`` is atomic, so only one roll gets
+   each file.
+2. Write the output files, and then the manifest. Until the manifest exists, readers see nothing,
+   and the roll can be redone.
+3. Move each output file to its final place. This ``rename`` cannot happen twice.
+4. Delete the buffer files that the manifest lists, and then the manifest.
 
-A file's name consists of the sink's name, which other sinks in the same directory do not share, and
-the incarnation and commit epoch of its first rows. The sink's name comes first, because
-incarnations may begin with an underscore, and readers skip such files.
+A worker keeps updating the modification time of its roll's directory. If the updates stop, another
+worker takes over the roll by renaming the directory. If the first worker resumes later, it finds
+nothing under the old name. However, a move from step 1 may still complete late, for example on an
+unresponsive file server. That buffer file is not in the manifest, so it is moved back to
+``waiting``.
+
+An output file's name starts with the sink's name, which is unique within the directory. The
+incarnation and commit epoch of the file's first rows follow. The incarnation cannot come first: it
+may begin with an underscore, and readers skip such files.
 """
 
 from __future__ import annotations
@@ -95,9 +101,10 @@ class FileRolloverLimits:
 
 
 class FileRoller:
-    """Writes committed rows from their buffer files (segments) to the output files.
+    """Writes the file sink's committed rows from hidden buffer files to output files.
 
-    One such operation is called a roll.
+    Each buffer file holds the rows of one transaction. The code calls a buffer file a *segment*,
+    and one write operation a *roll*.
     """
 
     def __init__(
@@ -129,17 +136,19 @@ class FileRoller:
         create_directory_durably(self._rolling)
 
     def adopt_rows_of_worker_instance(self, incarnation: Incarnation) -> None:
-        """Make this worker responsible for writing a worker instance's rows to output files.
+        """Take responsibility for writing a worker instance's buffered rows to output files.
 
-        The rows of fenced instances are adopted automatically.
+        A worker instance is one start of a worker process. This call is not needed for a fenced
+        instance, whose rows are taken over automatically.
         """
         # Without the lock: a roll may take seconds, and a prepare must not wait for it.
         self._own_incarnations |= {incarnation}
 
     def write_due_rows_to_files(self, now_s: float) -> None:
-        """Write the buffered rows that have reached a limit to output files.
+        """Write buffered rows to output files if they have reached a count, size or age limit.
 
-        Rows and unfinished output files that other workers have abandoned are taken over too.
+        This call also takes over the buffered rows and unfinished output files that other workers
+        have abandoned.
         """
         with self._lock:
             self._resume_interrupted_output_files()
@@ -169,11 +178,11 @@ class FileRoller:
             )
 
     def write_rows_on_shutdown(self, now_s: float) -> None:
-        """Write this worker's buffered rows to output files before the worker exits.
+        """Write this worker's buffered rows, and other workers' overdue rows, to output files.
 
-        Overdue rows of other workers are written too, because this may be the last worker. A worker
-        that died after releasing its partitions is never fenced, so no other worker would write its
-        rows.
+        This is called before the worker exits. Other workers' rows are included, because this may
+        be the last running worker. Normally, a dead worker's rows are taken over when it is fenced.
+        But a worker that dies after releasing its partitions is never fenced.
         """
         with self._lock:
             self._resume_interrupted_output_files()
@@ -203,9 +212,10 @@ class FileRoller:
             self._finish_output_files(self._rolling / name)
 
     def _select_own_buffer_files(self, segments: set[str]) -> set[str]:
-        """Return the buffer files that this worker must write to output files.
+        """Return the buffer files that this worker is responsible for writing to output files.
 
-        These are the files of its own worker instances, and those of fenced instances.
+        These are the files that this worker created or has taken over. This call also takes over
+        the files of fenced worker instances.
         """
         ended = {
             _parse_buffer_file_name_or_raise(name).incarnation for name in segments
@@ -220,10 +230,14 @@ class FileRoller:
     def _update_buffer_and_work_dir_ages(
         self, rolls: set[str], segments: set[str], now_s: float
     ) -> None:
-        """Update the ages of the buffer files and of the work directories.
+        """Record how old each buffer file is, and how long each work directory has been idle.
 
-        A work directory holds output files that are being written. Its age counts from when it was
-        last seen to change. A buffer file's age counts from when the file was written.
+        A work directory holds the output files that a worker is still writing. It counts as idle
+        since its modification time was last seen to change. A buffer file's age counts from when
+        the file was written.
+
+        ``rolls`` names the work directories, and ``segments`` names the buffer files. Names that no
+        longer exist are removed from these sets.
         """
         touched_ns = self._read_work_directory_mtimes(rolls)
         rolls.intersection_update(touched_ns)
@@ -245,10 +259,10 @@ class FileRoller:
         self._footers = {name: foot for name, foot in self._footers.items() if name in segments}
 
     def _read_work_directory_mtimes(self, rolls: set[str]) -> dict[str, int]:
-        """Return the modification time of each work directory.
+        """Return the modification time of each work directory that is named in ``rolls``.
 
-        A work directory holds output files that are being written. Each time is compared only with
-        earlier times of the same directory.
+        A work directory holds the output files that a worker is still writing. The times are used
+        only to detect whether a directory has changed.
         """
         touched_ns: dict[str, int] = {}
         for name in rolls:
@@ -288,8 +302,8 @@ class FileRoller:
     def _write_buffer_files_to_output(self, names: Iterable[str]) -> None:
         """Write the rows of these buffer files to output files.
 
-        Each buffer file is first moved to this worker's directory. A file that another worker has
-        already moved is skipped.
+        The buffer files are first moved to a new work directory of this worker. If another worker
+        has already taken a file, that file is skipped.
         """
         ordered = sorted(names, key=_parse_buffer_file_name_or_raise)
         if not ordered:
@@ -355,9 +369,9 @@ class FileRoller:
         sync_directory(self._rolling)
 
     def _write_files_and_manifest(self, roll_dir: Path, names: list[str]) -> None:
-        """Write the output files, and then the manifest that lists them.
+        """Write the output files in ``roll_dir``, and then a manifest file that lists them.
 
-        Nothing is written if the manifest already exists.
+        The manifest marks the output files as complete. If it already exists, nothing is written.
         """
         # The roll's last worker may have been about to rename its temporary manifest. With that
         # file removed it cannot, and without a manifest its output files are not needed.
@@ -406,10 +420,11 @@ class FileRoller:
             yield read_section(roll_dir / name, location)
 
     def _renew_work_directory_lease(self, roll_dir: Path) -> None:
-        """Show other workers that this worker is still writing a set of output files.
+        """Touch the directory ``roll_dir``, so that other workers do not take it over.
 
-        The modification time of the work directory is updated periodically. This raises if another
-        worker has already taken over the directory.
+        The directory holds the output files that this worker is still writing. It is touched at
+        most once per ``FILES_ROLL_CHECK_S``. The touch raises if another worker has already taken
+        over the directory.
         """
         at_s = env.monotonic()
         if at_s - self._last_touch_s >= FILES_ROLL_CHECK_S:

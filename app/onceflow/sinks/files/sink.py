@@ -1,13 +1,13 @@
-"""The file sink: writes rows to JSON Lines or Parquet files exactly once.
+"""The file sink, which writes rows to JSON Lines or Parquet files exactly once.
 
-The guarantee also holds across crashes and failovers. A committed row is durable immediately. It
-becomes visible later, when its output file is written. A visible file is complete and never
+The guarantee also holds across crashes and failovers. A committed row is durable immediately. The
+row becomes visible later, when its output file is written. A visible file is complete and never
 changes.
 
 This module has the sink's settings, and implements the two-phase commit protocol (`Participant`).
-The module ``branches`` stores the prepared transactions, and the module ``rolling`` writes the
-output files. Hidden files are stored under ``.onceflow`` in the output directory, because only
-moves within one file system are atomic.
+The module ``transaction_files`` stores the prepared transactions. The module ``rolling`` writes the
+output files. The sink keeps its internal files under ``.onceflow`` in the output directory, because
+a move is atomic only within one file system.
 """
 
 from __future__ import annotations
@@ -121,9 +121,10 @@ class Files(Participant):
 
     @property
     def place(self) -> SinkDirectoryInfo:
-        """The identity, visibility and host that are stored in the sink's directory.
+        """Information about the output directory: its id, its host, and whether it is shared.
 
-        ``open`` reads this information. Two sinks that use the same directory have equal values.
+        ``open`` reads this information from a file in the directory. So two sinks that use the same
+        directory have equal values.
         """
         return self._require_open().description
 
@@ -141,7 +142,7 @@ class Files(Participant):
         )
 
     def open(self, scope: Scope) -> None:
-        """Check the directory, and start writing files from the rows that are buffered in it.
+        """Check the output directory, and start the thread that writes the output files.
 
         Args:
             scope: Identifies the application and its Kafka cluster.
@@ -185,7 +186,9 @@ class Files(Participant):
             opened.branches.prepare(branch, encode_buffer_file(self._format.kind, packed))
 
     def commit(self, branch: BranchId) -> FinishOutcome:
-        """Commit prepared rows. With `roll_interval_s=0`, their files are visible on return.
+        """Commit a prepared transaction, so that its rows will be written to output files.
+
+        With `roll_interval_s=0`, the files are written before this method returns.
 
         Args:
             branch: Identifies the prepared transaction.
@@ -207,7 +210,9 @@ class Files(Participant):
             return self._require_open().branches.list_prepared_transactions()
 
     def marker_row(self, incarnation: Incarnation) -> MarkerRow | None:
-        """Return the marker row of a worker instance, or None if it has none.
+        """Return a worker instance's last committed epoch, and whether the instance is fenced.
+
+        Return None if the instance has never committed and is not fenced.
 
         Args:
             incarnation: The id of the worker instance.
@@ -216,16 +221,21 @@ class Files(Participant):
             return self._require_open().branches.read_marker_row(incarnation)
 
     def raise_marker(self, incarnation: Incarnation) -> None:
-        """Fence a worker instance. This worker then writes the files for its buffered rows.
+        """Fence a worker instance, so that it can no longer prepare transactions.
+
+        The calling worker later writes the fenced instance's buffered rows to output files.
 
         Args:
-            incarnation: The id of the worker instance.
+            incarnation: The id of the worker instance to fence.
         """
         with self._translate_os_errors("fenced"):
             self._require_open().branches.fence(incarnation)
 
     def delete_bookkeeping(self) -> bool:
-        """Write all buffered rows of this scope to files, and delete its directory of markers."""
+        """Write all buffered rows to output files, then delete the sink's internal files.
+
+        Only the files of this application and this sink are deleted. The sink is closed afterwards.
+        """
         opened = self._require_open()
         opened.stop()
         with self._translate_os_errors("cleaned up"):
@@ -267,7 +277,7 @@ class Files(Participant):
 
 
 class _OpenFileSink:
-    """The state of an open file sink, including its background roller thread."""
+    """The state of an open file sink, including the thread that writes its output files."""
 
     def __init__(
         self, description: SinkDirectoryInfo, branches: PreparedTransactionFiles, roller: FileRoller
@@ -300,11 +310,11 @@ class _OpenFileSink:
     def raise_if_last_file_write_failed(self) -> None:
         """Raise an error if the last attempt to write output files failed.
 
-        This stops the sink from accepting rows until it can write files again.
+        The error stops the sink from accepting rows until it can write files again. An unexpected
+        exception is raised unchanged, and stops the worker.
 
         Raises:
-            DataAtRisk: a buffer file is damaged. This error stops the worker, and so does an error
-                that is caused by a bug.
+            DataAtRisk: A file of buffered rows is damaged. This error stops the worker.
         """
         roll_error = self._roll_error
         if isinstance(roll_error, OSError):

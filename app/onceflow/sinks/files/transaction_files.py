@@ -1,38 +1,39 @@
-"""Stores the file sink's two-phase commit state as files.
+"""Implements two-phase commit for the file sink with files and atomic renames.
 
-In this module, a *branch* is a prepared sink transaction, and a *segment* is the buffer file that
-holds its rows. An *incarnation* is one start of a worker process, and its *marker row* records its
-last commit.
+The rows of each transaction are stored in one buffer file. In the layout below, ``<instance>`` is
+the id of a worker instance (one start of a worker process). ``<epoch>`` numbers the transactions of
+that instance::
 
-::
+    prepared/<instance>/<epoch>          the buffer file of a prepared transaction
+    prepared/<instance>                  if this is a file: the instance is fenced
+    raised/<instance>.<token>/<epoch>    a transaction that was prepared before the fencing
+    markers/<instance>/<epoch>           an empty marker file: this epoch is committed
+    waiting/<instance>.<epoch>           committed rows that are not in an output file yet
 
-    prepared/<incarnation>/<commit epoch>     a prepared branch: its segment
-    prepared/<incarnation>                    a *file* of that name: the incarnation is fenced
-    raised/<incarnation>.<token>/<epoch>      a branch that was prepared before the fence
-    markers/<incarnation>/<commit epoch>      an empty file: this epoch is committed
-    waiting/<incarnation>.<commit epoch>      committed rows that wait for a roll
+No locks are needed, because prepare and commit each take effect with one ``rename``.
 
-No locks: one ``rename`` is the prepare, and one is the commit.
+- Prepare writes a temporary file in ``prepared/<instance>/``, and then renames the file.
+- Fencing moves that directory to ``raised``, and puts a file in its place. A paused worker that
+  resumes later can neither finish its rename nor recreate the directory.
+- Commit creates the marker file, and then moves the buffer file to ``waiting``. After a crash
+  between these steps, the transaction is still listed as prepared, so the next worker completes the
+  commit. After the move, the marker file proves the commit.
+- The highest marker file gives the instance's last commit. A marker file is removed only after a
+  higher marker file is on disk. So it is harmless if a delayed worker recreates a lower marker
+  file.
+- Buffer files move from ``prepared`` to ``raised``, and never back. So a search in this order
+  misses no file.
 
-- The last step of a prepare moves the staged segment within ``prepared/<incarnation>/``. Fencing
-  moves that directory away and puts a file in its place. If a paused process resumes later, its
-  move fails: the directory is gone, and none can be created in place of a file.
-- A commit creates the marker, then moves the segment to ``waiting``. Between these steps the branch
-  is still listed, so the next worker completes it; afterwards the marker proves the commit. The
-  highest marker is the marker row, and a marker is removed only after a higher one is on the disk.
-  So a late worker may recreate a lower marker without changing the row.
-- Branches move from ``prepared`` to ``raised`` and never back. A search in this order finds them.
+A file's contents are synced before the file gets its final name. A directory is synced after an
+entry is created, moved or removed. Otherwise a complete file could lose its name in a power
+failure.
 
-Contents are synced before a name points to them, and a directory after a name in it was created,
-moved or removed. Without the second sync a file may be complete on the disk and yet have no name
-after a power failure.
-
-Branches of a worker that died are finished by another one, which must see them. So a directory is
-declared ``shared``, or ``local`` and then bound to the host that used it first; a file in it says
-which. A worker alone cannot detect whether other hosts see the same directory, so the directory
-has an ``identity`` that is compared across workers. If two hosts had different directories, the
-next owner would find neither the branch nor the marker of the previous owner, and stop before it
-processes anything.
+When a worker dies, another worker finishes its transactions, and must see the same directory. The
+user declares the directory as ``shared`` or ``local``, and a file in the directory records this
+choice. A local directory is bound to the first host that uses it. One worker cannot detect whether
+other hosts see the same directory, so the directory has an ``identity`` that workers compare. If
+two hosts had different directories, the new worker would find neither the transaction nor the
+marker file of the old worker. The new worker would then stop before it processes anything.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ def sync_directory(path: Path) -> None:
 
 
 def create_directory_durably(path: Path) -> None:
-    """Create a directory and its missing parents, and sync each new name."""
+    """Create a directory and its missing parents, and sync each of them to disk."""
     if path.is_dir():
         return
     create_directory_durably(path.parent)
@@ -118,13 +119,16 @@ class Location(StrEnum):
     """Declares whether a sink's directory is visible to all hosts or to only one."""
 
     SHARED = "shared"
-    """Visible to all workers: on a network file system, or because they share one host."""
+    """All workers can see the directory.
+
+    Either the directory is on a network file system, or all workers run on one host.
+    """
     LOCAL = "local"
-    """Visible on one host only; workers on other hosts are rejected."""
+    """Only one host can see the directory. Workers on other hosts are rejected."""
 
 
 class SinkDirectoryInfo(msgspec.Struct, frozen=True):
-    """The identity, visibility and host of a file sink's directory.
+    """Describes a file sink's directory: its id, whether it is shared, and its host.
 
     This information is stored in a file inside the directory.
     """
@@ -143,9 +147,11 @@ def read_host_identity() -> str:
 
 
 def verify_sink_directory(directory: Path, location: Location, host: str) -> SinkDirectoryInfo:
-    """Check that a sink's directory can be used as declared: shared or local.
+    """Check that this host may use a sink's directory, and return the directory's info.
 
-    A directory that is used for the first time records this host as its owner.
+    ``location`` declares the directory as shared by all hosts, or as local to one host. On first
+    use, ``location`` and ``host`` are stored in the directory. A local directory may later be
+    declared shared, but a shared directory cannot be declared local.
     """
     hidden = directory / ".onceflow"
     try:
@@ -207,10 +213,7 @@ def _probe_file_system(hidden: Path) -> None:
 
 
 def _load_or_create_directory_info(path: Path, ours: SinkDirectoryInfo) -> SinkDirectoryInfo:
-    """Return the description that is stored in a sink's directory.
-
-    If the directory has no description yet, ``ours`` is stored first.
-    """
+    """Read the info file of a sink's directory. If it is missing, create it from ``ours``."""
     temporary = path.with_name(f".{path.name}.{ours.identity}")
     replace_durably(temporary, msgspec.json.encode(ours))
     try:
@@ -229,9 +232,9 @@ _WAITING: Final = re.compile(r"([A-Za-z0-9_-]+)\.([0-9]+)")
 
 
 def parse_buffer_file_name(name: str) -> BranchId | None:
-    """Parse the name of a buffer file into the id of the sink transaction that wrote it.
+    """Extract the id of a sink transaction from the name of the file that holds its rows.
 
-    Return None if the name is not the name of a buffer file.
+    Return None if the name does not have the form ``<worker instance>.<epoch>``.
     """
     found = _WAITING.fullmatch(name)
     if found is None:
@@ -242,8 +245,8 @@ def parse_buffer_file_name(name: str) -> BranchId | None:
 class PreparedTransactionFiles:
     """Stores the prepared transactions of one file sink as files.
 
-    It also stores each worker instance's marker row, which records the instance's last commit. Each
-    application has its own store.
+    This class also records the last commit of each worker instance. Applications that share an
+    output directory keep these files in separate subdirectories.
     """
 
     def __init__(self, root: Path) -> None:
@@ -255,7 +258,7 @@ class PreparedTransactionFiles:
         self._marked: set[Incarnation] = set()
 
     def create_directories(self) -> None:
-        """Create the missing directories."""
+        """Create the subdirectories for the transaction files, if they do not exist."""
         for path in (self._prepared, self._fenced, self._markers, self.waiting):
             create_directory_durably(path)
 
@@ -414,9 +417,10 @@ class PreparedTransactionFiles:
         )
 
     def _record_committed_epoch(self, branch: BranchId) -> None:
-        """Record that a worker instance has committed this epoch.
+        """Create the marker file that records a worker instance's commit of an epoch.
 
-        If a later epoch is already recorded, that later epoch stays in effect.
+        The instance's marker files for earlier epochs are deleted. Marker files for later epochs
+        are kept.
         """
         directory = self._markers / branch.incarnation
         if branch.incarnation not in self._marked:
@@ -437,7 +441,7 @@ class PreparedTransactionFiles:
 
 
 def _list_entries(directory: Path) -> list[Path]:
-    """Return a directory's entries, or an empty list if it is a file or was moved away."""
+    """Return a directory's entries, or an empty list if the path is missing or is a file."""
     try:
         return list(directory.iterdir())
     except (FileNotFoundError, NotADirectoryError):

@@ -1,19 +1,20 @@
-"""Encodes the rows of a MySQL sink.
+"""Converts the rows of a MySQL sink to SQL literals and statements.
 
 A row is converted to SQL literals when an agent yields it. The statements are built later, when the
 rows are written.
 
-This module defines which Python types a column accepts. Even in strict mode MySQL silently rounds
-values that do not fit a column exactly (1.5 into an integer, 0.125 into two decimals, microseconds
-into seconds), so such values are rejected here. The checks that MySQL does make (ranges, lengths,
-characters, constraints) are left to it.
+This module defines which Python types a column accepts. MySQL silently rounds some values, even in
+strict mode: 1.5 in an integer column, 0.125 in a column with two decimals, or microseconds in a
+column of whole seconds. This module rejects such values. MySQL itself checks ranges, lengths,
+characters and constraints.
 
 The statements have the same result as writing the rows one by one. Consecutive rows with the same
-columns go into one INSERT, which applies them in order; with a key it upserts (ON DUPLICATE KEY
-UPDATE), so that the last row of a key wins. Consecutive deletions go into one DELETE. Nothing is
-reordered, because the column's collation decides which keys are equal.
+columns go into one INSERT, which applies them in order. If the sink has a key, the INSERT is an
+upsert (ON DUPLICATE KEY UPDATE), so the last row of each key wins. Consecutive deletions go into
+one DELETE. Rows are never reordered, because only the column's collation determines which keys are
+equal.
 
-Must never import a database driver, and does no I/O.
+This module must never import a database driver, and does no I/O.
 """
 
 from __future__ import annotations
@@ -48,7 +49,10 @@ from onceflow.sinks.row_conversion import (
 )
 
 _TEXT_ESCAPES: Final = str.maketrans({"\0": "\\0", "'": "\\'", "\\": "\\\\", "\x1a": "\\Z"})
-"""The escapes for string literals; our ``sql_mode`` enables backslash escapes."""
+"""The ``str.translate`` table that escapes special characters in MySQL string literals.
+
+The table uses backslash escapes, which the sink's ``sql_mode`` allows.
+"""
 
 _FLOAT32: Final = struct.Struct("<f")
 
@@ -68,9 +72,10 @@ class MySQLColumn:
     is_required: bool
     """Whether rows must provide the column, because it is NOT NULL without a default."""
     padded_to: int = 0
-    """The length of a BINARY column; 0 for other columns.
+    """The fixed length of a BINARY column in bytes, or 0 for other column types.
 
-    The server pads shorter values when it stores them. It does not pad them when it compares keys.
+    The server pads shorter values when it stores them, but not when it compares keys. So the sink
+    pads values to this length itself.
     """
 
 
@@ -253,9 +258,10 @@ class StatementColumns:
 
 
 DELETION = StatementColumns(())
-"""Marks an encoded row as a deletion.
+"""The placeholder that an encoded deletion has instead of a list of columns.
 
-The SQL text of such a row is the condition that finds the row to delete.
+An encoded row is a pair of its columns and its SQL text. For a deletion, the text is the WHERE
+condition that finds the row.
 """
 
 EncodedRow: TypeAlias = tuple[StatementColumns, str]

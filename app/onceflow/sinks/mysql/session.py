@@ -1,10 +1,11 @@
 """MySQL and MariaDB connections with timeouts, and the classification of their errors.
 
-So that other workers can find the connection of an incarnation, it holds a named lock on the server
-(GET_LOCK). IS_USED_LOCK returns the connection's id, by which it can be killed. A broken or
-unresponsive connection is closed, and reopened for the next call.
+A worker's write connection holds a named lock on the server (GET_LOCK). Other workers use the lock
+to find and kill that connection: IS_USED_LOCK returns the connection's id.
 
-Only the modules of this sink import PyMySQL. Must never import Faust.
+A broken or unresponsive connection is closed, and reopened for the next call.
+
+Only the modules of this sink import PyMySQL. This module must never import Faust.
 """
 
 from __future__ import annotations
@@ -55,8 +56,10 @@ _DATA_ERRORS: Final = frozenset(
         4078,  # no cast to the column's type, MariaDB
     }
 )
-"""Errors that are caused by the rows, so that a retry would fail too.
-Source: https://mariadb.com/kb/en/mariadb-error-code-reference/"""
+"""The MySQL error codes that mean the rows are at fault, so that a retry would fail too.
+
+Source: https://mariadb.com/kb/en/mariadb-error-code-reference/
+"""
 
 _STATE_DEPENDENT_ERRORS: Final = frozenset(
     {
@@ -74,7 +77,10 @@ _USER_SQLSTATE_CLASS: Final = "45"
 """The SQLSTATE class of user-defined errors (ISO/IEC 9075-4)."""
 
 _CERTIFICATE_FAILURE: Final = "CERTIFICATE_VERIFY_FAILED"
-"""OpenSSL's message for an untrusted server certificate; PyMySQL has no code for it."""
+"""The text in OpenSSL's error message when the server's certificate is not trusted.
+
+The text is matched because PyMySQL has no error code for this failure.
+"""
 
 _PERMANENT_CONNECT_ERRORS: Final = frozenset(
     {ER.DBACCESS_DENIED_ERROR, ER.ACCESS_DENIED_ERROR, ER.BAD_DB_ERROR, 1130, 1251, 1698, 3159}
@@ -292,10 +298,10 @@ class MySQLSession(SqlSession[MySQLError]):
                 env.sleep(limits.PARTICIPANT_CALL_RETRY_S)
 
     def kill_lock_holder(self, lock: str) -> bool:
-        """Kill the connection that holds a named lock, unless it is this one.
+        """Kill the connection that holds a named lock, unless it is this session's connection.
 
         Returns:
-            whether there was such a connection; it may take a moment to close.
+            True if another connection held the lock. That connection may take a moment to close.
         """
         [(holder, own)] = self.execute(f"SELECT IS_USED_LOCK('{lock}'), CONNECTION_ID()")
         if holder is None or holder == own:

@@ -1,18 +1,17 @@
 """The two-phase-commit sink for MySQL and MariaDB.
 
-Each epoch uses one XA transaction (branch). That transaction writes the rows, and updates the
-marker row that records the worker's last commit.
+Each Kafka transaction has one XA transaction. The XA transaction writes the rows. It also updates
+the marker row, which records the worker's last commit.
 
-These rules map the server's responses to the participant protocol:
+A worker prepares and commits on one connection, and uses a second connection for everything else.
+The first connection holds a named lock for the worker instance. Other workers use the lock to find
+and kill that connection, so that none of its requests can arrive late.
 
-- A prepared branch of MariaDB stays with its connection until the connection ends. Before that,
-  other connections get the error that the branch does not exist (XAER_NOTA), though XA RECOVER
-  lists it. So this error never counts as done: if the branch is listed, its connection must be
-  ended first; if not, the marker row decides.
-- A worker prepares and commits on one connection, which holds a named lock of its incarnation.
-  Through the lock other workers find that connection and end it, so that none of its requests can
-  arrive late.
-- A second connection does everything else.
+In MariaDB, a prepared transaction stays attached to its connection until the connection closes.
+Until then, XA RECOVER lists the transaction, but other connections get the error that it does not
+exist (XAER_NOTA). So this error never counts as success. If the transaction is listed, its
+connection must be killed first. If the transaction is not listed, the marker row shows whether it
+was committed.
 """
 
 from __future__ import annotations
@@ -53,9 +52,9 @@ Prepared transactions with another format id are never touched.
 """
 
 _PACKET_RESERVE_BYTES: Final = 65_536
-"""The bytes of ``max_allowed_packet`` that are reserved for SQL keywords and names.
+"""The number of bytes in a statement that are reserved for SQL keywords and names.
 
-A row's values may use the rest of the packet.
+A row's values may use the rest of the server's ``max_allowed_packet``.
 """
 
 
@@ -271,10 +270,10 @@ class MySQL(Participant):
             self._write_session.execute_update(statement)
 
     def _build_marker_update(self, branch: BranchId) -> str:
-        """Return the SQL statement that records this epoch in the worker's marker row.
+        """Return the SQL statement that stores this epoch as the worker's last commit.
 
-        The statement changes nothing if the worker is fenced. It also changes nothing if the row
-        already has this epoch or a later one.
+        The statement changes nothing if the worker is fenced, or if the stored epoch is not lower
+        than this epoch.
         """
         scope, _, markers = self._require_open()
         passes = "standing = 'active' AND commit_epoch < VALUES(commit_epoch)"
@@ -304,7 +303,7 @@ class MySQL(Participant):
             self._write_session.disconnect()
 
     def _try_write_rows(self, rows: Sequence[EncodedRows]) -> MySQLError | None:
-        """Write rows; return the error if the server rejects their data."""
+        """Write rows, and return None. If the server rejects their data, return the error."""
         try:
             self._write_rows(rows)
         except MySQLError as error:

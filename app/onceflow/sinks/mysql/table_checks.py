@@ -1,7 +1,9 @@
 """Checks the server and the table of a MySQL sink before any record is processed.
 
-It checks every condition that would make a later prepare fail, or lose a prepared branch, and that
-only an operator can fix. Each error states the remedy. It also creates the marker table.
+The checks find problems that only an operator can fix. Such a problem would later make a prepare
+fail, or lose a prepared transaction. Each error message states the fix.
+
+This module also creates the marker table, which records each worker instance's last commit.
 """
 
 from __future__ import annotations
@@ -68,7 +70,7 @@ def check_server_supports_xa(session: MySQLSession) -> None:
 
 
 def check_server_settings(where: str, version: str, settings: Mapping[str, str]) -> None:
-    """Check the version and the settings that a server reports."""
+    """Raise an error if a server's version or settings are unsuitable for two-phase commit."""
     is_mariadb = "mariadb" in version.lower()
     least = _MARIADB_MIN if is_mariadb else _MYSQL_MIN
     if tuple(map(int, version.split("-", maxsplit=1)[0].split(".")[:2])) < least:
@@ -171,9 +173,10 @@ class MySQLTableValidator:
         )
 
     def check_and_get_columns(self, wanted: Mapping[str, str] | None) -> list[MySQLColumn]:
-        """Check the table, the privileges on it and its key.
+        """Check the sink's table, and return the columns that the sink may write.
 
-        Return the columns that the sink may write.
+        The checks cover the storage engine, the user's privileges and the upsert key. If ``wanted``
+        maps column names to SQL types, the table must have those columns and types.
         """
         self._check_table_is_innodb()
         found = self._session.execute(
@@ -248,9 +251,10 @@ class MySQLTableValidator:
             )
 
     def _check_upsert_key(self, names: set[str], auto_increment: set[str]) -> set[str]:
-        """Check that an upsert can conflict only on the sink's key.
+        """Check that the table's unique indexes allow upserts on the sink's key.
 
-        Return the auto-increment columns that rows must omit.
+        The key must have a unique index, and rows must not be able to violate any other unique
+        index. Return the names of the auto-increment columns that rows must omit.
         """
         if not self._key:
             return set()

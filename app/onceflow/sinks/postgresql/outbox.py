@@ -1,9 +1,13 @@
-"""PostgreSQL as an outbox sink, for servers that do not allow prepared transactions.
+"""The PostgreSQL outbox sink, for servers that do not allow prepared transactions.
 
-Rows are encoded and written as by the two-phase sink, and the outbox carries the text that this
-sink would write. The progress rows are updated first, in partition order, so that a concurrent
-applier waits and then finds them changed. An applier that stalls between a write and its commit
-loses its session, so that its successor does not wait forever.
+Rows are committed to an outbox topic in Kafka, and are then written to PostgreSQL. The sink encodes
+and writes rows in the same way as the two-phase sink. The outbox messages hold the values in
+PostgreSQL's text form.
+
+Each database transaction first updates the stored outbox offsets, in partition order. If a second
+worker applies the same messages, it waits for these row locks, and then sees that the offsets have
+changed. If a worker stalls before its commit, the server ends its session, so that the next worker
+does not wait forever.
 """
 
 from __future__ import annotations

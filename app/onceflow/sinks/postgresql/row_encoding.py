@@ -1,12 +1,13 @@
-"""Encodes rows for PostgreSQL.
+"""Validates the rows of a PostgreSQL sink, and formats them as text for the server.
 
-A row is validated when an agent yields it. The check depends on the row's *shape*, that is, the
-names and types of its values. Each shape is checked only once. After that, a row costs two lookups.
+A row is validated when an agent yields it. The result depends only on the row's column names and
+value types. So each such combination is checked once, and the result is cached. Each further row
+costs two lookups.
 
-The rows are formatted later, when the epoch is about to commit. One pass over the joined text then
-shows whether anything needs escaping.
+The rows are formatted later, just before the commit. They are first joined without escaping. One
+pass over the joined text then shows whether any value needs escaping.
 
-Must never import psycopg, and does no I/O.
+This module must never import psycopg, and does no I/O.
 """
 
 from __future__ import annotations
@@ -37,9 +38,9 @@ from onceflow.sinks.postgresql.type_encoding import (
 from onceflow.sinks.row_conversion import Delete, Row, RowValidator, to_rows_or_deletions
 
 BATCH_COLUMNS: Final = frozenset({KEY_COLUMN, OFFSET_COLUMN, TIMESTAMP_COLUMN})
-"""The metadata columns that ``RecordBatch.to_arrow`` adds.
+"""The names of the key, offset and timestamp columns that ``RecordBatch.to_arrow`` adds.
 
-They are written only if the sink's table has columns with these names.
+The sink writes each of these columns only if its table has a column with that name.
 """
 
 _FORMATTED_BY_ARROW: Final = frozenset(
@@ -53,11 +54,11 @@ _ESCAPES: Final = str.maketrans(
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RowEncodingPlan:
-    """The encoding plan for rows with the same columns and the same value types."""
+    """Describes how to format all rows that have the same column names and value types."""
 
     columns: tuple[str, ...]
     is_delete: bool
-    """Whether the values are the key of a row to delete."""
+    """Whether this plan is for deletions. The values of a deletion are the row's key."""
     template: str
     """A ``%`` template that formats a row as a line of COPY's text format, without escaping."""
     nulls: int
@@ -67,18 +68,19 @@ class RowEncodingPlan:
     that, a value needs escaping.
     """
     conversions: tuple[tuple[int, Callable[[Any], str]], ...]
-    """The values that ``str()`` cannot format, as pairs of their index and a converter."""
+    """The (index, converter) pairs for the values in a row that ``str()`` cannot format."""
     string_indexes: tuple[int, ...]
-    """The indexes of the string values, whose lengths count towards the row's size."""
+    """The positions of the string values in a row. They are used to estimate the row's size."""
 
     def estimate_bytes(self, values: tuple[Any, ...]) -> int:
         """Return the approximate size of a row."""
         return 8 * len(values) + sum([len(values[index]) for index in self.string_indexes])
 
     def convert_values(self, values: tuple[Any, ...]) -> tuple[Any, ...]:
-        """Convert the values of a row that ``str()`` cannot format.
+        """Return a copy of a row in which every value can be formatted with ``str()``.
 
-        All values in the result are immutable, and can be formatted with ``str()``.
+        Values that need a special format, such as bytes or JSON, are converted to strings. All
+        values in the result are immutable.
         """
         changed = list(values)
         for index, convert in self.conversions:
@@ -131,7 +133,7 @@ class PostgreSQLRowEncoder:
         return self.encode_rows(items)
 
     def encode_rows(self, items: Sequence[Row | Delete]) -> EncodedRows:
-        """Encode rows and deletions one by one, without the columnar fast path."""
+        """Encode rows and deletions one by one, without converting them to an Arrow table."""
         rows = list(map(self._encode_row_or_deletion, items))
         return EncodedRows(len(rows), sum([shape.estimate_bytes(row) for shape, row in rows]), rows)
 
@@ -331,21 +333,27 @@ def format_array_literal(kind: ColumnTypeCategory, values: Sequence[Any]) -> str
 class StatementBatch:
     """A batch of rows that a single SQL statement can write.
 
-    All rows in the batch belong to the same epoch.
+    All rows in the batch belong to the same transaction.
     """
 
     columns: tuple[str, ...]
-    """The names of the columns; empty while the batch has only deletions."""
+    """The names of the columns that the rows set. Empty if the batch has only deletions."""
     rows: list[ShapedRow]
     tables: list[ArrowTable]
-    """The Arrow tables that the agent yielded.
+    """The Arrow tables to write, if the agent yielded its rows as Arrow data.
 
     A batch uses either ``tables`` or ``rows``, never both.
     """
     starts: list[int]
-    """For each yielded value, the index of its first row within this batch."""
+    """The row index in this batch at which each yielded value begins.
+
+    One value that an agent yields can contain several rows.
+    """
     yields: list[int]
-    """For each yielded value in this batch, its index within the whole transaction."""
+    """The indexes of the yielded values that this batch's rows came from.
+
+    The indexes count all values that agents yielded to the sink during the transaction.
+    """
 
     def find_yielded_value_for_row(self, row: int) -> int:
         """Return the index of the yielded value that a row came from.

@@ -34,8 +34,9 @@ Source: https://www.postgresql.org/docs/current/errcodes-appendix.html
 """
 
 _COLUMN_ERRORS: Final = ("42703", "42804", "428C9")
-"""The SQLSTATEs for a column that is missing, has another type or is generated. They mean that the
-table was altered while the worker was running.
+"""The SQLSTATEs that mean the table was altered while the worker was running.
+
+They report that a column is missing, has another type, or is now a generated column.
 """
 
 _PERMANENT_DATA_STATES: Final = ("22", "23502", "23514", "44", "54", "42601", *_COLUMN_ERRORS)
@@ -56,13 +57,17 @@ _SEQUENCE_EXHAUSTED: Final = "2200H"
 """The SQLSTATE for an exhausted sequence, which is not the fault of any row."""
 
 _SERVER_CLASSES: Final = ("53", "55", "57", "58", "72", "XX")
-"""The implementation-defined SQLSTATE classes that PostgreSQL itself uses.
+"""The non-standard SQLSTATE classes that PostgreSQL uses for its own errors.
 
-Any other such class comes from a trigger or function that rejects rows (RAISE ... USING ERRCODE).
+An error in any other non-standard class comes from a user's trigger or function (RAISE ... USING
+ERRCODE). The sink treats such an error as a rejection of the rows.
 """
 
 _IMPLEMENTATION_CLASSES: Final = re.compile("[5-9I-Z]")
-"""Matches the implementation-defined SQLSTATE classes (ISO/IEC 9075-2, 24.1)."""
+"""Matches the SQLSTATE classes that the SQL standard leaves to each database to define.
+
+Source: ISO/IEC 9075-2, 24.1.
+"""
 
 _CONNECT_REJECTIONS: Final = (
     "authentication failed",
@@ -91,7 +96,10 @@ class PostgreSQLCallTimedOut(psycopg.OperationalError):
 
 
 class _DeadlineConnection(psycopg.Connection[tuple[Any, ...]]):
-    """A connection whose waits time out at ``deadline``, a monotonic time."""
+    """A psycopg connection that stops waiting for the server when ``deadline`` has passed.
+
+    ``deadline`` is a time on the monotonic clock.
+    """
 
     deadline = 0.0
 

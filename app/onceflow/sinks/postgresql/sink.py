@@ -286,10 +286,10 @@ class PostgreSQL(Participant):
             self._session.execute(statement)
 
     def _advance_marker_row(self, branch: BranchId) -> None:
-        """Record this epoch in the worker's marker row, within the open transaction.
+        """Store this epoch as the worker's last commit, within the open transaction.
 
-        Raise `Superseded` if the worker is fenced, or if the row already has this epoch or a later
-        one.
+        Raise `Superseded` if the worker is fenced, or if the stored epoch is not lower than this
+        epoch.
         """
         scope = self._require_open()[0]
         changed = self._session.execute_update(
@@ -346,10 +346,10 @@ class PostgreSQL(Participant):
         return MarkerRow(CommitEpoch(found[0][0]), Standing(found[0][1])) if found else None
 
     def _should_retry_busy_transaction(self, gid: str, error: psycopg.Error) -> bool:
-        """Return whether to retry a failed commit or rollback of a prepared transaction.
+        """Return whether a commit or rollback should be retried because the transaction is busy.
 
-        The call is retried if another session is using the transaction. After half of the timeout,
-        that session is terminated, because its client is probably gone.
+        A prepared transaction is busy while another session is using it. If half of the timeout has
+        passed, this method also terminates that session, because its client is probably gone.
         """
         if not isinstance(error, pg_errors.ObjectNotInPrerequisiteState):
             return False

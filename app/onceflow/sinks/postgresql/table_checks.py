@@ -1,7 +1,9 @@
 """Checks the server and the table of a PostgreSQL sink before any record is processed.
 
-It checks every condition that would make a later prepare fail and that only an operator can fix.
-Each error gives the command for the fix. It also creates the marker table.
+The checks find problems that only an operator can fix. Such a problem would later make a prepare
+fail. Each error message gives the command for the fix.
+
+This module also creates the marker table, which records each worker instance's last commit.
 """
 
 from __future__ import annotations
@@ -188,9 +190,10 @@ class _TableValidator:
         )
 
     def check_and_get_columns(self, wanted: Mapping[str, str] | None) -> list[PostgreSQLColumn]:
-        """Check the table, the privileges on it and its key.
+        """Check the sink's table, and return the columns that the sink may write.
 
-        Return the columns that the sink may write.
+        The checks cover the kind of table, the user's privileges and the upsert key. If ``wanted``
+        maps column names to SQL types, the table must have those columns and types.
         """
         oid = self._fetch_oid()
         self._check_table_kind(oid)
@@ -294,9 +297,10 @@ class _TableValidator:
             )
 
     def _exclude_identity_columns(self, found: Sequence[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
-        """Return the columns, except GENERATED ALWAYS identity columns.
+        """Return the columns without the GENERATED ALWAYS identity columns.
 
-        Only COPY can set such a column. It is an error if the sink's key contains one.
+        Only COPY can set an identity column of this kind, so upserts must omit it. Raise
+        `ConfigError` if such a column is part of the sink's key.
         """
         generated = {column[0] for column in found if column[10]}
         for name in self._key:

@@ -1,17 +1,19 @@
 """Converts Python values to the text form of PostgreSQL's types.
 
-A table defines which Python types each column accepts, and how each is written. Values that
-PostgreSQL would silently change are rejected (a string into a number, a datetime into a date). The
-checks that only the server can make (overflow, length, constraints) are left to it.
+This module defines which Python types each column type accepts. It rejects values that PostgreSQL
+would silently change, such as a string for a number column or a datetime for a date column. The
+server checks overflow, lengths and constraints.
 
-A string for a time column is checked like a value of the column's own type. PostgreSQL ignores the
-parts of a string that a column cannot store (the zone for a ``timestamp``, the time for a
-``date``). Such a part is removed here if that changes nothing; otherwise the string is rejected.
-Strings in ISO 8601 and RFC 3339 form are parsed here. Other spellings are left to the server, with
-a second zone or time appended where a first one would be lost: the server rejects a string that has
-two.
+Strings for date and time columns need extra checks, because PostgreSQL silently drops the parts
+that a column cannot store. A ``timestamp`` column drops the time zone, and a ``date`` column drops
+the time of day.
 
-Must never import psycopg, and does no I/O.
+- Strings in ISO 8601 or RFC 3339 form are parsed here. The extra part is removed if no information
+  is lost. Otherwise the string is rejected.
+- Other strings are sent to the server with a time zone or a time of day appended. If the string
+  already had that part, it now has the part twice, so the server rejects the string.
+
+This module must never import psycopg, and does no I/O.
 """
 
 from __future__ import annotations
@@ -111,10 +113,11 @@ def format_naive_time(value: Any) -> str:
 
 
 def _append_suffix_to_prevent_truncation(text: str, suffix: str) -> str:
-    """Append a time zone or a time of day to a string that the server will parse.
+    """Append a time zone or a time of day, so that PostgreSQL rejects a lossy value.
 
-    If the string already has that part, the server then rejects it instead of silently dropping the
-    part.
+    For example, a ``timestamp`` column silently drops the zone of ``2024-05-01 10:00 CET``. With a
+    second zone appended, the server rejects the string instead. Special words such as ``now`` are
+    returned unchanged.
     """
     return text if text.strip().lower() in _SPECIAL_TIME_WORDS else text + suffix
 
@@ -176,16 +179,16 @@ _KINDS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class PostgreSQLColumn:
-    """One column of a table, as the catalogue describes it."""
+    """One column of the sink's table, as read from PostgreSQL's system catalog."""
 
     name: str
     type_name: str
     """The column's type, with its length or precision: ``character varying(10)``."""
     value_type: str
-    """The SQL type to which statements cast the column's values.
+    """The SQL type to which the sink's statements cast values for this column.
 
-    It is never a domain type. It rounds values as the column does, so keys are compared in their
-    stored form. It never truncates a value.
+    The cast rounds a value as the column does, so that keys are compared in their stored form. The
+    cast never truncates a value. For a domain, this is the domain's base type.
     """
     kind: ColumnTypeCategory
     is_required: bool
@@ -193,7 +196,7 @@ class PostgreSQLColumn:
     collation: str = ""
     """The SQL name of the column's collation; empty for the database's default."""
     element: ColumnTypeCategory = ColumnTypeCategory.OTHER
-    """The kind of the elements of an array column."""
+    """The type category of the elements, if the column is an array."""
 
 
 ROUNDING_KINDS: Final = frozenset(
@@ -285,8 +288,8 @@ def _format_int_if_exact(number: int, form: struct.Struct) -> str:
 def format_array(value: Any, element: ColumnTypeCategory = ColumnTypeCategory.OTHER) -> str:
     """Format a list as a PostgreSQL array literal.
 
-    Each element is formatted like a value in a column of the kind ``element``. Nested lists become
-    further dimensions, unless the elements are JSON.
+    ``element`` is the type category of the array's elements. Nested lists become a multidimensional
+    array, except in an array of JSON values.
     """
     parts: list[str] = []
     for each in cast("list[Any]", value):

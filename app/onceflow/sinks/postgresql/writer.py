@@ -1,12 +1,20 @@
-"""Writes an epoch's rows into a PostgreSQL table, inside the transaction that is to be prepared.
+"""Writes rows to a PostgreSQL table, inside the sink's open transaction.
 
-Rows without a key are loaded with COPY. Rows with a key are sent as arrays, one per column,
-that the server unnests, so that the last one of each key wins and replaces or deletes its row.
-*Alternative:* a staging table filled by COPY. *Why not:* temporary tables are forbidden in prepared
-transactions, and an ordinary one leaves a dead row behind for each written one, or takes 3 ms to
-create and drop in each epoch. Measured on PostgreSQL 15, 20 / 1,000 / 10,000 rows of ten columns
-per epoch, in us per row: arrays 40 / 10 / 11, staging table 46 / 18 / 9, created and dropped 190 /
-30 / 13, JSON 34 / 15 / 13.
+If the sink has no key, the rows are loaded with COPY. If the sink has a key, the rows are sent as
+one array per column, and the server unnests the arrays. The last row of each key then replaces or
+deletes the stored row.
+
+The alternative for upserts would be a staging table that COPY fills. But prepared transactions
+cannot use temporary tables. A permanent staging table leaves one dead row for each written row.
+Creating and dropping a table takes 3 ms per transaction.
+
+These are the microseconds per row, measured on PostgreSQL 15 with ten columns::
+
+    rows per transaction        20   1,000   10,000
+    arrays                      40      10       11
+    permanent staging table     46      18        9
+    created and dropped table  190      30       13
+    JSON                        34      15       13
 """
 
 from __future__ import annotations
@@ -54,10 +62,11 @@ server's settings do not affect how values are parsed.
 """
 
 _TEXT_ARRAY_KINDS: Final = frozenset({ColumnTypeCategory.ARRAY, ColumnTypeCategory.OTHER})
-"""The kinds of column whose values are sent as a ``text[]`` array.
+"""The column kinds whose values are sent as ``text[]`` in an upsert or delete.
 
-With their own array type, unnest would split nested arrays and composite values into elements. Some
-types also use a delimiter other than a comma.
+These statements send one array per column, and the server unnests it. With a typed array, unnest
+would also split nested arrays and composite values. Some types also use a delimiter other than a
+comma.
 """
 
 _COPY_LINE_NUMBER: Final = re.compile(r"^COPY \S.*?, \w+ (\d+)")
@@ -70,7 +79,7 @@ The pattern does not depend on the language of the server's messages.
 class TableWriter:
     """Writes encoded rows to one PostgreSQL table.
 
-    The connection of ``session`` is inside a transaction whenever ``write`` is called.
+    The caller must begin a transaction on ``session`` before it calls ``write``.
     """
 
     def __init__(
@@ -261,10 +270,13 @@ class RowDataError(Exception):
 def find_rejected_rows(
     writer: TableWriter, rows: Sequence[EncodedRows], session: PostgreSQLSession
 ) -> dict[int | None, psycopg.Error]:
-    """Find out which yielded values PostgreSQL rejects; return the error for each.
+    """Find the yielded values that PostgreSQL rejects, by writing them on trial.
 
-    The search stops at the session's deadline. Deferred constraints are checked only if nothing
-    else is rejected, because later rows may satisfy them.
+    The result maps the index of each rejected value to its error. The search stops at the session's
+    deadline.
+
+    The first pass ignores deferred constraints, because later rows may satisfy them. If that pass
+    finds nothing, a second pass checks these constraints too.
     """
 
     def try_write_rows(part: Sequence[EncodedRows]) -> psycopg.Error | None:

@@ -1,8 +1,12 @@
-"""A deterministic simulator for both engines: whole clusters in one thread, on virtual time.
+"""A deterministic simulator that runs Raft and Paxos clusters on virtual time.
 
-One seed determines a run. ``plan`` draws its setup and actions, and ``world`` runs the event queue.
-``environment`` has the network; ``disks``, ``process`` and ``replica`` model a node; ``faults`` and
-``requests`` implement the actions. ``safety_checker`` checks the properties, and ``engines`` adapts
-the engines under test. ``runner`` runs one plan or many seeds, checks liveness at the end, shrinks
-failing plans and formats reports. ``mutations`` and ``known_bugs`` prove that bugs are found.
+A whole cluster runs in one thread, and one seed determines everything that happens.
+
+- ``fault_plan`` generates the setup and the actions for a seed.
+- ``faults`` and ``requests`` implement the actions.
+- ``simulated_cluster`` runs the event queue, and ``environment`` simulates the network.
+- ``disks``, ``process`` and ``replica`` simulate a node.
+- ``safety_checker`` and ``engines_under_test`` check the safety properties.
+- ``runner`` runs plans, checks liveness, shrinks failing plans and formats reports.
+- ``mutation_testing`` and ``known_bugs`` inject bugs, to prove that the simulator finds them.
 """

@@ -1,8 +1,9 @@
-"""Simulated disks, and their content after a crash.
+"""Simulated disks, which lose or damage data in a crash.
 
-``AtomicWriteDisk`` is fast and writes each request atomically. ``SectorLevelSimulatedDisk`` runs
-the real log code on simulated sectors, which exposes that code to torn tails, lost syncs and
-corruption. Both accept the requests of ``DurableLog`` and provide the log that the engine reads.
+``AtomicWriteDisk`` is fast, and writes each request atomically. ``SectorLevelSimulatedDisk`` runs
+the real log code on simulated sectors. It exposes that code to partial writes, lost syncs and
+corruption. Both disks accept the write requests of ``DurableLog``, and provide the log that the
+engine reads.
 """
 
 from __future__ import annotations
@@ -32,12 +33,15 @@ SEGMENT_BYTES = 1536
 """The segment size. It is small, so that a run creates and deletes several segments."""
 
 SECTOR_BYTES = 32
-"""The unit of atomic writes. It is smaller than most batches, so that they can be torn."""
+"""The size of a simulated disk sector, the unit that is written atomically.
+
+It is smaller than most write batches, so that a crash can leave a batch partly written.
+"""
 
 _CUTS = (0, 1, 1, 1, 2, 3, 4, 5, 6, 7)
-"""The possible numbers of disk operations before a simulated power cut.
+"""The candidates for how many disk operations succeed before a simulated power cut.
 
-One number is chosen at random. For comparison, most write requests need two operations.
+One of these numbers is chosen at random. Most write requests need two operations.
 """
 
 
@@ -115,7 +119,7 @@ class SectorLevelSimulatedDisk:
 
     @property
     def torn_bytes(self) -> int:
-        """The number of bytes that the last recovery truncated."""
+        """The size of the incomplete write that the last recovery removed from the log."""
         return self.log.torn_bytes
 
     def persist(self, requests: Sequence[WriteRequest]) -> None:
@@ -125,7 +129,10 @@ class SectorLevelSimulatedDisk:
             self.log.taken(request)
 
     def crash(self, requests: Sequence[WriteRequest], rng: Random) -> None:
-        """Simulate a power cut at a random disk operation of the requests, then recover."""
+        """Simulate a power cut while the requests are being written, then recover the log.
+
+        The power fails after a random number of disk operations.
+        """
         if requests:
             self.device.cut_power_after = rng.choice(_CUTS)
             with suppress(PowerCutError):
@@ -184,7 +191,10 @@ def create_disk(kind: DiskKind, initial: RaftSnapshot | None) -> SimulatedDisk:
 
 @cache
 def _create_initial_files(initial: RaftSnapshot | None) -> dict[str, bytes]:
-    """Return the files of a log with the initial snapshot. Many runs share the result."""
+    """Return the files of a new log that holds only ``initial``, as ``{name: content}``.
+
+    The result is cached, because many simulations start from the same snapshot.
+    """
     disk = SectorLevelSimulatedDisk(MemoryDisk())
     if initial is not None:
         disk.persist([WriteRequest(raft_snapshot=initial)])

@@ -1,8 +1,8 @@
-"""Starts the engines under test, and checks invariants on their internal state.
+"""Starts the simulated Raft and Paxos engines, and checks their internal invariants.
 
-The rest of the simulator uses replicas only as a server does. This module knows their internal
-state and what their messages promise. In both engines each log entry carries the term (or ballot)
-in which it was proposed, so most properties are shared.
+Most of the simulator uses only the engines' public interface, as a server does. This module also
+inspects their internal state, votes and acknowledgements. Most checks apply to both engines,
+because a Paxos ballot number works like a Raft term.
 """
 
 from __future__ import annotations
@@ -80,9 +80,9 @@ class EngineInvariantChecker:
 
     The checks cover logs, terms (ballot numbers in Paxos) and quorums.
 
-    ``disks`` holds the disks of all replicas. A disk that the simulation has destroyed keeps its
-    last content there, because that data was durable at the time. If ``trace`` is given, it
-    receives the replicas' state traces.
+    ``disks`` maps each replica's id to its disk. It includes destroyed disks with their last
+    content, because that data did count as durable. If ``trace`` is given, the replicas write their
+    state traces to it.
     """
 
     def __init__(
@@ -143,7 +143,7 @@ class EngineInvariantChecker:
         return self._nodes[peer_id].state
 
     def check_outgoing_message(self, message: PeerMessage, disk: SimulatedDisk) -> None:
-        """Check that an outgoing vote or acknowledgement is backed by durable state."""
+        """Check that a replica sends a vote or acknowledgement only after writing it to disk."""
         if message.rejected:
             return
         if message.kind in _VOTES:
@@ -254,7 +254,7 @@ class EngineInvariantChecker:
             )
 
     def _check_vote(self, message: PeerMessage, disk: SimulatedDisk) -> None:
-        """Check that a vote is durable and the only one of its term."""
+        """Check that a replica's vote is on its disk, and is its only vote in that term."""
         sender, to, term = message.sender, message.to, message.term
         self._promised_terms[sender] = max(term, self._promised_terms.get(sender, 0))
         self.ledger.record_vote(sender, term, to)

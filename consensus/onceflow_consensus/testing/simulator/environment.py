@@ -1,8 +1,8 @@
-"""The environment that all simulated processes share: time, randomness and the network.
+"""The simulated network, and the environment that all simulated processes share.
 
-The network loses, delays, duplicates, reorders and replays messages. A cut link drops a message on
-arrival, and a clogged link delays it. Cuts are one-way, so a full cut needs two. Any recently sent
-message may be delivered again.
+The network loses, delays, duplicates and reorders messages. It may also deliver any recently sent
+message again. A *cut* link drops messages, and a *clogged* link delays them. Links are one-way, so
+disconnecting two nodes takes two cuts.
 """
 
 from __future__ import annotations
@@ -30,10 +30,13 @@ class SimulatedNetwork:
     It calls ``arrive`` to schedule a delivery.
 
     Attributes:
-        loss, duplication, extra_delay_ms: the current fault rates; ``end_lossy_period`` resets
-            them.
-        cuts, clogs: the time until which each link is cut or clogged.
-        below_share: see ``SimulationSetup``.
+        loss, duplication: the current fractions of lost and of duplicated messages.
+        extra_delay_ms: the delay that is added to every message. ``end_lossy_period`` resets it,
+            together with ``loss`` and ``duplication``.
+        cuts: maps a link to the time until which it drops messages.
+        clogs: maps a link to the time until which it holds messages back.
+        below_share: the fraction of appends that are rewritten to start at an earlier index; see
+            ``SimulationSetup``.
     """
 
     def __init__(
@@ -105,10 +108,10 @@ class SimulatedNetwork:
             self._arrive(self._rng.choice(self._sent), 1)
 
     def get_link_delay(self, link: Link, now_ms: int) -> int | None:
-        """Return for how many milliseconds a faulty link holds back a message.
+        """Return how a link's fault affects a message that arrives now.
 
-        Return zero if the link is cut, so that the message is lost. Return None if the link has no
-        fault.
+        None means that the link has no fault. Zero means that the link is cut, so the message is
+        lost. A positive number is the further delay in milliseconds.
         """
         if self.cuts and self.cuts.get(link, 0) > now_ms:
             self._counts["messages cut off"] += 1
@@ -120,7 +123,7 @@ class SimulatedNetwork:
 
 
 TICK_MS = 10
-"""The tick interval of a clock without drift."""
+"""The simulated time between two ticks of a replica, unless its clock drifts."""
 
 
 @dataclass(slots=True)

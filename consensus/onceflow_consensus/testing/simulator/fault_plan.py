@@ -1,12 +1,12 @@
-"""The plan of a simulation run: a setup and a list of actions, both drawn from one seed.
+"""Generates a simulation plan from a seed: a cluster setup and a list of actions.
 
-Each action has a kind and its own seed, from which all randomness of the action and its
-consequences is drawn. Any subset of a plan is therefore a valid plan whose actions behave as
-before, which makes failures shrinkable.
+Each action has a kind, such as a crash or a write, and its own seed for all of its random choices.
+Removing actions therefore leaves a valid plan, in which the other actions keep their seeds. That is
+how a failing plan is shrunk.
 
-Swarm testing: each seed omits some kinds of faults and favours others, because faults that always
-occur together hide each other's effects. Some seeds run a *scenario* instead, which combines
-conditions that rarely coincide by chance.
+Each seed omits some kinds of faults and favours other kinds (swarm testing). Faults that always
+occur together would hide each other's effects. Some seeds use a predefined *scenario*, which
+combines conditions that rarely coincide by chance.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from onceflow_consensus.raft.options import StorageMode
 
 
 class ActionKind(Enum):
-    """The kinds of actions in a plan.
+    """The kinds of events that a simulation plan can contain, such as writes and crashes.
 
-    ``label`` is the name in reports. ``weight`` is the relative frequency; a kind with weight 0
-    occurs only in scenarios.
+    ``label`` is the name in reports. ``weight`` is the relative frequency. A kind with weight 0
+    occurs only in the predefined scenarios.
     """
 
     TIME = "time passes", 50
@@ -81,19 +81,20 @@ class DiskKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class SimulationSetup:
-    """The cluster and network parameters that are fixed for one run.
+    """The cluster and network parameters that are fixed for one simulation.
 
     Fields:
-        voters, spares: the number of initial members, and of running replicas that are not members
-            yet.
+        voters: the number of initial members.
+        spares: the number of running replicas that are not yet members.
         pre_vote, check_quorum, max_...: see ``RaftOptions``. An engine ignores options that it
             lacks.
         election_ticks: the minimum election timeout.
-        loss, duplication: the fraction of messages that are lost or duplicated outside storms.
+        loss, duplication: the normal fractions of lost and of duplicated messages. A fault can
+            raise them temporarily.
         delays_ms: the values from which each message delay is drawn.
-        write_ms: the values from which each write latency is drawn.
-        below_share: the fraction of appends that are replaced by one that starts at a lower index,
-            as other implementations may send. A follower must not depend on how our leader behaves.
+        write_ms: the values from which each disk write latency is drawn.
+        below_share: the fraction of appends that are rewritten to start at an earlier log index.
+            Other implementations may send such appends, so followers must handle them.
     """
 
     voters: int
@@ -115,10 +116,12 @@ class SimulationSetup:
 
 @dataclass(frozen=True, slots=True)
 class FaultScenario:
-    """A predefined mix of actions and settings, which some of the seeds use.
+    """A predefined mix of faults and settings that rarely coincide by chance.
+
+    A fixed share of the simulation seeds uses each scenario.
 
     Fields:
-        weights: the action weights that override the randomly drawn weights.
+        weights: the frequencies of actions, which override the randomly drawn frequencies.
         arrange: a function that adjusts the randomly drawn setup.
     """
 
@@ -174,7 +177,7 @@ _SCENARIOS = {
 """The predefined scenarios. A seed selects one with ``seed % _SCENARIO_PERIOD``."""
 
 Action = tuple[ActionKind, int]
-"""An action's kind, and the seed for all of its random choices."""
+"""One step of a simulation plan: its kind, and the seed for its random choices."""
 
 
 @dataclass(frozen=True, slots=True)

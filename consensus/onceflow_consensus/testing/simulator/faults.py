@@ -83,10 +83,10 @@ def _maybe_request_read(world: SimulatedCluster, replica: SimulatedReplica) -> N
 def _request_reads_around_network_fault(
     world: SimulatedCluster, replica: SimulatedReplica, delay_ms: int
 ) -> None:
-    """Request a read from a replica at the moment when a network fault ends.
+    """Schedule a read on a replica for the moment when a network fault ends.
 
-    At random, a second read is requested right away. The fault may delay that read's confirmation.
-    The confirmation then arrives before the replica has caught up.
+    At random, also request a read now, as the fault begins. Both reads test that a lagging replica
+    does not return stale data.
     """
     _maybe_request_read(world, replica)
     world.schedule(delay_ms, partial(requests.request_read_from_replica, world), replica)
@@ -102,7 +102,11 @@ def _draw_fault_duration_ms(world: SimulatedCluster) -> int:
 
 
 def _cut_links_one_way(world: SimulatedCluster) -> None:
-    """Cut links in one direction: a random few, or all links to or from one replica."""
+    """Make network links drop messages in one direction, for a random time.
+
+    The fault affects a few random links, or all links to one replica, or all links from one
+    replica.
+    """
     choice = world.choice
     pairs = _list_network_links(world)
     target = world.pick_replica(0.6)

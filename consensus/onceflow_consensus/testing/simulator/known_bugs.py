@@ -1,11 +1,11 @@
-"""The bugs that the simulator must be able to find, by their command-line names.
+"""Deliberate bugs that are injected to prove that the simulator can find them.
 
 Most of the Raft and quorum bugs have occurred in other implementations. The storage bugs affect the
-log on disk, or the program that drives an engine.
+log on disk, or the code that drives an engine.
 
-Each bug is written as a diff. The first line has the bug's name and the affected function as
-``module:qualified.name``. Lines with ``-`` give the text to remove, and lines with ``+`` give its
-replacement. If there is no replacement, whole lines are removed.
+Each bug is written as a diff. The first line has the bug's command-line name, and the affected
+function as ``module:qualified.name``. Lines with ``-`` give the text to remove, and lines with
+``+`` give its replacement. If there is no replacement, whole lines are removed.
 """
 
 from __future__ import annotations
@@ -322,4 +322,4 @@ KNOWN_BUGS: dict[str, Mutation] = {
     **dict(_parse_mutations("paxos", _PAXOS)),
     **dict(_parse_mutations("storage", _STORAGE)),
 }
-"""All known bugs, by name."""
+"""The deliberate bugs that can be injected to test the simulator, by name."""

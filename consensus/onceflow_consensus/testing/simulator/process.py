@@ -39,7 +39,7 @@ class ProcessState(Enum):
 
 
 class CrashPoint(Enum):
-    """A point in the handling of a ``Ready`` at which a process can crash."""
+    """The points at which a simulated process can crash while it writes and applies entries."""
 
     BEFORE_WRITE = "before a write"
     BEFORE_SYNC = "between write and sync"
@@ -56,15 +56,17 @@ class SimulatedProcess:
     """The simulated process that hosts a replica.
 
     Attributes:
-        life: see ``ProcessState``.
-        incarnation: incremented on every crash, so that stale events can be ignored.
-        armed: the crash point at which the process will crash.
+        life: whether the process is running, paused, down or permanently lost.
+        incarnation: the number of crashes so far. Events that were scheduled before a crash are
+            ignored.
+        armed: the point at which the process will crash next, or None.
         is_disk_failing: whether the next write fails.
-        inbox: messages that arrived during a pause.
-        deferred_callbacks: disk, thread and report events that became due during a pause.
-        unsynced: writes in progress, of which a crash may keep any part.
-        tick_ms: its tick interval. The clock drifts if this differs from ``TICK_MS``.
-        slow_ms: extra latency of each write.
+        inbox: the messages that arrived during a pause.
+        deferred_callbacks: the other events that became due during a pause, such as completed
+            writes.
+        unsynced: the writes in progress. Any part of them may survive a crash.
+        tick_ms: the tick interval. The clock drifts if this differs from ``TICK_MS``.
+        slow_ms: the extra latency of each write.
     """
 
     def __init__(
@@ -140,7 +142,7 @@ class SimulatedProcess:
         self.check_invariants()
 
     def check_invariants(self) -> None:
-        """Check the replica after an event."""
+        """Check the replica's safety invariants. Call this after every event."""
         self.environment.rules.check_replica(self.peer_id)
 
     def resume(self, incarnation: int) -> SimulatedProcess | None:
@@ -178,7 +180,11 @@ class SimulatedProcess:
             environment.counts["torn tails"] += 1
 
     def restart(self, incarnation: int) -> SimulatedProcess | None:
-        """Start again after a crash."""
+        """Restart the crashed process from its disk, and return the process.
+
+        Return None, and do nothing, if the process is not down or ``incarnation`` belongs to an
+        earlier crash.
+        """
         if incarnation != self.incarnation or self.life is not ProcessState.DOWN:
             return None
         self.environment.counts["restarts"] += 1
@@ -209,7 +215,7 @@ class SimulatedProcess:
         return self
 
     def run_with_crash_handling(self, work: Callable[[], object]) -> None:
-        """Run work, and schedule a restart if it crashes or the disk fails."""
+        """Call ``work``, and schedule a restart if a simulated crash or disk failure occurs."""
         try:
             work()
         except CrashedError:

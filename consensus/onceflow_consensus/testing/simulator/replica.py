@@ -1,12 +1,13 @@
-"""A simulated replica, driven in the same way as by a server.
+"""A simulated replica, which drives its engine in the same way as a real server.
 
-It takes a ``Ready``, sends, writes, waits for its disk, sends the messages that depend on the
-write, applies entries and advances. With local threads, the writer batches requests while it waits.
-The replica may crash between any two of these steps.
+For each batch of work (``Ready``), the replica sends messages, writes to its disk and waits for the
+sync. It then sends the messages that depend on the write, applies entries, and reports completion.
+With simulated storage threads, writes are batched while a sync is in progress. The replica may
+crash between any two of these steps.
 
-It also sends messages that are legal but that our leaders never send: an append may start at any
-position in the sender's log, and a snapshot may arrive at any time. This tests that a follower's
-response depends only on the message, not on how our leader behaves.
+The replica also sends legal messages that the real leader code never sends. An append may start at
+any position in the log, and a snapshot may arrive at any time. This tests that followers do not
+depend on the habits of this implementation's leader.
 """
 
 from __future__ import annotations
@@ -181,10 +182,10 @@ class SimulatedReplica(SimulatedProcess):
         return True
 
     def _check_snapshot_includes_receiver(self, message: PeerMessage) -> bool:
-        """Return False if a message carries a snapshot that does not list its receiver.
+        """Return whether a message may be sent, which is false only for an outdated snapshot.
 
-        Such a snapshot was taken before the receiver joined the cluster, and must not be sent. The
-        transfer is reported as failed, and a new snapshot is taken.
+        A snapshot is outdated if it was taken before its receiver joined the cluster. The transfer
+        is then reported as failed, and a new snapshot is taken.
         """
         received = message.raft_snapshot
         if received is None or message.to in received.configuration.peer_ids:
@@ -200,9 +201,9 @@ class SimulatedReplica(SimulatedProcess):
             raise CrashedError
 
     def _maybe_crash_in_snapshot_install(self, requests: list[WriteRequest]) -> None:
-        """At random, crash the replica while it installs a snapshot.
+        """At random, crash the replica if the requests install a snapshot.
 
-        Installing a snapshot is the disk write with the most steps.
+        Such a write gets extra crashes because it has the most steps that can be interrupted.
         """
         is_installing = any(request.raft_snapshot is not None for request in requests)
         if is_installing and self.rng.random() < _CRASH_SHARE:
@@ -267,7 +268,10 @@ class SimulatedReplica(SimulatedProcess):
             self._begin_write_batch()
 
     def _schedule_storage_thread(self, thread: Callable[[int], object]) -> None:
-        """Schedule a local thread after a random delay, so that other events may come first."""
+        """Run a step of a simulated storage thread after a random delay.
+
+        The delay lets other events happen first.
+        """
         delay_ms = self.rng.choice(_THREAD_DELAYS_MS) + self.slow_ms
         self.environment.schedule(delay_ms, thread, self.incarnation)
 

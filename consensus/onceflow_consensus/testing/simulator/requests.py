@@ -110,7 +110,11 @@ _OPERATIONS = (
 
 
 def replace_lost_replica(world: SimulatedCluster) -> None:
-    """Take the next step in replacing a replica whose disk is lost, as an operator would."""
+    """Propose the next membership change for replacing a replica whose disk is lost.
+
+    The first change removes the lost replica and adds a spare replica as a learner. A later call
+    promotes a learner to a voter.
+    """
     lost = world.get_lost_members()
     members = world.members
     if lost:
@@ -191,7 +195,7 @@ def race_writes_with_campaign(world: SimulatedCluster) -> None:
 
 
 def report_random_send_result(world: SimulatedCluster) -> None:
-    """Give a replica a random report about a peer, which may be false."""
+    """Tell a random replica that a message to a peer was delivered or lost, true or not."""
     replica = world.pick_replica(0.8)
     if replica is not None:
         peer_id = world.choice.choice(sorted(world.replicas))

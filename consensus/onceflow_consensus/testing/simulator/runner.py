@@ -1,10 +1,11 @@
-"""Runs plans, checks liveness at the end, shrinks failures, and formats reports.
+"""Runs simulation plans, checks liveness, shrinks failing plans and formats reports.
 
-At the end of a run all faults are healed, and the cluster must make progress again, even with a
-member missing. Lost disks stay lost; if they leave no quorum, no progress is required.
+At the end of a simulation, all faults are removed. The cluster must then make progress again, even
+with one member down. Lost disks stay lost. If too few disks remain for a quorum, no progress is
+required.
 
-A sweep runs many seeds on several processes. A failing plan is shrunk to the smallest subset that
-fails in the same way (delta debugging).
+A *sweep* runs many seeds on several processes. A failing plan is shrunk to the fewest actions that
+still fail in the same way (delta debugging).
 """
 
 from __future__ import annotations
@@ -44,8 +45,8 @@ _PROBE_RETRY_TICKS = 20
 def heal_and_check_liveness(world: SimulatedCluster) -> None:
     """Remove all faults, and check that the cluster makes progress again.
 
-    A write and a read must succeed, and the replicas must agree. Some runs first crash a member
-    that no quorum needs, and require the same progress without that member.
+    A write and a read must succeed, and the replicas must agree. At random, the check is first done
+    with one member crashed, provided that a quorum remains.
     """
     _heal_all_faults(world)
     if world.choice.random() < _WITHOUT_ONE_SHARE:
@@ -110,11 +111,11 @@ def _heal_all_faults(world: SimulatedCluster) -> None:
 
 
 def _stop_removed_voters(world: SimulatedCluster) -> None:
-    """Stop the voters that were removed from the cluster but do not know it.
+    """Stop the replicas that were removed from the cluster but still think they are voters.
 
-    If pre-vote and check-quorum are both disabled, such a voter starts elections forever (Raft
-    thesis, 4.2.3). An operator would have to stop it too. When this function is called, the voter
-    has already sent everything that the other replicas need.
+    This applies only if pre-vote and check-quorum are both disabled. Such a replica then starts
+    elections forever (Raft thesis, 4.2.3), so an operator would have to stop it too. By this time,
+    the other replicas need no more messages from it.
     """
     if world.setup.pre_vote or world.setup.check_quorum:
         return
@@ -144,9 +145,12 @@ def _submit_probe_write_and_read(world: SimulatedCluster, marker: bytes, request
 def _has_converged(world: SimulatedCluster, marker: bytes, absent: PeerId) -> bool:
     """Return whether the cluster has converged after the faults were removed.
 
-    Three conditions must hold. The test write ``marker`` is committed. Every remaining member has
-    applied all committed entries. The cluster is not in a joint configuration that the leader still
-    has to leave automatically.
+    Three conditions must hold:
+
+    - The test write ``marker`` is committed.
+    - Every member has applied all committed entries, except for ``absent`` and members with lost
+      disks.
+    - No membership change waits for the leader to complete it automatically.
     """
     highest = world.ledger.highest_index
     if world.members.auto_leave:
@@ -173,7 +177,11 @@ def _check_acknowledged_writes_kept(world: SimulatedCluster) -> None:
 
 
 def _is_quorum_in_all_configurations(world: SimulatedCluster, alive: dict[PeerId, int]) -> bool:
-    """Return whether ``alive`` is a quorum of every configuration that is still in use."""
+    """Return whether the replicas in ``alive`` form a quorum in every replica's view.
+
+    During a membership change, the running replicas may have different lists of members. The newest
+    applied list is checked too.
+    """
     configurations = {item.node.status.configuration for item in world.running}
     configurations.add(world.members)
     return all(each.voters.committed_index(alive) >= 1 for each in configurations if each.voters)
@@ -296,7 +304,7 @@ class SeedSweepResult:
     failures: list[tuple[int, str]] = field(default_factory=list[tuple[int, str]])
 
     def add(self, other: SeedSweepResult) -> None:
-        """Merge the results of another sweep into this one."""
+        """Add the results of further seeds to these results."""
         self.seeds += other.seeds
         self.steps += other.steps
         self.totals.update(other.totals)
@@ -383,7 +391,7 @@ PROGRAM = "python -m onceflow_consensus.testing.simulator"
 
 
 def format_sweep_table(engine: str, sweep: SeedSweepResult, seconds: float) -> str:
-    """Format the results of a sweep as a table, with one line per kind of event."""
+    """Format the results of many simulation seeds as a table, with a line per kind of event."""
     rate = sweep.seeds / seconds if seconds else 0.0
     head = (
         f"{engine}: {sweep.seeds} seeds, {sweep.steps} steps, {sweep.totals['events']} events, "
@@ -412,7 +420,7 @@ def format_number_ranges(numbers: list[int]) -> str:
 
 
 def parse_number_ranges(text: str) -> list[int]:
-    """Return the numbers that ``format_number_ranges`` wrote."""
+    """Parse a list of numbers and ranges. For example, ``3,5-7`` gives ``[3, 5, 6, 7]``."""
     numbers: list[int] = []
     for part in text.split(","):
         first, _, last = part.partition("-")

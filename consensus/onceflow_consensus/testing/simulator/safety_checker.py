@@ -54,7 +54,10 @@ class CheckedProperty(Enum):
 
 
 class SafetyViolation(Exception):  # noqa: N818 - named by what happened
-    """A property does not hold. Reaction: shrink the plan, then find the bug."""
+    """The simulated cluster has violated a correctness property.
+
+    To find the bug, first shrink the simulation plan to the actions that cause the violation.
+    """
 
     def __init__(self, broken: CheckedProperty, details: str) -> None:
         super().__init__(f"{broken.value}: {details}")
@@ -62,14 +65,15 @@ class SafetyViolation(Exception):  # noqa: N818 - named by what happened
 
 
 class SafetyPropertyChecker:
-    """Records and cross-checks the commits, states, votes and acknowledgements of a run.
+    """Records what all simulated replicas commit, apply and vote, and detects conflicts.
 
     Attributes:
-        committed: the entry at each committed index.
+        committed: maps each committed index to its entry.
         highest_index: the highest committed index.
-        pending_writes: unacknowledged writes, each with the replica that it was sent to.
-        acknowledged: the log index of each write that was acknowledged to its client.
-        read_floors: the minimum index that each read must reflect.
+        pending_writes: maps each unacknowledged write to the replica that it was sent to.
+        acknowledged: maps each write that was acknowledged to its client to its log index.
+        read_floors: maps each read to the highest committed index at its start. The read must
+            reflect at least that index.
     """
 
     def __init__(self, first_index: LogIndex) -> None:
@@ -192,9 +196,9 @@ class SafetyPropertyChecker:
             )
 
     def acknowledge_write(self, peer_id: PeerId, entry: Entry) -> None:
-        """Mark a write as acknowledged to its client.
+        """Record that a client's write is acknowledged, because its replica has applied it.
 
-        Do nothing unless the client sent the write to the replica ``peer_id``.
+        Do nothing unless ``peer_id`` is the replica to which the client sent the write.
         """
         if self.pending_writes.get(entry.data) == peer_id:
             del self.pending_writes[entry.data]
@@ -288,13 +292,16 @@ _MASK = 2**32 - 1
 class ChecksumStateMachine:
     """A state machine that keeps a running checksum of the applied entries.
 
+    Two replicas with the same checksum at the same index have applied the same entries.
+
     Args:
-        reconfigure: applies a membership change; returns None if a snapshot already covers it.
-        begun: the initial snapshot.
+        reconfigure: a function that applies a membership change. It returns None if a snapshot
+            already covers the change.
+        begun: the snapshot from which the state machine starts.
 
     Attributes:
-        index, term: the last applied entry.
-        configuration: the active configuration as of that entry.
+        index, term: the position of the last applied entry.
+        configuration: the cluster membership as of that entry.
     """
 
     def __init__(

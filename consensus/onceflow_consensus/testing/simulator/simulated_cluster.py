@@ -83,7 +83,11 @@ class SimulatedCluster:
         return peer_id
 
     def schedule(self, delay_ms: int, callback: Callable[..., object], argument: object) -> None:
-        """Schedule a callback. It must return the replica that then has work, or None."""
+        """Schedule ``callback(argument)`` to run after ``delay_ms`` of virtual time.
+
+        The callback must return the replica that it affected, or None. That replica's pending work
+        is then processed.
+        """
         self._sequence += 1
         event = (self.now_ms + delay_ms, self.choice.random(), self._sequence, callback, argument)
         heappush(self._events, event)
@@ -142,7 +146,7 @@ class SimulatedCluster:
 
     @property
     def members(self) -> MembershipConfiguration:
-        """The configuration at the highest index that any replica has applied."""
+        """The newest cluster membership that any replica has applied."""
         return self.ledger.newest_configuration
 
     def get_all_leaders(self) -> list[SimulatedReplica]:
