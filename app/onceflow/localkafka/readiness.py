@@ -57,7 +57,7 @@ def fetch_metadata(address: ListenerAddress, timeout_s: float) -> ClusterMetadat
     """Send a Metadata request, and return the live brokers.
 
     Raises:
-        ProtocolError: the response does not come from Kafka.
+        KafkaProbeError: the response does not come from Kafka.
     """
     from aiokafka.protocol.metadata import MetadataRequest_v4  # noqa: PLC0415 - slow import
 
@@ -73,7 +73,7 @@ def find_coordinator(
     """Find a group or transaction coordinator. The first request creates its internal topic.
 
     Raises:
-        ProtocolError: there is no coordinator yet.
+        KafkaProbeError: there is no coordinator yet.
     """
     from aiokafka.protocol.coordination import FindCoordinatorRequest_v1  # noqa: PLC0415 - slow import
 
@@ -86,7 +86,7 @@ def init_producer_id(coordinator: ListenerAddress, transactional_id: str, timeou
     """Send an InitProducerId request, which fails until the cluster can serve transactions.
 
     Raises:
-        ProtocolError: it cannot serve transactions yet.
+        KafkaProbeError: it cannot serve transactions yet.
     """
     from aiokafka.protocol.transaction import InitProducerIdRequest_v0  # noqa: PLC0415 - slow import
 

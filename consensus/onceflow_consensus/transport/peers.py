@@ -50,9 +50,6 @@ _RETRY_MIN_S, _RETRY_MAX_S = 0.02, 0.5
 The first delay is short because a restarting peer is back soon. The delay is capped because the
 cluster needs the peer.
 """
-"""Range of the reconnect backoff. It starts short because a restarting peer is back soon, and is
-capped because the cluster needs the peer.
-"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -487,7 +487,6 @@ def _encode_as_whitespace(text: bytes) -> bytes:
 
 _TIME, _MODEL_HINT = _encode_as_whitespace(b"time"), _encode_as_whitespace(b"model ")
 """Byte strings whose presence in a type hint shows that the value contains times or models."""
-"""Substrings of a type hint whose value contains times or models."""
 
 
 def has_type_hint(row: bytes) -> bool:
