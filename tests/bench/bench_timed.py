@@ -25,18 +25,18 @@ from typing import Any
 
 import onceflow
 from onceflow.columns import session_aggregation
-from onceflow.columns.aggregate_row_codec import NumberKind, encode_window_key_prefix
+from onceflow.columns.window_state_codec import NumberKind, encode_window_key_prefix
 from onceflow.decisions.event_time.timer_index import TimerOrSession, TimerOrSessionRow
 from onceflow.ids import Partition
-from onceflow.kafka.offsets import OffsetAndMetadata
+from onceflow.kafka.committed_offsets import OffsetAndMetadata
 from onceflow.kafka.records import RecordRun
-from onceflow.state.key_encoding import to_changelog_key
 from onceflow.state.timer_codec import (
     LEGACY_INDEX_VALUE,
     ROWS_FROM,
     pack_timer_or_session_row,
     timer_index_key,
 )
+from onceflow.state.window_key_codec import to_changelog_key
 from onceflow.testing import TopologyDriver
 from onceflow.testing.memory_clients import MemoryLog, PendingRecord
 

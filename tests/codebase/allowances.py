@@ -39,10 +39,10 @@ LOOP_ROOTS: dict[str, str] = {
     "onceflow.engine.adapter.stream_take:TakeBuffer._build_event": "a user's codec raised; the record is to blame",
     "onceflow.engine.adapter.topic:Topic.send": "a user's codec raised; it is named and raised",
     "onceflow.engine.adapter.topic:Topic._encode_columns": "likewise, of one record of a batch",
-    "onceflow.engine.execution.worker_event_loop:_start_call": "a call's error goes to the calling thread",
+    "onceflow.engine.execution.cross_thread_calls:_start_call": "a call's error goes to the calling thread",
     "onceflow.engine.execution.sensor_error_isolation:SensorErrorGuard.call": "a sensor raised; it is logged",
     "onceflow.engine.intake.async_io:AgentAsyncCallRunner._run_call": "a called function raised; on_error decides",
-    "onceflow.engine.execution.savepoint_scope:with_savepoints": "an actor gets what it waited for raised",
+    "onceflow.engine.execution.agent_savepoint_wrapper:with_savepoints": "an actor gets what it waited for raised",
     "onceflow.engine.intake.async_io:AgentAsyncCallRunner._invoke_function": "a codec raised; the agent meets it too",
     "onceflow.engine.execution.async_io_results:_try_pickle": "a class refuses to be copied; it is called again",
     "onceflow.engine.execution.timestamp_extraction:TimestampExtractor._extract_times_one_by_one": "its record is to blame",
@@ -69,7 +69,7 @@ BORDERS = {"state": "rocksdict raises bare Exception, which is translated and ra
 """Packages that may have a catch-all handler if its last statement raises."""
 
 MODE_FLAGS: dict[str, str] = {
-    "onceflow.decisions.commit.commit_marker:compute_attempt_count_on_commit.moved": "a fact about the epoch",
+    "onceflow.decisions.commit.offset_metadata_codec:compute_attempt_count_on_commit.moved": "a fact about the epoch",
     "onceflow.state.set_table_codec:_to_set_prefix.windowed": "a fact about the table's keys",
     "onceflow.state.set_table_codec:set_operations_to_rows.windowed": "a fact about the table's keys",
     "onceflow.state.set_table_codec:split_member_key.windowed": "a fact about the table's keys",
@@ -92,6 +92,7 @@ REWRITTEN_DEFINITIONS: dict[str, str] = {
     "onceflow.engine.app:App": "it has grown to many times its size",
     "onceflow.engine.router:Router": "likewise",
     "onceflow.engine.configured:S": "a type variable, which looks like all others",
+    "onceflow.engine.clients.topic_plans:OUTBOX_CONFIG": "a mere alias with a new docstring",
     "onceflow.observe.member_catalogue:MEMBER_INFO": "metrics are declared in a shorter form",
     "onceflow.observe.member_catalogue:MEMBER_NUMBERS": "likewise",
     "onceflow.operate.dead_letters:HEADERS": "the header names are written differently",

@@ -45,7 +45,7 @@ class Module:
 
     @property
     def subpackage(self) -> str:
-        """The subpackage: ``engine`` for ``onceflow.engine.execution.processing_gate``."""
+        """The subpackage: ``engine`` for ``onceflow.engine.execution.record_delivery_pausing``."""
         return self.name.split(".")[1] if "." in self.name else ""
 
 

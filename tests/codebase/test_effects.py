@@ -26,7 +26,7 @@ NOT_FOR_A_RECORD = {
 }
 
 COMMITTING = (
-    "onceflow.engine.clients.upgrade_role",
+    "onceflow.engine.clients.upgrade_role_enforcement",
     "onceflow.engine.commit.",
     "onceflow.engine.stores.changelog_flush",
 )

@@ -33,7 +33,7 @@ SOURCES = {
         "`config`": ["settings:Explained"],
         "`topology`": [
             "engine.runtime.topology_description:Topology",
-            "operate.topology:KafkaResources",
+            "operate.topology_export:KafkaResources",
         ],
         "`topic read`": [
             "operate.records.json_records:build_record_document",
@@ -48,9 +48,9 @@ SOURCES = {
             "operate.state_edit:plan_state_edit",
         ],
         "`try`": [
-            "operate.records.trial_run:DecodedOutputRecord",
+            "operate.records.in_memory_app_runner:DecodedOutputRecord",
             "cli.record_formatting:LocalRunPrinter.print_tables",
-            "engine.tables.row_layouts:WindowBounds",
+            "engine.tables.row_decoders:WindowBounds",
         ],
         "`simulate`": ["operate.simulation.report:SimulationReport"],
         "`replay`": [
@@ -136,10 +136,10 @@ SOURCES = {
             "engine.runtime.query_service:_format_row",
             "engine.runtime.query_service:QueryService._query_page",
             "engine.runtime.query_service:QueryService.build_freshness_info",
-            "engine.tables.row_layouts:WindowBounds",
+            "engine.tables.row_decoders:WindowBounds",
             "http.key_lookup_fast_path:encode_http_reply",
         ],
-        "Worker status": ["observe.status_snapshot:WorkerStatusDocument"],
+        "Worker status": ["observe.status_page_data:WorkerStatusDocument"],
         "Coordinator health checks": [
             "observe.coordinator_monitoring:NodeMonitor._build_health_verdict",
             "observe.coordinator_monitoring:NodeHealthReason",

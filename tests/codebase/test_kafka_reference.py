@@ -5,11 +5,14 @@ from __future__ import annotations
 import re
 
 from codebase.sources import ROOT, expect_none
-from onceflow.decisions.event_time.grace_period import LATE_TABLE_HEADER, LATE_WINDOWS_HEADER
+from onceflow.decisions.event_time.window_closing_rules import (
+    LATE_TABLE_HEADER,
+    LATE_WINDOWS_HEADER,
+)
 from onceflow.engine.clients import topic_creation, worker_context
 from onceflow.engine.clients.offset_backup import OFFSET_BACKUP_PLAN
+from onceflow.engine.execution.output_timestamp_policy import EVENT_TIME
 from onceflow.engine.execution.record_event import DELIVERY_HEADER
-from onceflow.engine.execution.timestamp_propagation import EVENT_TIME
 from onceflow.engine.failures.dead_letters import HEADERS
 from onceflow.ids import LEADER_SUFFIX
 from onceflow.kafka import configuration

@@ -338,7 +338,7 @@ def test_protocol_detector_counts_by_name_and_by_shape():
 
 
 def test_one_implementation_is_enough_where_no_import_is_allowed():
-    low, high = "onceflow.engine.execution.processing_gate", "onceflow.engine.commit.driver"
+    low, high = "onceflow.engine.execution.record_delivery_pausing", "onceflow.engine.commit.driver"
     protocol = parse("class Store(Protocol):\n    def get(self): ...\n", name=low)
     one = "class A(Store): ...\n"
     assert not lonely_protocols((protocol, parse(one, name=high)), ())

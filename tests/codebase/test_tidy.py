@@ -29,7 +29,8 @@ from codebase.sources import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-MODULE_LINES_MAX = 800
+MODULE_LINES_MAX = 720
+TEST_MODULE_LINES_MAX = 800
 FUNCTION_LINES_MAX = 70
 PARAMETERS_MAX = 8
 NESTING_MAX = 4
@@ -59,20 +60,24 @@ BANNED: dict[str, tuple[set[str], str]] = {
 
 def too_long_modules(modules: tuple[Module, ...], lines_max: int) -> Iterator[str]:
     for module in modules:
-        lines = module.text.count("\n") - sum(map(argument_documentation, nodes(module)))
+        lines = module.text.count("\n") - sum(map(docstring_lines, nodes(module)))
         if lines > lines_max:
             yield f"{module.path}: {lines} lines, at most {lines_max}"
 
 
-def argument_documentation(node: ast.AST) -> int:
-    """Lines of a docstring with ``Args:``. They are exempt: the API reference is made of them."""
-    docstring = ast.get_docstring(node) if isinstance(node, FunctionNode | ast.ClassDef) else None
-    return len(docstring.splitlines()) if docstring and "\nArgs:\n" in docstring else 0
+def docstring_lines(node: ast.AST) -> int:
+    """Return the length of a docstring, or 0. Size limits must not reward terse documentation."""
+    match node:
+        case ast.Expr(value=ast.Constant(value=str())):
+            return (node.end_lineno or 0) - node.lineno + 1
+        case _:
+            return 0
 
 
 def oversized(function: Function) -> Iterator[str]:
     body = body_without_docstring(function.node)
     lines = (body[-1].end_lineno or 0) - body[0].lineno + 1 if body else 0
+    lines -= sum(map(docstring_lines, body))
     if lines > FUNCTION_LINES_MAX:
         yield f"{function.where}: body of {lines} lines, at most {FUNCTION_LINES_MAX}"
     count = len(parameters(function.node))
@@ -146,7 +151,8 @@ def check_all(check: Callable[[Module], Iterator[str]]) -> list[str]:
 
 
 def test_modules_stay_small():
-    expect_none(too_long_modules((*production(), *suite()), MODULE_LINES_MAX))
+    expect_none(too_long_modules(production(), MODULE_LINES_MAX))
+    expect_none(too_long_modules(suite(), TEST_MODULE_LINES_MAX))
 
 
 def test_functions_stay_small():

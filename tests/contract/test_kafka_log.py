@@ -19,7 +19,7 @@ from harness.kafka.contract import (
 )
 from onceflow.environment import env
 from onceflow.ids import Partition
-from onceflow.kafka import librdkafka_statistics
+from onceflow.kafka import consumer_lag_stats
 from onceflow.kafka.partitioner import partition_for
 from onceflow.kafka.poll_thread import resume_and_wake_fetcher, seek_with_retry
 from onceflow.simulation.kafka import Fate
@@ -242,10 +242,10 @@ def test_statistics_overtake_fetched_records_and_count_them_as_lag(broker):
     env.sleep(3 * QUIET_S)
 
     assert summary(take(reader, 1)) == [(1, b"b")]
-    behind = librdkafka_statistics.parse_consumer_stats(documents[-1])[Partition(topic, 0)]
+    behind = consumer_lag_stats.parse_consumer_stats(documents[-1])[Partition(topic, 0)]
     assert (
         behind[:4]
-        == librdkafka_statistics.PartitionLagStats(2, 3, is_at_end=False, has_fetched=True)[:4]
+        == consumer_lag_stats.PartitionLagStats(2, 3, is_at_end=False, has_fetched=True)[:4]
     )
 
 
@@ -270,7 +270,7 @@ class Statistics:
         def is_shown():
             self.messages += self.reader.consume(10, STEP_S)
             shown = (
-                librdkafka_statistics.parse_consumer_stats(self._documents[-1])
+                consumer_lag_stats.parse_consumer_stats(self._documents[-1])
                 if self._documents
                 else {}
             )

@@ -14,13 +14,13 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 from onceflow.errors import OutcomeUnknown, Unreachable
 from onceflow.ids import Partition
-from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import (
+from onceflow.kafka.committed_offsets import (
     CommittedOffsetReader,
     OffsetReadConsistency,
     OffsetsPending,
     commit_as_non_member,
 )
+from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.producer import BlockingCallThread, TransactionalProducer
 from onceflow.limits import SEND_OFFSETS_S_MAX
 
@@ -97,7 +97,7 @@ class Reader:
             return
         at = found[self._partition]
         self.answers[stability] += 1
-        # A new coordinator may not know the last commit yet, see `kafka.offsets`.
+        # A new coordinator may not know the last commit yet, see `kafka.committed_offsets`.
         known = before if stability is OffsetReadConsistency.PROVEN else before - 1
         assert known <= (at.offset or 0) <= self._committer.tried
         assert at.metadata == (f"at {at.offset}" if at.offset else "")

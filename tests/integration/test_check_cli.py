@@ -11,7 +11,7 @@ import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from onceflow.cli import main
-from onceflow.kafka.broker_probe import PROBE_PREFIX
+from onceflow.kafka.cluster_inspection import PROBE_PREFIX
 
 pytestmark = pytest.mark.kafka
 

@@ -15,15 +15,15 @@ from harness.commands.operated_app import OperatedApp
 from harness.kafka.topics import UNLIMITED_RETENTION, committed_values
 from onceflow import limits
 from onceflow.cli import dlq
-from onceflow.decisions.commit.commit_marker import (
+from onceflow.decisions.commit.offset_metadata_codec import (
     CommitMarker,
     MarkerWatermark,
     PartitionReleaseState,
 )
 from onceflow.ids import CommitEpoch, Incarnation, Partition
 from onceflow.kafka.changelog_reader import read_to_end
+from onceflow.kafka.committed_offsets import commit_as_non_member
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import commit_as_non_member
 from onceflow.limits import REPLAY_DEAD_LETTERS_MAX
 from onceflow.operate.dlq import redrive
 

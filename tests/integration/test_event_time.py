@@ -18,11 +18,11 @@ from harness.kafka.topics import UNLIMITED_RETENTION, read_committed_records
 from harness.waiting import until
 from harness.workers.app_workers import Program
 from onceflow.cli import main
-from onceflow.decisions.commit.commit_marker import parse_marker
-from onceflow.engine.execution.timestamp_propagation import EventTimeHeader, parse_time_header
+from onceflow.decisions.commit.offset_metadata_codec import parse_marker
+from onceflow.engine.execution.output_timestamp_policy import EventTimeHeader, parse_time_header
 from onceflow.ids import Partition
+from onceflow.kafka.committed_offsets import CommittedOffsetReader, OffsetReadConsistency
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import CommittedOffsetReader, OffsetReadConsistency
 
 pytestmark = pytest.mark.kafka
 

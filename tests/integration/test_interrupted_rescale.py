@@ -9,7 +9,7 @@ from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 import onceflow
-from onceflow.engine.tables.row_layouts import create_row_decoder
+from onceflow.engine.tables.row_decoders import create_row_decoder
 from onceflow.ids import Partition
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig

@@ -14,8 +14,8 @@ from harness.kafka.wire_format import Api
 from onceflow.errors import NameRefused, TopologyError, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin, LogStartAndEndOffsets
+from onceflow.kafka.committed_offsets import CommittedOffsetReader
 from onceflow.kafka.configuration import ClientConfig, ClientHooks, build_producer_config
-from onceflow.kafka.offsets import CommittedOffsetReader
 from onceflow.kafka.producer import TransactionalProducer
 from onceflow.observe.rdkafka_metrics import RdkafkaStatisticsCollector
 

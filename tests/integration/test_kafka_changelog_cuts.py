@@ -11,8 +11,8 @@ from harness.kafka.proxy import KafkaProxy
 from harness.kafka.topics import fill
 from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader
+from onceflow.kafka.committed_offsets import commit_as_non_member
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import commit_as_non_member
 
 pytestmark = pytest.mark.kafka
 

@@ -19,13 +19,13 @@ from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import warn_of_orphaned_records
 from onceflow.errors import Unreachable
 from onceflow.ids import Partition
-from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import (
+from onceflow.kafka.committed_offsets import (
     CommittedOffsetReader,
     OffsetAndMetadata,
     OffsetReadConsistency,
     OffsetsPending,
 )
+from onceflow.kafka.configuration import ClientConfig
 
 pytestmark = pytest.mark.kafka
 

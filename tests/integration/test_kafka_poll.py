@@ -22,8 +22,8 @@ from onceflow.errors import DataAtRisk, Fenced, TransactionAborted, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.backpressure import BackpressureState
 from onceflow.kafka.configuration import ClientHooks, GroupProtocol
+from onceflow.kafka.consumer_lag_stats import parse_consumer_stats
 from onceflow.kafka.group_membership import close_group_member
-from onceflow.kafka.librdkafka_statistics import parse_consumer_stats
 from onceflow.kafka.poll_thread import PollLimits
 from onceflow.kafka.records import UNREADABLE_NAME
 

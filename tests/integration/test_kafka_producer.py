@@ -29,13 +29,13 @@ from onceflow.errors import (
 )
 from onceflow.ids import Partition
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
-from onceflow.kafka.configuration import ClientConfig, GroupProtocol
-from onceflow.kafka.offsets import (
+from onceflow.kafka.committed_offsets import (
     CommittedOffsetReader,
     OffsetAndMetadata,
     OffsetReadConsistency,
     OffsetsPending,
 )
+from onceflow.kafka.configuration import ClientConfig, GroupProtocol
 from onceflow.kafka.partitioner import partition_for
 from onceflow.kafka.producer import (
     BlockingCallThread,

@@ -14,13 +14,13 @@ from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin, describe_group
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
-from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import (
+from onceflow.kafka.committed_offsets import (
     CommittedOffsetReader,
     OffsetAndMetadata,
     OffsetReadConsistency,
     commit_as_non_member,
 )
+from onceflow.kafka.configuration import ClientConfig
 
 pytestmark = pytest.mark.kafka
 

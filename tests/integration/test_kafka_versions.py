@@ -12,7 +12,7 @@ import pytest
 from onceflow.demo.postgres_schema import OFF
 from onceflow.demo.runner import DemoRunOptions, run_demo
 from onceflow.demo.topic_and_table_names import POSTGRES_VARIABLE
-from onceflow.kafka.broker_probe import fetch_api_versions
+from onceflow.kafka.cluster_inspection import fetch_api_versions
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.group_membership import supports_consumer_protocol
 from onceflow.localkafka.cluster import LocalKafka

@@ -14,7 +14,7 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from onceflow.cli import main
-from onceflow.decisions.commit.commit_marker import CommitMarker
+from onceflow.decisions.commit.offset_metadata_codec import CommitMarker
 from onceflow.ids import CommitEpoch, Incarnation, Partition
 from onceflow.kafka.changelog_reader import fetch_next_timestamps
 from onceflow.kafka.configuration import ClientConfig

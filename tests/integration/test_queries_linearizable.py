@@ -46,7 +46,7 @@ SOURCE = """
         from onceflow.decisions.query_routing import PartitionOwnershipStatus
         from onceflow.engine.clients.kafka_clients import KafkaClients
         from onceflow.engine.runtime.query_service import QueryService
-        from onceflow.kafka.offsets import OffsetReadConsistency
+        from onceflow.kafka.committed_offsets import OffsetReadConsistency
 
         QueryService.get_ownership_from_marker = lambda *_: PartitionOwnershipStatus.OURS
         read = KafkaClients.read_offsets

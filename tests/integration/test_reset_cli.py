@@ -20,13 +20,13 @@ from harness.commands.operated_app import (
 )
 from harness.sinks.sqlite_participant import SqliteParticipant
 from onceflow import limits
-from onceflow.decisions.commit.commit_marker import CommitMarker
+from onceflow.decisions.commit.offset_metadata_codec import CommitMarker
 from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.errors import Unreachable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter
+from onceflow.kafka.committed_offsets import commit_as_non_member
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import commit_as_non_member
 from onceflow.operate.reset import execute
 from onceflow.operate.reset.planning import RESET_GUARD
 from onceflow.sinks.gid import Scope

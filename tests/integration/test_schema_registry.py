@@ -26,7 +26,7 @@ from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import OnceflowError, SerializationError
 from onceflow.kafka.partitioner import partition_for
 from onceflow.operate.check.rules import FindingLevel
-from onceflow.operate.check.schemas import check_schema_compatibility
+from onceflow.operate.check.schema_compatibility import check_schema_compatibility
 from onceflow.operate.schema_decoding import decode_key_and_value
 from onceflow.schemas.protobuf import ProtobufSchema
 from onceflow.schemas.registered_schema import encode_schema_prefix

@@ -21,7 +21,7 @@ from onceflow.errors import (
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.sinks import Delete, MySQL
 from onceflow.sinks.mysql.session import MySQLSession
-from onceflow.sinks.mysql.table_checks import MARKERS
+from onceflow.sinks.mysql.startup_checks import MARKERS
 from onceflow.sinks.participant import FinishOutcome, MarkerRow, Standing
 
 W, V = Incarnation("w1"), Incarnation("v2")

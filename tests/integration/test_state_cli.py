@@ -7,7 +7,7 @@ import json
 import pytest
 
 from harness.commands.operated_app import OperatedApp
-from onceflow.columns.aggregate_row_codec import (
+from onceflow.columns.window_state_codec import (
     NumberKind,
     WindowRowCodec,
     encode_window_key_prefix,

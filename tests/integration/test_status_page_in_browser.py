@@ -29,7 +29,7 @@ from onceflow.http.server import HttpDataSources, HttpServer, ListenAddress, Lis
 from onceflow.limits import PAGE_PARTITIONS_MAX
 from onceflow.observe.health import WorkerHealth
 from onceflow.observe.metrics import WorkerMetrics
-from onceflow.observe.status_snapshot import WorkerStatusValues, truncate_rows
+from onceflow.observe.status_page_data import WorkerStatusValues, truncate_rows
 
 ANY_PORT = ListenAddress(port=0, origin=ListenAddressOrigin.EXPLICIT)
 

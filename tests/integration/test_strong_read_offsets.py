@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka import Consumer, TopicCollection, TopicPartition
 
 from harness.commands.operated_app import AppWithWorkers, apps_in_folder, running_coordinator
-from onceflow.decisions.commit.commit_marker import (
+from onceflow.decisions.commit.offset_metadata_codec import (
     OffsetBackupRecord,
     PartitionReleaseState,
     parse_marker,
@@ -18,12 +18,12 @@ from onceflow.engine.clients.offset_backup import encode_backup_record
 from onceflow.engine.clients.worker_context import offset_backup_topic_name
 from onceflow.ids import Partition
 from onceflow.kafka.blocking_admin_requests import CONSUMER_OFFSETS_TOPIC
-from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import (
+from onceflow.kafka.committed_offsets import (
     CommittedOffsetReader,
     CoordinatorProbePartition,
     OffsetReadConsistency,
 )
+from onceflow.kafka.configuration import ClientConfig
 
 pytestmark = pytest.mark.kafka
 

@@ -17,7 +17,7 @@ from harness.sinks.sqlite_participant import SqliteParticipant
 from onceflow.cli.shared_options import now_ms
 from onceflow.coordinator.messages import Leased, TxnLogCommand
 from onceflow.coordinator.transaction_log_client import CoordinatorClient
-from onceflow.decisions.commit.commit_marker import CommitMarker
+from onceflow.decisions.commit.offset_metadata_codec import CommitMarker
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.sinks.gid import Scope
 from onceflow.supervisor.embedded_coordinator import find_running_coordinator

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness.sampling import examples
-from onceflow.coordinator import app_transaction_log
+from onceflow.coordinator import transaction_log_state
 from onceflow.coordinator.messages import (
     Aborted,
     Begun,
@@ -77,8 +77,8 @@ ENTRIES = st.lists(
 @pytest.fixture(scope="module", autouse=True)
 def few_are_kept():
     with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(app_transaction_log._CAPACITY, TxnCategory.ENDED, 3)
-        patch.setattr(app_transaction_log.limits, "COORDINATOR_FORGOTTEN_KEPT", 2)
+        patch.setitem(transaction_log_state._CAPACITY, TxnCategory.ENDED, 3)
+        patch.setattr(transaction_log_state.limits, "COORDINATOR_FORGOTTEN_KEPT", 2)
         yield
 
 

@@ -14,7 +14,7 @@ from random import Random
 import pytest
 
 from harness.sampling import seeds
-from onceflow.decisions.commit.commit_marker import (
+from onceflow.decisions.commit.offset_metadata_codec import (
     CommitEpoch,
     CommitMarker,
     Incarnation,

@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness.sampling import examples
-from onceflow.columns import column_extraction, windowed_aggregation
-from onceflow.columns.aggregate_row_codec import decode_window_start_ms
+from onceflow.columns import aggregate_input_extraction, windowed_aggregation
 from onceflow.columns.record_batch import RecordBatch
+from onceflow.columns.window_state_codec import decode_window_start_ms
 from onceflow.columns.windowed_aggregation import AggregateSpec, ColumnarWindowAggregator
 from onceflow.errors import ColumnDecodeError, ProcessingError
 
@@ -96,7 +96,7 @@ class Worker:
     def limit(self):
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(windowed_aggregation, "FEW_RECORDS_MAX", self.few_records_max)
-            patch.setattr(column_extraction, "FEW_RECORDS_MAX", self.few_records_max)
+            patch.setattr(aggregate_input_extraction, "FEW_RECORDS_MAX", self.few_records_max)
             yield
 
     def values(self, windows):

@@ -17,10 +17,10 @@ from faust.serializers.registry import Registry
 
 from harness.driver.table_driver import TableDriver, make_app
 from harness.sampling import seeds
-from onceflow.engine.serde import json_codec, typed_json
+from onceflow.engine.serde import json_codec, type_preserving_json
 from onceflow.engine.serde.flat_records import build_flat_record_encoder
+from onceflow.engine.serde.structured_type_codecs import with_json_fast_path
 from onceflow.engine.serde.topic_codecs import build_value_decoder
-from onceflow.engine.serde.typed_codecs import with_json_fast_path
 
 json_codec.install_json_codec()
 
@@ -156,8 +156,8 @@ def test_tables_and_topics_get_the_bytes_of_the_general_encoder(model, seed):
         record = draw_record(random, model)
         assert outcome(encode_for_topic, record) == outcome(encode_in_general, record)
         for given in (model, None, Named):
-            assert outcome(typed_json.encode_typed_value, record, given) == outcome(
-                typed_json._write_with_round_trip, record, given
+            assert outcome(type_preserving_json.encode_typed_value, record, given) == outcome(
+                type_preserving_json._write_with_round_trip, record, given
             )
 
 
@@ -198,7 +198,7 @@ async def test_a_table_keeps_a_record_as_it_was_when_it_was_set(model, tmp_path)
 def test_ordinary_records_use_the_flat_encoder(model):
     record = model("a", 1.5)
     assert build_flat_record_encoder(model)(record) == record.dumps(serializer="json")
-    assert typed_json._get_flat_record_encoder(model) is not None
+    assert type_preserving_json._get_flat_record_encoder(model) is not None
 
 
 @pytest.mark.parametrize("model", FLAT + OTHERS)

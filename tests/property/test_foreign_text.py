@@ -26,7 +26,7 @@ from onceflow.cli.record_formatting import (
 from onceflow.cli.sink_transaction_actions import print_document
 from onceflow.cli.topology import print_topology
 from onceflow.engine.runtime.topology_description import AgentNode, Topology
-from onceflow.engine.tables.row_layouts import iter_key_encodings, prefix_encodings
+from onceflow.engine.tables.row_decoders import iter_key_encodings, prefix_encodings
 from onceflow.errors import ConfigError
 from onceflow.http.status_page import render_status_page
 from onceflow.ids import Partition
@@ -34,7 +34,7 @@ from onceflow.kafka.records import RecordRun
 from onceflow.observe import logs, metric_definitions
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.metrics import WorkerMetrics
-from onceflow.operate.records.line_parser import InputLine, KeyTimeExtractor
+from onceflow.operate.records.input_line_reader import InputLine, KeyTimeExtractor
 from onceflow.operate.state.table_reader import StateQueryResult, StateRow, TableChangelogSource
 from onceflow.text_sanitizing import escape_controls, format_json, format_one_line
 

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness.sampling import examples
-from onceflow.engine.execution.processing_gate import RecordDeliveryGate, SubscriptionCursor
+from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate, SubscriptionCursor
 from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.errors import InvariantViolation
 from onceflow.ids import AttemptId, Partition

@@ -21,7 +21,9 @@ from hypothesis.stateful import (
 from harness.sampling import examples
 from harness.state.task_stores import open_store
 from onceflow.errors import DeserializationError
-from onceflow.state.key_encoding import (
+from onceflow.state.rocksdb_database import StoreMemoryBudget
+from onceflow.state.task_store import TableChanges
+from onceflow.state.window_key_codec import (
     build_window_store_key,
     decode_sortable_seconds,
     encode_sortable_seconds,
@@ -29,8 +31,6 @@ from onceflow.state.key_encoding import (
     split_window_key,
     to_changelog_key,
 )
-from onceflow.state.rocksdb_database import StoreMemoryBudget
-from onceflow.state.task_store import TableChanges
 
 BOUNDS = st.floats(allow_nan=False, allow_infinity=False)
 JSON = st.recursive(

@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 
 from harness.sampling import examples
 from onceflow.columns import windowed_aggregation
-from onceflow.columns.aggregate_row_codec import decode_window_start_ms
 from onceflow.columns.aggregate_spec import json_object, key_at_start
 from onceflow.columns.record_batch import RecordBatch
+from onceflow.columns.window_state_codec import decode_window_start_ms
 from onceflow.columns.windowed_aggregation import AggregateSpec, ColumnarWindowAggregator
 
 NUMBERS = {

@@ -8,9 +8,9 @@ from __future__ import annotations
 import pytest
 
 from onceflow_consensus.testing.simulator.__main__ import main
-from onceflow_consensus.testing.simulator.engines_under_test import ENGINES
+from onceflow_consensus.testing.simulator.engine_invariants import ENGINES
 from onceflow_consensus.testing.simulator.fault_plan import generate_plan
-from onceflow_consensus.testing.simulator.known_bugs import KNOWN_BUGS
+from onceflow_consensus.testing.simulator.injected_bugs import KNOWN_BUGS
 from onceflow_consensus.testing.simulator.mutation_testing import (
     Mutation,
     StaleMutationError,

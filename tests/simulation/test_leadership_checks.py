@@ -18,7 +18,7 @@ from onceflow_consensus.raft.node import RaftNode
 from onceflow_consensus.raft.options import RaftOptions
 from onceflow_consensus.storage import WriteRequest
 from onceflow_consensus.testing.simulator.disks import create_disk
-from onceflow_consensus.testing.simulator.engines_under_test import EngineInvariantChecker
+from onceflow_consensus.testing.simulator.engine_invariants import EngineInvariantChecker
 from onceflow_consensus.testing.simulator.fault_plan import DiskKind, generate_plan
 from onceflow_consensus.testing.simulator.safety_checker import (
     CheckedProperty,

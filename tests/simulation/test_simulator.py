@@ -16,9 +16,9 @@ from onceflow_consensus.storage import WriteRequest
 from onceflow_consensus.testing.memory_disk import MemoryDisk, PowerCutError
 from onceflow_consensus.testing.simulator.__main__ import main
 from onceflow_consensus.testing.simulator.disks import create_disk
-from onceflow_consensus.testing.simulator.engines_under_test import ENGINES
+from onceflow_consensus.testing.simulator.engine_invariants import ENGINES
 from onceflow_consensus.testing.simulator.fault_plan import DiskKind, generate_plan
-from onceflow_consensus.testing.simulator.known_bugs import KNOWN_BUGS
+from onceflow_consensus.testing.simulator.injected_bugs import KNOWN_BUGS
 from onceflow_consensus.testing.simulator.mutation_testing import apply_mutation
 from onceflow_consensus.testing.simulator.runner import (
     format_number_ranges,

@@ -9,7 +9,7 @@ from unittest.mock import patch
 from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
 from onceflow.engine.event_time import window_closing
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.tables.row_layouts import RowFilter
+from onceflow.engine.tables.row_decoders import RowFilter
 from onceflow.operate.state.table_reader import find_table_changelog, read_state_from_changelog
 from onceflow.operate.upgrade.cutover import roll_back
 from onceflow.simulation.runner import temporary_run_directory

@@ -16,7 +16,7 @@ from onceflow_consensus.errors import FrameRefused, GroupUnreachable, RequestRef
 from onceflow_consensus.transport import codec
 from onceflow_consensus.transport.addresses import Address, create_client_tls_context
 from onceflow_consensus.transport.connection import FramedConnection
-from onceflow_consensus.transport.peers import open_framed_connection
+from onceflow_consensus.transport.peer_connections import open_framed_connection
 
 Result = TypeVar("Result")
 

@@ -40,7 +40,7 @@ from onceflow.observe.coordinator_monitoring import (
     NodeStatusReport,
     WriteLatencyHistogram,
 )
-from onceflow.observe.status_snapshot import (
+from onceflow.observe.status_page_data import (
     CoordinatorNodeRow,
     InDoubtTransactionRow,
     TruncatedRows,

@@ -25,7 +25,7 @@ def handback(app_path: AppPath) -> None:
 
     Example: onceflow handback shop:app
     """
-    from onceflow.operate.faust_handback import prepare_changelogs_for_faust
+    from onceflow.operate.faust_changelog_repair import prepare_changelogs_for_faust
 
     for partition, records in asyncio.run(
         prepare_changelogs_for_faust(load_connected_app(app_path, None))

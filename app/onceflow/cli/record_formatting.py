@@ -24,7 +24,7 @@ from onceflow.cli.console_output import (
 )
 from onceflow.cli.shared_options import OutputOption
 from onceflow.columns.json_parsing import encode_plain_json
-from onceflow.engine.tables.row_layouts import decode_for_display
+from onceflow.engine.tables.row_decoders import decode_for_display
 from onceflow.kafka.records import RecordRun
 from onceflow.operate.dlq.dead_letters import (
     DeadLetter,
@@ -35,12 +35,12 @@ from onceflow.operate.dlq.dead_letters import (
 )
 from onceflow.operate.dlq.redrive import PlannedRedrive, RedriveStatus
 from onceflow.operate.progress_reporting import pluralize
-from onceflow.operate.records.json_records import build_record_document, encode_bytes_for_json
-from onceflow.operate.records.trial_run import (
+from onceflow.operate.records.in_memory_app_runner import (
     DecodedDeadLetter,
     DecodedOutputRecord,
     InMemoryAppRun,
 )
+from onceflow.operate.records.json_records import build_record_document, encode_bytes_for_json
 from onceflow.operate.replay.runner import ReplayedInputRecord
 from onceflow.operate.replay.state_comparison import ChangedEntry
 from onceflow.operate.schema_decoding import decode_with_schema

@@ -152,7 +152,7 @@ def reset(
         check_reset_allowed,
         plan_reset,
     )
-    from onceflow.operate.upgrade.dead_letters import add_version_effects_to_reset_plan
+    from onceflow.operate.upgrade.dead_letter_impact import add_version_effects_to_reset_plan
 
     request = begin.to_request()
     coordinator = CoordinatorCliOptions(endpoints=begin.endpoints, timeout_s=begin.timeout_s)

@@ -40,7 +40,7 @@ from onceflow.coordinator.messages import (
     TxnState,
 )
 from onceflow.coordinator.transaction_log_client import CoordinatorClient
-from onceflow.decisions.commit.commit_marker import PartitionReleaseState
+from onceflow.decisions.commit.offset_metadata_codec import PartitionReleaseState
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation

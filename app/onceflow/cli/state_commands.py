@@ -28,7 +28,7 @@ from onceflow.cli.target_app_options import AppPath, BrokerOption, load_connecte
 from onceflow.cli.transaction_log_connection import CoordinatorCliOptions, Endpoints, TimeoutOption
 
 if TYPE_CHECKING:
-    from onceflow.engine.tables.row_layouts import RowFilter
+    from onceflow.engine.tables.row_decoders import RowFilter
     from onceflow.http.query_api import StateQuery
     from onceflow.operate.state.table_reader import StateQueryResult
 
@@ -96,7 +96,7 @@ def get(
 
     Example: onceflow state get shop:app totals alice --at 2h
     """
-    from onceflow.engine.tables.row_layouts import RowFilter, iter_key_encodings
+    from onceflow.engine.tables.row_decoders import RowFilter, iter_key_encodings
     from onceflow.http.query_api import StateQuery
 
     selection = RowFilter(keys=frozenset(iter_key_encodings(key)), timestamp_ms=part.window_ms)
@@ -125,7 +125,7 @@ def scan(
 
     Example: onceflow state scan shop:app totals --prefix al --limit 20
     """
-    from onceflow.engine.tables.row_layouts import RowFilter, prefix_encodings
+    from onceflow.engine.tables.row_decoders import RowFilter, prefix_encodings
     from onceflow.http.query_api import StateQuery
 
     selection = RowFilter(prefixes=prefix_encodings(prefix), timestamp_ms=part.window_ms)

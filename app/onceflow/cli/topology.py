@@ -20,7 +20,7 @@ from onceflow.errors import OnceflowError
 if TYPE_CHECKING:
     from onceflow.engine.runtime.topology_description import TableNode, TopicNode, Topology
     from onceflow.operate.state_history_cost import StateHistoryCost
-    from onceflow.operate.topology import KafkaResources
+    from onceflow.operate.topology_export import KafkaResources
 
 app = typer.Typer()
 
@@ -72,7 +72,7 @@ def topology(
     Example: onceflow topology shop:app --resources -o commands --principal User:shop
     """
     from onceflow.engine.runtime.topology_description import describe_topology
-    from onceflow.operate.topology import (
+    from onceflow.operate.topology_export import (
         format_setup_commands,
         list_required_resources,
         render_mermaid,

@@ -21,9 +21,9 @@ from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
     from onceflow.cli.record_formatting import LocalRunPrinter
+    from onceflow.operate.records.in_memory_app_runner import InMemoryAppRun
     from onceflow.operate.records.input_line_encoder import LineFormat
-    from onceflow.operate.records.line_parser import InputLine
-    from onceflow.operate.records.trial_run import InMemoryAppRun
+    from onceflow.operate.records.input_line_reader import InputLine
 
 app = typer.Typer()
 
@@ -121,7 +121,7 @@ def try_out(
     """
     from onceflow.cli.record_formatting import LocalRunPrinter
     from onceflow.observe.logs import configure_logging
-    from onceflow.operate.records.trial_run import InMemoryAppRun
+    from onceflow.operate.records.in_memory_app_runner import InMemoryAppRun
 
     application = load_runtime(app_path).app
     configure_logging(level="CRITICAL", stream=sys.stderr)
@@ -142,7 +142,7 @@ def build_line_format(key: str | None, time: str | None, separator: str | None) 
     The format says how to find a record's key and timestamp in an input line.
     """
     from onceflow.operate.records.input_line_encoder import LineFormat
-    from onceflow.operate.records.line_parser import KeyTimeExtractor
+    from onceflow.operate.records.input_line_reader import KeyTimeExtractor
 
     if separator is not None and (key is not None or time is not None):
         raise ConfigError(
@@ -203,7 +203,7 @@ def open_input_lines(
 
     If standard input is a terminal, first prompt the user to type records for ``topic``.
     """
-    from onceflow.operate.records.line_parser import stream_line_batches
+    from onceflow.operate.records.input_line_reader import stream_line_batches
 
     if file is None and sys.stdin.isatty():
         print_message(f"Type records for {topic}, one per line. Press Ctrl-D to finish.")

@@ -8,9 +8,9 @@ from functools import cached_property
 from itertools import chain, repeat
 from typing import Any, TypeAlias
 
-from onceflow.columns.aggregate_row_codec import encode_json_numbers
 from onceflow.columns.lazy_pyarrow import ArrowArray, ArrowTable, pa
-from onceflow.decisions.event_time.grace_period import (
+from onceflow.columns.window_state_codec import encode_json_numbers
+from onceflow.decisions.event_time.window_closing_rules import (
     ClosedWindowBounds,
     compute_closed_window_bounds,
 )

@@ -16,6 +16,7 @@ from itertools import groupby
 from typing import Any, BinaryIO, Final, TypeAlias, cast, get_type_hints
 
 from onceflow.columns.arrow_schema import schema_from_annotations
+from onceflow.columns.builtin_scalar_conversion import to_builtin_scalar
 from onceflow.columns.lazy_pyarrow import (
     ArrowArray,
     ArrowBatch,
@@ -27,7 +28,6 @@ from onceflow.columns.lazy_pyarrow import (
     parquet,
     pc,
 )
-from onceflow.columns.scalar_conversion import to_builtin_scalar
 from onceflow.errors import ConfigError, DataAtRisk, SerializationError
 
 RowValues: TypeAlias = tuple[Any, ...]

@@ -28,8 +28,11 @@ from uuid import UUID
 import msgspec
 import orjson
 
+from onceflow.columns.builtin_scalar_conversion import (
+    may_convert_to_builtin_scalar,
+    to_builtin_scalar,
+)
 from onceflow.columns.pydantic_codec import PydanticWriter, dump_v1_model
-from onceflow.columns.scalar_conversion import may_convert_to_builtin_scalar, to_builtin_scalar
 from onceflow.columns.type_inspection import (
     CLASSES_CACHED_MAX,
     get_field_values,

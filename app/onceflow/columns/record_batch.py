@@ -18,12 +18,6 @@ from operator import attrgetter
 from typing import Any, cast
 
 from onceflow.columns.arrow_schema import RecordDecodingSpec, decoding_type_for_field
-from onceflow.columns.json_decoding import (
-    JsonFieldDecoder,
-    MappingFieldDecoder,
-    create_json_decoder,
-    decode_column,
-)
 from onceflow.columns.json_parsing import parse_iso_time
 from onceflow.columns.lazy_pyarrow import (
     ArrowArray,
@@ -32,6 +26,12 @@ from onceflow.columns.lazy_pyarrow import (
     ArrowSchema,
     ArrowType,
     pa,
+)
+from onceflow.columns.record_field_decoding import (
+    JsonFieldDecoder,
+    MappingFieldDecoder,
+    create_json_decoder,
+    decode_column,
 )
 from onceflow.columns.timestamp_parsing import is_long_numeric_string, parse_timestamp_ms
 from onceflow.errors import ColumnDecodeError, ConfigError

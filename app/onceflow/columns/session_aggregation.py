@@ -32,7 +32,17 @@ from dataclasses import dataclass, field, replace
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from onceflow.columns.aggregate_row_codec import (
+from onceflow.columns.aggregate_input_extraction import (
+    AggregateInputColumns,
+    AggregateInputExtractor,
+    concat_columns,
+)
+from onceflow.columns.aggregate_spec import AggregateSpec, ChangedWindows
+from onceflow.columns.lazy_pyarrow import pa, pc
+from onceflow.columns.record_batch import RecordBatch
+from onceflow.columns.window_aggregate_merge import MERGE_NUMBERS, sum_overflow_error
+from onceflow.columns.window_key_grouping import find_records_before, overflow_safe_sum_type
+from onceflow.columns.window_state_codec import (
     START_BYTES,
     WORD_BYTES,
     NumberKind,
@@ -41,16 +51,6 @@ from onceflow.columns.aggregate_row_codec import (
     column_to_numbers,
     encode_window_key_prefix,
 )
-from onceflow.columns.aggregate_spec import AggregateSpec, ChangedWindows
-from onceflow.columns.column_extraction import (
-    AggregateInputColumns,
-    AggregateInputExtractor,
-    concat_columns,
-)
-from onceflow.columns.lazy_pyarrow import pa, pc
-from onceflow.columns.record_batch import RecordBatch
-from onceflow.columns.window_key_grouping import find_records_before, overflow_safe_sum_type
-from onceflow.columns.window_merge import MERGE_NUMBERS, sum_overflow_error
 from onceflow.decisions.event_time.timer_index import TimerOrSession
 from onceflow.errors import TaskCorrupted
 from onceflow.limits import FEW_RECORDS_MAX, UNFOLDED_RECORDS_MAX

@@ -27,13 +27,13 @@ from itertools import compress
 from math import gcd
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from onceflow.columns.aggregate_row_codec import NumberKind
 from onceflow.columns.lazy_pyarrow import ArrowArray, ArrowTable, ArrowType, pa, pc
-from onceflow.columns.window_merge import Windows, build_store_keys, find_window_slices
+from onceflow.columns.window_aggregate_merge import Windows, build_store_keys, find_window_slices
+from onceflow.columns.window_state_codec import NumberKind
 from onceflow.limits import EVENT_TIME_MS_MAX
 
 if TYPE_CHECKING:
-    from onceflow.columns.column_extraction import AggregateInputColumns
+    from onceflow.columns.aggregate_input_extraction import AggregateInputColumns
 
 
 def overflow_safe_sum_type() -> ArrowType:

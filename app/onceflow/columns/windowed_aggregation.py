@@ -27,11 +27,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from onceflow.columns.aggregate_row_codec import (
-    NumberKind,
-    WindowRowCodec,
-    arrow_type_for_kind,
-    encode_window_key_prefix,
+from onceflow.columns.aggregate_input_extraction import (
+    AggregateInputColumns,
+    AggregateInputExtractor,
+    concat_columns,
 )
 from onceflow.columns.aggregate_spec import (
     AggregateSpec,
@@ -41,20 +40,8 @@ from onceflow.columns.aggregate_spec import (
     json_object,
     key_at_start,
 )
-from onceflow.columns.column_extraction import (
-    AggregateInputColumns,
-    AggregateInputExtractor,
-    concat_columns,
-)
 from onceflow.columns.lazy_pyarrow import ArrowTable, pa, pc, preload_arrow
-from onceflow.columns.window_key_grouping import (
-    WindowTimeSlicer,
-    group_records,
-    group_without_arrow,
-    merge_groups,
-    overflow_safe_sum_type,
-)
-from onceflow.columns.window_merge import (
+from onceflow.columns.window_aggregate_merge import (
     Windows,
     decode_stored_windows,
     filter_open_windows,
@@ -64,7 +51,20 @@ from onceflow.columns.window_merge import (
     merge_row_by_row,
     to_list_columns,
 )
-from onceflow.decisions.event_time.grace_period import ClosedWindowBounds
+from onceflow.columns.window_key_grouping import (
+    WindowTimeSlicer,
+    group_records,
+    group_without_arrow,
+    merge_groups,
+    overflow_safe_sum_type,
+)
+from onceflow.columns.window_state_codec import (
+    NumberKind,
+    WindowRowCodec,
+    arrow_type_for_kind,
+    encode_window_key_prefix,
+)
+from onceflow.decisions.event_time.window_closing_rules import ClosedWindowBounds
 from onceflow.errors import invariant
 from onceflow.limits import CACHED_WINDOW_ROWS_MAX, FEW_RECORDS_MAX, UNFOLDED_RECORDS_MAX
 

@@ -10,7 +10,7 @@ its client may apply a retried write twice. A plain key-value store also could n
 such as "a decision never changes".
 
 - ``messages`` defines the commands and queries.
-- ``app_transaction_log`` holds the log of one application.
+- ``transaction_log_state`` holds the log of one application.
 - ``transaction_log_state_machine`` holds the replicated log of all applications.
 - ``cluster_state_machine`` combines the log with the key-value store.
 - ``transaction_log_client`` contains the clients.

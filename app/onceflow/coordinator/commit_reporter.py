@@ -22,7 +22,6 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from onceflow import limits
-from onceflow.coordinator.app_transaction_log import TxnStep
 from onceflow.coordinator.limits import COORDINATOR_TEXT_BYTES_MAX
 from onceflow.coordinator.messages import (
     EVERY_EPOCH,
@@ -44,7 +43,8 @@ from onceflow.coordinator.messages import (
 )
 from onceflow.coordinator.pending_report_queue import ReportBacklog
 from onceflow.coordinator.transaction_log_client import CoordinatorClient, CoordinatorRejected
-from onceflow.decisions.commit.commit_marker import NO_COMMIT_EPOCH
+from onceflow.coordinator.transaction_log_state import TxnStep
+from onceflow.decisions.commit.offset_metadata_codec import NO_COMMIT_EPOCH
 from onceflow.errors import OnceflowError
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Offset, Partition
 from onceflow.observe import metric_definitions

@@ -12,7 +12,6 @@ from collections import defaultdict, deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from onceflow.coordinator.app_transaction_log import TxnStep
 from onceflow.coordinator.messages import (
     Aborted,
     Begun,
@@ -23,6 +22,7 @@ from onceflow.coordinator.messages import (
     Prepared,
     TxnLogChange,
 )
+from onceflow.coordinator.transaction_log_state import TxnStep
 from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition
 from onceflow.limits import COORDINATOR_BACKLOG_MAX, COORDINATOR_REPORT_CHANGES_MAX
 

@@ -48,7 +48,7 @@ from onceflow.coordinator.messages import (
 )
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.limits import CLUSTER_POLL_TIMEOUT_S, PAGE_ROWS_MAX
-from onceflow.observe.status_snapshot import (
+from onceflow.observe.status_page_data import (
     CoordinatorNodeRow,
     InDoubtTransactionRow,
     redact_and_truncate,

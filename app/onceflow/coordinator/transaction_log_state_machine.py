@@ -2,7 +2,7 @@
 
 It implements the interface in ``onceflow_consensus.state_machine``. The state depends only on the
 commands and on the replicated log's clock. This module handles commands, queries, alarms and
-snapshots. ``app_transaction_log`` holds the state of each application.
+snapshots. ``transaction_log_state`` holds the state of each application.
 
 - Commands with oversized strings, lists or numbers are rejected. Nodes with different limits would
   diverge, so changing a limit requires incrementing ``messages.FORMAT_VERSION``.
@@ -24,13 +24,6 @@ from typing import Any, TypeVar
 import msgspec
 
 from onceflow.coordinator import limits
-from onceflow.coordinator.app_transaction_log import (
-    DECISIONS,
-    AppTxnLogState,
-    LogCommandTimestamps,
-    TxnLogState,
-    categorize_txn,
-)
 from onceflow.coordinator.messages import (
     Aborted,
     AlarmsPage,
@@ -72,6 +65,13 @@ from onceflow.coordinator.messages import (
     decode_command,
     decode_query,
     encode_response,
+)
+from onceflow.coordinator.transaction_log_state import (
+    DECISIONS,
+    AppTxnLogState,
+    LogCommandTimestamps,
+    TxnLogState,
+    categorize_txn,
 )
 from onceflow_consensus.errors import SnapshotUnreadable
 from onceflow_consensus.limits import SNAPSHOT_CHUNK_BYTES

@@ -33,7 +33,10 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from onceflow.decisions.commit.commit_marker import PROBATION_ATTEMPTS, count_single_record_attempts
+from onceflow.decisions.commit.offset_metadata_codec import (
+    PROBATION_ATTEMPTS,
+    count_single_record_attempts,
+)
 from onceflow.errors import invariant
 from onceflow.ids import Offset, OnRetriesExhausted, Partition
 from onceflow.limits import CAREFUL_GROWTH, CAREFUL_RECORDS_MAX

@@ -31,7 +31,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum, StrEnum, auto
 
-from onceflow.decisions.commit.commit_marker import CommitMarker, PartitionReleaseState
+from onceflow.decisions.commit.offset_metadata_codec import CommitMarker, PartitionReleaseState
 from onceflow.ids import CommitEpoch, Incarnation
 
 

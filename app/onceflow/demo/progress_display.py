@@ -33,7 +33,7 @@ from rich.progress import (
 from rich.table import Table
 from rich.text import Text
 
-from onceflow.decisions.commit.commit_marker import (
+from onceflow.decisions.commit.offset_metadata_codec import (
     CommittedOffset,
     PartitionReleaseState,
     parse_marker,
@@ -50,8 +50,8 @@ from onceflow.errors import DataAtRisk
 from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import ChangelogReader
+from onceflow.kafka.committed_offsets import CommittedOffsetReader, OffsetReadConsistency
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import CommittedOffsetReader, OffsetReadConsistency
 from onceflow.text_sanitizing import escape_controls
 
 _LINES = 10

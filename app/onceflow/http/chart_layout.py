@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple
 
-from onceflow.observe.status_snapshot import TREND_S, DiagramNode, DiagramNodeKind, TopologyDiagram
+from onceflow.observe.status_page_data import TREND_S, DiagramNode, DiagramNodeKind, TopologyDiagram
 
 WIDTH, HEIGHT = 600, 60
 

@@ -65,7 +65,7 @@ from onceflow.observe.health import HealthVerdict, WorkerHealth
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.metrics import EXPOSITION_CONTENT_TYPE
-from onceflow.observe.status_snapshot import WorkerStatusDocument
+from onceflow.observe.status_page_data import WorkerStatusDocument
 from onceflow.settings import host_port
 from onceflow.text_sanitizing import format_json
 

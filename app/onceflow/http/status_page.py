@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from onceflow.http.chart_layout import FlowDirection, layout_topology, layout_trend_plot
 from onceflow.limits import PAGE_IN_DOUBT_S, PAGE_STALE_S
 from onceflow.observe.coordinator_monitoring import NodeStatusDocument
-from onceflow.observe.status_snapshot import WorkerStatusDocument
+from onceflow.observe.status_page_data import WorkerStatusDocument
 from onceflow.text_sanitizing import escape_controls, format_duration, format_timestamp
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ Code outside this package never sees a KafkaException. The main modules are:
 - Producing: ``producer`` writes transactions, ``idempotent_producer`` sends at least once, and
   ``partitioner`` maps keys to partitions.
 - Administration: ``admin`` and ``blocking_admin_requests`` handle topics and log offsets.
-  ``offsets`` reads committed offsets and their metadata.
-- Support: ``configuration``, ``errors``, ``authentication``, ``oauth_tokens`` and
-  ``librdkafka_statistics``. ``blocking_call_thread`` keeps blocking calls off the event loop.
+  ``committed_offsets`` reads committed offsets and their metadata.
+- Support: ``configuration``, ``errors``, ``authentication_state``, ``oauth_tokens`` and
+  ``consumer_lag_stats``. ``blocking_call_thread`` keeps blocking calls off the event loop.
 """

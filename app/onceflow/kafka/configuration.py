@@ -18,7 +18,7 @@ from confluent_kafka import libversion
 
 from onceflow.errors import ConfigError
 from onceflow.ids import GroupProtocol
-from onceflow.kafka.authentication import AuthenticationState, get_authentication_state
+from onceflow.kafka.authentication_state import AuthenticationState, get_authentication_state
 from onceflow.limits import BATCH_BYTES
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger

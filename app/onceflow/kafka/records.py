@@ -1,8 +1,7 @@
 """Converts polled Kafka messages into column-oriented batches (`RecordRun`).
 
 A batch holds consecutive records of one partition. It is built once, is never changed afterwards,
-and is read by the event loop. This module must not import confluent_kafka, so that pure code and
-tests can build batches directly.
+and is read by the event loop. It holds no client objects, so tests can build batches directly.
 
 ``build_record_runs`` is the hot path of the poll thread, at about 0.4 us per record. It reads each
 field with ``map`` and an unbound method of ``confluent_kafka.Message``, which is the cheapest way

@@ -34,7 +34,7 @@ from confluent_kafka import KafkaError
 
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.ids import ListenerAddress, Partition
-from onceflow.kafka.aiokafka_options import build_aiokafka_options
+from onceflow.kafka.aiokafka_security_options import build_aiokafka_options
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.errors import classify_error
 

@@ -3,7 +3,7 @@
 The node's event loop publishes a status report several times a second. The HTTP thread reads only
 the latest report, never the node itself. An old report therefore reveals a stalled event loop.
 
-Reports are immutable, as in ``status_snapshot``. The fields of ``NodeStatusDocument`` are a public
+Reports are immutable, as in ``status_page_data``. The fields of ``NodeStatusDocument`` are a public
 interface (``/status.json``).
 """
 
@@ -35,7 +35,7 @@ from onceflow.observe.metric_definitions import (
     NODE_METRIC_PREFIX,
     MetricKind,
 )
-from onceflow.observe.status_snapshot import (
+from onceflow.observe.status_page_data import (
     DOCUMENT_FORMAT,
     CoordinatorNodeRow,
     InDoubtTransactionRow,

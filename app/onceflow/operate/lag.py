@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import NamedTuple
 
-from onceflow.decisions.commit.commit_marker import (
+from onceflow.decisions.commit.offset_metadata_codec import (
     CommitMarker,
     OffsetBackupRecord,
     PartitionReleaseState,
@@ -33,13 +33,13 @@ from onceflow.errors import DataAtRisk, OnceflowError
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.admin import ABSENT, ConsumerGroupInfo, KafkaAdmin, describe_group
 from onceflow.kafka.changelog_reader import fetch_next_timestamps, read_to_end
-from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import (
+from onceflow.kafka.committed_offsets import (
     CommittedOffsetReader,
     OffsetAndMetadata,
     OffsetReadConsistency,
     OffsetsPending,
 )
+from onceflow.kafka.configuration import ClientConfig
 from onceflow.limits import ADMIN_S_MAX
 from onceflow.operate.target_app import CommandTarget
 

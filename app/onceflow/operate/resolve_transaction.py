@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from enum import Enum, StrEnum
 from typing import TYPE_CHECKING
 
-from onceflow.decisions.commit.commit_marker import (
+from onceflow.decisions.commit.offset_metadata_codec import (
     CommitMarker,
     CommittedOffset,
     explain_lost_offsets,
@@ -29,7 +29,7 @@ from onceflow.decisions.commit.prepared_txn_recovery import collect_committed_ep
 from onceflow.engine.clients.kafka_clients import read_offsets_by_owner
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
-from onceflow.kafka.offsets import OffsetsPending
+from onceflow.kafka.committed_offsets import OffsetsPending
 from onceflow.sinks.participant import MarkerRow
 
 if TYPE_CHECKING:

@@ -30,23 +30,23 @@ from onceflow.engine.clients.upgrade_metadata import (
     find_manifest,
     find_standby_plan,
 )
-from onceflow.engine.clients.upgrade_role import find_role
+from onceflow.engine.clients.upgrade_role_enforcement import find_role
 from onceflow.engine.clients.worker_context import offset_backup_topic_name, wall_ms
 from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.stores.structured_value_codec import convert_keys_to_declared_types
 from onceflow.engine.stores.table_base import StoredTable
-from onceflow.engine.stores.typed_value_codec import convert_keys_to_declared_types
-from onceflow.engine.tables.row_layouts import TableRowDecoder, iter_key_encodings
+from onceflow.engine.tables.row_decoders import TableRowDecoder, iter_key_encodings
 from onceflow.errors import ConfigError, DataAtRisk, OnceflowError, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin, describe_group
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
-from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import (
+from onceflow.kafka.committed_offsets import (
     CommittedOffsetReader,
     OffsetReadConsistency,
     get_non_member_metadata,
 )
+from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.partitioner import partition_for
 from onceflow.kafka.producer import TransactionalProducer, fence_transactional_id
 from onceflow.limits import ADMIN_S_MAX, FENCE_S_MAX

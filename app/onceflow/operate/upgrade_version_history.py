@@ -11,15 +11,15 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from onceflow.decisions.commit.commit_marker import OffsetBackupRecord
+from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, UpgradeRole, UpgradeStage
-from onceflow.engine.clients.upgrade_metadata import MetadataRecords, find_manifest
-from onceflow.engine.clients.upgrade_role import find_role, find_version_info
-from onceflow.engine.clients.upgrade_version_history import (
+from onceflow.engine.clients.cross_version_dead_letters import (
     AgentNames,
     find_retired_versions,
     select_records_kept_after_retirement,
 )
+from onceflow.engine.clients.upgrade_metadata import MetadataRecords, find_manifest
+from onceflow.engine.clients.upgrade_role_enforcement import find_role, find_version_info
 from onceflow.engine.runtime.retired_version_check import (
     find_sibling_versions,
     read_version_metadata,

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, cast, o
 import msgspec
 
 from onceflow.columns.plain_data_conversion import json_default
-from onceflow.decisions.outbox import Progress
+from onceflow.decisions.outbox_progress import Progress
 from onceflow.errors import (
     LaterVersion,
     ParticipantUnavailable,

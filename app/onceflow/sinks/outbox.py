@@ -26,7 +26,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import NamedTuple, Self
 
-from onceflow.decisions.outbox import Progress
+from onceflow.decisions.outbox_progress import Progress
 from onceflow.errors import ConfigError, ParticipantUnavailable, invariant
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.participant import EncodedRows

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 import msgspec
 
-from onceflow.decisions.outbox import Progress
+from onceflow.decisions.outbox_progress import Progress
 from onceflow.errors import LaterVersion, ParticipantUnavailable, RowsRefused, SerializationError
 from onceflow.limits import OUTBOX_MESSAGE_BYTES_MAX, OUTBOX_UNTOLD_MAX
 from onceflow.output_name_suffix import add_name_suffix

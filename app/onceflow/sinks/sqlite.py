@@ -31,8 +31,8 @@ from uuid import UUID
 
 import msgspec
 
+from onceflow.columns.builtin_scalar_conversion import to_builtin_scalar
 from onceflow.columns.plain_data_conversion import json_default
-from onceflow.columns.scalar_conversion import to_builtin_scalar
 from onceflow.environment import env, token_hex
 from onceflow.errors import (
     ConfigError,

@@ -19,9 +19,9 @@ from typing import Final
 
 from onceflow.errors import DeserializationError
 from onceflow.limits import RESTORE_CHUNK_BYTES, RESTORE_CHUNK_RECORDS
-from onceflow.state.key_encoding import from_changelog_keys
 from onceflow.state.set_table_codec import set_operations_to_rows
 from onceflow.state.task_store import TableChanges, TaskStore
+from onceflow.state.window_key_codec import from_changelog_keys
 
 
 class StoreKeyLayout(Enum):
@@ -30,7 +30,7 @@ class StoreKeyLayout(Enum):
     PLAIN = "plain"
     """Store keys are identical to changelog keys."""
     WINDOWED = "windowed"
-    """Each store key begins with the window's start and end. See ``key_encoding``."""
+    """Each store key begins with the window's start and end. See ``window_key_codec``."""
     SETS = "sets"
     """The table's values are sets, and each member has its own store key.
 

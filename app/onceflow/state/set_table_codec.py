@@ -8,7 +8,7 @@ https://github.com/faust-streaming/faust/blob/v0.15.3/faust/tables/sets.py
 In the store, each member is a separate row with an empty value. So adding a member to a large set
 writes only one row, and each operation only writes or deletes rows. The key of a row is::
 
-    16 bytes  the window bounds, only in windowed tables (see ``key_encoding``)
+    16 bytes  the window bounds, only in windowed tables (see ``window_key_codec``)
     4 bytes   the length of the set's key
     n bytes   the set's key, as JSON
     m bytes   the member, as JSON
@@ -32,7 +32,7 @@ import orjson
 
 from onceflow.columns.json_parsing import encode_plain_json, parse_strict_json, read_json
 from onceflow.errors import DeserializationError
-from onceflow.state.key_encoding import BOUNDS_BYTES, from_changelog_key, to_changelog_key
+from onceflow.state.window_key_codec import BOUNDS_BYTES, from_changelog_key, to_changelog_key
 
 ADD, DISCARD, UPDATE = 0x1, 0x2, 0xF
 """Faust's codes for the set operations."""

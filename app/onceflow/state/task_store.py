@@ -36,7 +36,6 @@ from rocksdict import WriteBatch
 from onceflow.errors import TaskCorrupted, invariant
 from onceflow.limits import RESTORE_CHUNK_RECORDS, STORE_FLUSH_MS
 from onceflow.state import ttl_index
-from onceflow.state.committed_reads import StoreReader
 from onceflow.state.rocksdb_database import StoreMemoryBudget
 from onceflow.state.store_directory import (
     APP_ROW,
@@ -55,6 +54,7 @@ from onceflow.state.store_directory import (
     encode_number,
     open_or_rebuild_store,
 )
+from onceflow.state.store_reader import StoreReader
 from onceflow.state.ttl_codec import build_index_keys
 
 __all__ = [

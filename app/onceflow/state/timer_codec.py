@@ -1,7 +1,7 @@
 """Defines how timers and session windows are stored in RocksDB.
 
 The store keys have the layout of windowed tables: window bounds, then the table key (see
-`key_encoding`). There are three kinds of rows:
+`window_key_codec`). There are three kinds of rows:
 
 - A *main row* holds the timers or sessions of one table key (see
   `decisions.event_time.timer_index`). Its window bounds are a constant that sorts after all real
@@ -28,7 +28,7 @@ from operator import itemgetter
 import orjson
 
 from onceflow.decisions.event_time.timer_index import TimerOrSession, TimerOrSessionRow
-from onceflow.state.key_encoding import (
+from onceflow.state.window_key_codec import (
     BOUNDS_BYTES,
     END_OF_TIME_S,
     decode_sortable_seconds,

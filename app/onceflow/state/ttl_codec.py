@@ -6,7 +6,7 @@ changelog record, so it survives a restore, a rescale or an upgrade.
 
 The time is a base-4 number with 24 digits. Each digit is one of four whitespace characters. Encoded
 times sort in time order. A fixed suffix follows the digits, and distinguishes the time from a type
-hint (see `typed_json`).
+hint (see `type_preserving_json`).
 
 A key of the TTL index is the 24 digits followed by the entry's store key. See `ttl_index`.
 """

@@ -4,10 +4,10 @@ The versions of a key form a tree. The head holds the latest version, the leaves
 versions, and inner nodes point to other nodes. The head and each node are one row.
 `decisions.event_time.versioned_values` determines the shape of the tree.
 
-The store keys have the layout of windowed tables (see `key_encoding`). For a node, the window start
-is the time at which its last version was replaced. So old rows come first in the store. The window
-end is a small number that encodes the node's level in the tree. The head's window sorts after all
-real times.
+The store keys have the layout of windowed tables (see `window_key_codec`). For a node, the window
+start is the time at which its last version was replaced. So old rows come first in the store. The
+window end is a small number that encodes the node's level in the tree. The head's window sorts
+after all real times.
 
 A row is a line of JSON, followed by the encoded values. In the JSON, a version is valid from
 ``since`` until ``end``, in milliseconds since 1970. ``bytes`` is the length of its value, or null
@@ -32,7 +32,7 @@ from onceflow.decisions.event_time.versioned_values import (
     VersionNodeAddress,
     VersionTreeHead,
 )
-from onceflow.state.key_encoding import (
+from onceflow.state.window_key_codec import (
     BOUNDS_BYTES,
     END_OF_TIME_S,
     decode_sortable_seconds,

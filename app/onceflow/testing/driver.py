@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any, Literal, Self, TypeVar, cast
 
 from onceflow.decisions.commit import state_machine_events as ev
-from onceflow.decisions.commit.commit_marker import parse_marker
+from onceflow.decisions.commit.offset_metadata_codec import parse_marker
 from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
 from onceflow.decisions.event_time.watermarks import WatermarkState
 from onceflow.engine.adapter.joins import find_declared_topic

@@ -31,11 +31,11 @@ from onceflow.kafka.admin import ABSENT, ConsumerGroupInfo, LogStartAndEndOffset
 from onceflow.kafka.backpressure import BackpressureState, InFlightRecordTracker
 from onceflow.kafka.blocking_call_thread import call_reporting_errors
 from onceflow.kafka.changelog_reader import LOG_END, LOG_START
+from onceflow.kafka.committed_offsets import OffsetAndMetadata
 from onceflow.kafka.configuration import ClientConfig, ClientHooks
 from onceflow.kafka.group_membership import PartitionAssignment
 from onceflow.kafka.hanging_transactions import BlockedPartitionsReport
 from onceflow.kafka.idempotent_producer import DeliveryReport
-from onceflow.kafka.offsets import OffsetAndMetadata
 from onceflow.kafka.partitioner import partition_for
 from onceflow.kafka.producer import TxnEndOutcome, TxnEndResult
 from onceflow.kafka.records import Headers, RecordRun

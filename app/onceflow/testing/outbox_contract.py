@@ -22,7 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Final, TypeVar
 
-from onceflow.decisions.outbox import Progress
+from onceflow.decisions.outbox_progress import Progress
 from onceflow.errors import LaterVersion, ParticipantUnavailable, RowsRefused, SerializationError
 from onceflow.limits import OUTBOX_UNTOLD_MAX
 from onceflow.sinks.gid import Scope

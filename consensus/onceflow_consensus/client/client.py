@@ -56,7 +56,7 @@ from onceflow_consensus.transport.codec import (
     encode_message,
 )
 from onceflow_consensus.transport.connection import FramedConnection
-from onceflow_consensus.transport.peers import open_framed_connection
+from onceflow_consensus.transport.peer_connections import open_framed_connection
 
 _TIMEOUT_CHECK_S = 0.05
 """How often timeouts are checked."""

@@ -29,7 +29,7 @@ from onceflow_consensus.transport.addresses import (
     create_client_tls_context,
 )
 from onceflow_consensus.transport.codec import CODECS
-from onceflow_consensus.transport.peers import NodeIdentity, PeerConnectionPool
+from onceflow_consensus.transport.peer_connections import NodeIdentity, PeerConnectionPool
 
 
 class SharedNodeState:

@@ -26,7 +26,7 @@ from onceflow_consensus.server.shared_state import SharedNodeState
 from onceflow_consensus.storage import WriteRequest
 from onceflow_consensus.transport.codec import ConnectionPurpose
 from onceflow_consensus.transport.connection import FramedConnection
-from onceflow_consensus.transport.peers import open_framed_connection
+from onceflow_consensus.transport.peer_connections import open_framed_connection
 
 _SAMPLES_PER_TAIL = 16
 """How finely the log's size is sampled, as samples per retained tail of the log.

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 import onceflow
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.tables.row_layouts import create_row_decoder
+from onceflow.engine.tables.row_decoders import create_row_decoder
 from onceflow.kafka import changelog_reader
 from onceflow.kafka.cli_transaction_writer import OutgoingPartitionBatch
-from onceflow.kafka.offsets import OffsetAndMetadata
+from onceflow.kafka.committed_offsets import OffsetAndMetadata
 from onceflow.operate import lag
 from onceflow.operate.dlq import redrive
 from onceflow.operate.dlq.dead_letters import (

@@ -13,7 +13,7 @@ from onceflow.observe.coordinator_monitoring import (
     NodeStatusReport,
 )
 from onceflow.observe.health import HeartbeatSource, TaskState, WorkerHealth, WorkerState
-from onceflow.observe.status_snapshot import (
+from onceflow.observe.status_page_data import (
     ConsumerGroupRow,
     CoordinatorClusterRow,
     CoordinatorNodeRow,

@@ -16,10 +16,10 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from harness.kafka.topics import UNLIMITED_RETENTION, produce
 from harness.waiting import until
 from harness.workers.app_workers import LONG_TIMEOUTS, Worker
-from onceflow.decisions.commit.commit_marker import parse_marker
+from onceflow.decisions.commit.offset_metadata_codec import parse_marker
 from onceflow.ids import Partition
+from onceflow.kafka.committed_offsets import CommittedOffsetReader, OffsetReadConsistency
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import CommittedOffsetReader, OffsetReadConsistency
 from onceflow.sinks.gid import Scope
 
 TESTS = Path(__file__).resolve().parents[2]

@@ -13,16 +13,16 @@ from collections import Counter, defaultdict
 from harness.kafka.topics import read_committed_records
 from harness.sinks.fault_run import PARTITIONS, STEP_MS, SinkRun
 from harness.sinks.sink_contents import Store
-from onceflow.decisions.commit.commit_marker import PartitionReleaseState, parse_marker
+from onceflow.decisions.commit.offset_metadata_codec import PartitionReleaseState, parse_marker
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader
+from onceflow.kafka.committed_offsets import CommittedOffsetReader, OffsetReadConsistency
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import CommittedOffsetReader, OffsetReadConsistency
-from onceflow.state.key_encoding import from_changelog_key
 from onceflow.state.rocksdb_database import StoreMemoryBudget
 from onceflow.state.task_store import StoreIdentity, TaskStore
+from onceflow.state.window_key_codec import from_changelog_key
 
 TABLES = ("totals", "windows", "seen", "groups")
 WINDOW_S = 2.0

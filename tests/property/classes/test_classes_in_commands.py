@@ -16,11 +16,11 @@ from faust.exceptions import DecodeError
 from harness.commands.command_line import run_command
 from harness.sampling import seeds
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.tables.row_layouts import RowFilter, create_row_decoder, iter_key_encodings
+from onceflow.engine.tables.row_decoders import RowFilter, create_row_decoder, iter_key_encodings
 from onceflow.errors import ConfigError
 from onceflow.kafka import changelog_reader
 from onceflow.operate.records.input_line_encoder import LineFormat, LineToRecordEncoder
-from onceflow.operate.records.line_parser import InputLine, KeyTimeExtractor
+from onceflow.operate.records.input_line_reader import InputLine, KeyTimeExtractor
 from onceflow.operate.state import table_reader
 from onceflow.operate.state.table_reader import TableChangelogSource, read_state_from_changelog
 from onceflow.operate.state_edit import plan_state_edit

@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from onceflow.decisions.commit.commit_marker import parse_marker
+from onceflow.decisions.commit.offset_metadata_codec import parse_marker
 from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import DataAtRisk, OutcomeUnknown, Unanswered, Unreachable

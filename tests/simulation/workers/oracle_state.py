@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.tables.row_layouts import create_row_decoder
+from onceflow.engine.tables.row_decoders import create_row_decoder
 from onceflow.operate.state.table_reader import (
     StateRow,
     TableChangelogSource,

@@ -6,11 +6,11 @@ from collections import defaultdict
 from collections.abc import Iterator
 from types import SimpleNamespace
 
-from onceflow.decisions.commit.commit_marker import OffsetBackupRecord
+from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
 from onceflow.engine.clients.offset_backup import apply_backup_records
 from onceflow.engine.clients.upgrade_metadata import find_standby_plan
-from onceflow.engine.clients.upgrade_role import find_role, find_version_info
+from onceflow.engine.clients.upgrade_role_enforcement import find_role, find_version_info
 from onceflow.engine.clients.worker_context import offset_backup_topic_name
 from onceflow.ids import Partition
 from onceflow.simulation.kafka import Cluster, CommittedTransaction, StoredRecord

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from onceflow.decisions.commit.commit_marker import (
+from onceflow.decisions.commit.crash_points import CrashPoint
+from onceflow.decisions.commit.offset_metadata_codec import (
     CommitMarker,
     PartitionReleaseState,
     parse_marker,
 )
-from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.ids import BranchId, Incarnation, Partition
 from onceflow.operate.reset.execute import RESET_WRITER_NAME
 from onceflow.simulation.kafka import CommittedTransaction

@@ -13,7 +13,7 @@ from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.clients.worker_context import dead_letter_topic_name
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.errors import DataAtRisk, OnceflowError
-from onceflow.kafka.offsets import OffsetsPending
+from onceflow.kafka.committed_offsets import OffsetsPending
 from onceflow.operate.upgrade.cutover import CutoverOptions, cut_over, roll_back
 from onceflow.operate.upgrade.finish import (
     UpgradeFinishOptions,

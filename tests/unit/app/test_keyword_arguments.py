@@ -10,7 +10,7 @@ import faust
 import pytest
 
 import onceflow
-from onceflow.engine.adapter.app_options import AppOptions
+from onceflow.engine.adapter.app_argument_types import AppOptions
 from onceflow.errors import ConfigError
 from onceflow.settings import SETTING_NAMES
 

@@ -7,7 +7,7 @@ import pytest
 from onceflow_consensus.raft.messages import Entry, Message, MessageKind
 from onceflow_consensus.transport.addresses import Address
 from onceflow_consensus.transport.codec import RAFT_CODEC
-from onceflow_consensus.transport.peers import NodeIdentity, PeerConnectionPool
+from onceflow_consensus.transport.peer_connections import NodeIdentity, PeerConnectionPool
 
 NOBODY = Address("127.0.0.1", 1)
 """Where nobody listens, so that whatever is sent is counted as dropped."""

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, StrEnum, auto
 from typing import TYPE_CHECKING
 
-from onceflow.decisions.commit.commit_marker import (
+from onceflow.decisions.commit.offset_metadata_codec import (
     NO_BACKUP,
     NO_COMMIT_EPOCH,
     CommitMarker,

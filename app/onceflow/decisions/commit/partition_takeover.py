@@ -25,7 +25,7 @@ from typing import TypeAlias, TypeVar
 
 from msgspec import Struct, field
 
-from onceflow.decisions.commit.commit_marker import (
+from onceflow.decisions.commit.offset_metadata_codec import (
     CommittedOffset,
     compute_attempt_count_on_takeover,
     explain_lost_offsets,

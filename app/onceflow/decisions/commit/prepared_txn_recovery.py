@@ -54,7 +54,7 @@ from typing import TypeVar, cast
 
 from msgspec import Struct, field
 
-from onceflow.decisions.commit.commit_marker import (
+from onceflow.decisions.commit.offset_metadata_codec import (
     NO_COMMIT_EPOCH,
     CommitMarker,
     CommittedOffset,

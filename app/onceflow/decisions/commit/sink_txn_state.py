@@ -18,7 +18,7 @@ from enum import Enum, auto
 from typing import Final
 
 from onceflow.decisions.commit import state_machine_effects as fx
-from onceflow.decisions.commit.commit_marker import NO_COMMIT_EPOCH, PartitionReleaseState
+from onceflow.decisions.commit.offset_metadata_codec import NO_COMMIT_EPOCH, PartitionReleaseState
 from onceflow.decisions.commit.state_machine_effects import EpochEffect
 from onceflow.errors import invariant
 from onceflow.ids import CommitEpoch

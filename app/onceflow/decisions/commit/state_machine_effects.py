@@ -18,7 +18,7 @@ from msgspec import Struct
 from onceflow.ids import AttemptId, CommitEpoch, Offset, Partition
 
 if TYPE_CHECKING:
-    from onceflow.decisions.commit.commit_marker import OffsetBackupState
+    from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupState
 
 
 class EpochScopedEffect(Struct, frozen=True):

@@ -18,7 +18,7 @@ from msgspec import Struct, field
 from onceflow.ids import AttemptId, CommitEpoch, Incarnation, Offset, Partition
 
 if TYPE_CHECKING:
-    from onceflow.decisions.commit.commit_marker import CommittedOffset, MarkerWatermark
+    from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset, MarkerWatermark
 
 
 class CommitReason(StrEnum):
@@ -228,7 +228,7 @@ class RecordsDrained(EpochScopedEvent, frozen=True):
         has_effects: whether the transaction contains sends, table writes or outbox entries. This
             can be true even if no offset advanced.
         is_backup_due: whether it is time to copy the offsets to the offset backup topic (see
-            ``commit_marker``).
+            ``offset_metadata_codec``).
     """
 
     offsets: Mapping[Partition, Offset]

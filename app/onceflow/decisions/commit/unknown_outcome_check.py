@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from enum import Enum, auto
 
-from onceflow.decisions.commit.commit_marker import CommittedOffset
+from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset
 from onceflow.errors import invariant
 from onceflow.ids import Partition
 

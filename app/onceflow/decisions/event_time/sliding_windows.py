@@ -24,7 +24,7 @@ from functools import partial
 from itertools import groupby
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from onceflow.decisions.event_time.grace_period import (
+from onceflow.decisions.event_time.window_closing_rules import (
     NOTHING_LATE,
     LatenessCutoffs,
     check_grace_not_negative,

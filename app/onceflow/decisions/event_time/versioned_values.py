@@ -21,7 +21,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeAlias
 
-from onceflow.decisions.event_time.grace_period import NOTHING_LATE, LatenessCutoffs
+from onceflow.decisions.event_time.window_closing_rules import NOTHING_LATE, LatenessCutoffs
 from onceflow.errors import ConfigError
 
 ENTRIES_MAX: Final = 32

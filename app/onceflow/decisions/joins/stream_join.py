@@ -23,7 +23,7 @@ from enum import StrEnum
 from itertools import product
 from typing import NamedTuple
 
-from onceflow.decisions.event_time.grace_period import (
+from onceflow.decisions.event_time.window_closing_rules import (
     NOTHING_LATE,
     LatenessCutoffs,
     check_grace_not_negative,

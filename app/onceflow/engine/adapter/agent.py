@@ -30,6 +30,7 @@ from onceflow.engine.adapter.deduplication import declare_state
 from onceflow.engine.adapter.reply_consumer import get_reply_reader
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.api_types import Delivery
+from onceflow.engine.execution.agent_savepoint_wrapper import with_savepoints
 from onceflow.engine.execution.record_event import (
     DELIVERY_HEADER,
     AgentContextMarker,
@@ -38,8 +39,7 @@ from onceflow.engine.execution.record_event import (
     get_inherited_send_args,
     mark_agent_task,
 )
-from onceflow.engine.execution.savepoint_scope import with_savepoints
-from onceflow.engine.execution.user_error_classification import reraise_interruption
+from onceflow.engine.execution.task_interruption_check import reraise_interruption
 from onceflow.engine.intake.async_io import AsyncCallManager, AsyncCallSpec
 from onceflow.engine.output.sender import OutputRecordSender
 from onceflow.engine.runtime.background_tasks import wait_until_active

@@ -17,8 +17,8 @@ from mode.utils.aiter import aiter as each_of
 
 from onceflow.engine.adapter import joins
 from onceflow.engine.adapter.agent import Agent
-from onceflow.engine.adapter.app_options import AppOptions
-from onceflow.engine.adapter.declaration_options import (
+from onceflow.engine.adapter.app_argument_types import AppOptions
+from onceflow.engine.adapter.declaration_argument_types import (
     AgentOptions,
     EmptyValue,
     FaustAgentOptions,
@@ -33,7 +33,7 @@ from onceflow.engine.adapter.declaration_options import (
     TopicOptions,
 )
 from onceflow.engine.adapter.faust_settings import check_argument_spelling
-from onceflow.engine.adapter.keyword_arguments import with_checked_arguments
+from onceflow.engine.adapter.keyword_argument_checks import with_checked_arguments
 from onceflow.engine.adapter.repartition import declare_group_by
 from onceflow.engine.adapter.stream import Stream
 from onceflow.engine.adapter.topic import Topic

@@ -27,7 +27,7 @@ from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.engine.adapter.faust_settings import log_ignored_settings
 from onceflow.engine.adapter.reply_consumer import get_reply_reader
 from onceflow.engine.delivery.prepared_txn_resolution import resolve_orphaned_txns_periodically
-from onceflow.engine.execution.processing_gate import SubscriptionCursor
+from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
 from onceflow.engine.runtime.fatal_error_handler import RaisingCrashEvent
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.tables.global_table import ReplicatedTable

@@ -31,8 +31,8 @@ from onceflow.engine.clients.topic_creation import (
     REPARTITION_SUFFIX,
     clear_declared_partition_counts,
 )
+from onceflow.engine.execution.output_timestamp_policy import InheritedEventTime
 from onceflow.engine.execution.record_event import RecordEvent, current_record
-from onceflow.engine.execution.timestamp_propagation import InheritedEventTime
 from onceflow.engine.serde.key_codecs import KEY_HEADER
 from onceflow.engine.serde.key_equality import check_key_lossless, encode_canonical_key
 from onceflow.engine.stores.table_base import parse_duration_ms, resolve_late_topic

@@ -173,7 +173,7 @@ def install_engine(app: AppT, conf: Any) -> None:
     if not has_custom_worker_class(app):
         conf.Worker = Worker
     if not is_setting_explicit(app, "web", conf):
-        DRIVERS.aliases[SCHEME] = "onceflow.engine.adapter.web_server:Web"
+        DRIVERS.aliases[SCHEME] = "onceflow.engine.adapter.web_port_selection:Web"
         conf.web = f"{SCHEME}://"
 
 

@@ -20,8 +20,8 @@ from faust.types import AppT
 from yarl import URL
 
 from onceflow.decisions.commit.partition_takeover import OffsetResetPolicy
-from onceflow.engine.adapter.app_options import FaustAppOptions
-from onceflow.engine.adapter.keyword_arguments import check_spelling
+from onceflow.engine.adapter.app_argument_types import FaustAppOptions
+from onceflow.engine.adapter.keyword_argument_checks import check_spelling
 from onceflow.errors import ConfigError
 from onceflow.kafka.oauth_tokens import parse_token_expiry
 from onceflow.limits import RECORD_BOUND_S_MAX

@@ -22,8 +22,8 @@ from faust.types import AppT
 from faust.types.agents import AgentFun
 from mode.utils.times import want_seconds
 
-from onceflow.columns.json_decoding import decode_column
 from onceflow.columns.record_batch import RecordBatch
+from onceflow.columns.record_field_decoding import decode_column
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.joins.stream_join import JoinInterval, JoinKind, JoinSide
 from onceflow.engine.adapter.record_field_columns import build_record_batch

@@ -34,7 +34,7 @@ from onceflow.engine.execution.record_event import (
     current_event_ref,
 )
 from onceflow.engine.execution.stream_reader import InFlightBatch
-from onceflow.engine.output.send_validation import wrap_encoding_error
+from onceflow.engine.output.unsendable_record_errors import wrap_encoding_error
 from onceflow.engine.runtime.repartition_topic_names import get_group_by_topic_prefixes
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.json_codec import is_json_serializer, is_record_without_conversions

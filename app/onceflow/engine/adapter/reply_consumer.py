@@ -16,7 +16,7 @@ from faust.models import maybe_model
 from faust.types import AppT, ChannelT
 
 from onceflow.engine.clients.component_registry import get_component_registry
-from onceflow.engine.execution.processing_gate import RecordDeliveryGate, SubscriptionCursor
+from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate, SubscriptionCursor
 from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.errors import DataAtRisk, OnceflowError, OutsideRecord
 from onceflow.ids import AttemptId, Partition

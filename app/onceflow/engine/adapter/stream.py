@@ -32,13 +32,14 @@ from onceflow.engine.adapter.deduplication import (
     check_value_unchanged,
     deduplicate_stream,
 )
-from onceflow.engine.adapter.keyword_arguments import with_checked_arguments
+from onceflow.engine.adapter.keyword_argument_checks import with_checked_arguments
 from onceflow.engine.adapter.repartition import Repartitioner, derive_repartition_topic
 from onceflow.engine.adapter.sensor_hooks import SensorHooks
 from onceflow.engine.adapter.stream_take import TakeBuffer
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.api_types import Duration, V_co
-from onceflow.engine.execution.processing_gate import SubscriptionCursor
+from onceflow.engine.execution.output_timestamp_policy import InheritedEventTime
+from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
 from onceflow.engine.execution.record_event import (
     FILTERED,
     AgentContextMarker,
@@ -55,8 +56,7 @@ from onceflow.engine.execution.stream_reader import (
     InFlightBatch,
     StreamReader,
 )
-from onceflow.engine.execution.timestamp_propagation import InheritedEventTime
-from onceflow.engine.execution.user_error_classification import reraise_interruption
+from onceflow.engine.execution.task_interruption_check import reraise_interruption
 from onceflow.engine.runtime.runtime import get_punctuator, get_runtime
 from onceflow.engine.serde.schema_codec import check_forwarding_serializers
 from onceflow.environment import env

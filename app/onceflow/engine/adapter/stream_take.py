@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import faust
 
-from onceflow.engine.execution.processing_gate import BufferedTakeRecords
+from onceflow.engine.execution.record_delivery_pausing import BufferedTakeRecords
 from onceflow.engine.execution.record_event import (
     FILTERED,
     CurrentRecordWeakRef,

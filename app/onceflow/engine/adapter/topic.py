@@ -24,12 +24,12 @@ from onceflow.engine.execution.record_event import RecordEvent, current_record
 from onceflow.engine.execution.topic_subscription import SubscribedTopic
 from onceflow.engine.intake.schema_prefetch import register_registry_codecs
 from onceflow.engine.output.pending_sends import AcceptedSendResult
-from onceflow.engine.output.send_validation import (
+from onceflow.engine.output.sender import OutputRecordSender, can_send_batch, get_sender
+from onceflow.engine.output.unsendable_record_errors import (
     check_key_and_value_encoded,
     check_topic_name,
     wrap_encoding_error,
 )
-from onceflow.engine.output.sender import OutputRecordSender, can_send_batch, get_sender
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.key_codecs import is_typed_key_without_serializer
 from onceflow.engine.serde.schema_codec import TopicSchemaSerdes, get_schema_aware_codec

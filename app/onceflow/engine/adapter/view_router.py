@@ -24,13 +24,13 @@ from yarl import URL
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.stores.table_codec import UnwindowedTableCodec
-from onceflow.engine.tables.row_layouts import create_row_decoder
+from onceflow.engine.tables.row_decoders import create_row_decoder
 from onceflow.errors import ConfigError, Unanswered
 from onceflow.http.query_api import StateQuery
 from onceflow.ids import TaskId
 from onceflow.kafka.partitioner import partition_for
-from onceflow.state.key_encoding import to_record_key
 from onceflow.state.restore import StoreKeyLayout
+from onceflow.state.window_key_codec import to_record_key
 
 _ROUTED_HEADER = "Onceflow-Routed"
 """The HTTP header that marks a request as forwarded, so that it is not forwarded again."""

@@ -13,10 +13,10 @@ from onceflow.ids import Partition
 from onceflow.kafka.admin import ConsumerGroupInfo, KafkaAdmin, describe_group, prefetch_metadata
 from onceflow.kafka.blocking_admin_requests import SharedAdminClient
 from onceflow.kafka.changelog_reader import ReaderPool, fetch_next_timestamps
+from onceflow.kafka.committed_offsets import CommittedOffsetReader
 from onceflow.kafka.configuration import ClientConfig, ClientHooks
 from onceflow.kafka.hanging_transactions import BlockedPartitionsReport, find_blocked_partitions
 from onceflow.kafka.idempotent_producer import NonTransactionalProducer
-from onceflow.kafka.offsets import CommittedOffsetReader
 from onceflow.kafka.producer import TransactionalProducer
 from onceflow.limits import TAKEOVER_RETRY_S
 from onceflow.observe.log_events import LogEvent

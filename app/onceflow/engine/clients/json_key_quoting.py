@@ -23,7 +23,7 @@ from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from onceflow.decisions.commit.commit_marker import OffsetBackupRecord
+from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.offset_backup import (
     KeyFormatRecord,

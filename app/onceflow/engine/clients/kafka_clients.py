@@ -18,11 +18,11 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar, cast
 
-from onceflow.decisions.commit.commit_marker import CommittedOffset, parse_marker
+from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset, parse_marker
 from onceflow.engine.clients.client_factories import AdminClientProvider
 from onceflow.engine.clients.concurrent_requests import run_concurrently
-from onceflow.engine.clients.hanging_transactions import HangingTxnRepairer
-from onceflow.engine.clients.upgrade_role import (
+from onceflow.engine.clients.hanging_txn_repair_triggers import HangingTxnRepairer
+from onceflow.engine.clients.upgrade_role_enforcement import (
     ShadowPlainProducer,
     unwrap_producer,
     wrap_for_shadow_mode,
@@ -33,15 +33,15 @@ from onceflow.ids import Incarnation, Offset, Partition
 from onceflow.kafka.blocking_admin_requests import LogStartAndEndOffsets
 from onceflow.kafka.blocking_call_thread import BlockingCallThread, CallTimedOut
 from onceflow.kafka.changelog_reader import ChangelogReader, ReaderPool
-from onceflow.kafka.configuration import ClientConfig, ClientHooks
-from onceflow.kafka.errors import get_local_broker_hint
-from onceflow.kafka.idempotent_producer import NonTransactionalProducer
-from onceflow.kafka.offsets import (
+from onceflow.kafka.committed_offsets import (
     CommittedOffsetReader,
     CoordinatorProbePartition,
     OffsetReadConsistency,
     OffsetsPending,
 )
+from onceflow.kafka.configuration import ClientConfig, ClientHooks
+from onceflow.kafka.errors import get_local_broker_hint
+from onceflow.kafka.idempotent_producer import NonTransactionalProducer
 from onceflow.kafka.producer import TransactionalProducer
 from onceflow.limits import (
     BATCH_BYTES,
@@ -55,7 +55,7 @@ from onceflow.observe.logs import EventLogger, get_librdkafka_logger
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
-from onceflow.engine.clients.broker_features import OptionalBrokerFeatures
+from onceflow.engine.clients.optional_broker_requests import OptionalBrokerFeatures
 
 T = TypeVar("T")
 
@@ -121,7 +121,7 @@ class KafkaClients(AdminClientProvider):
             be set before any offset is read.
         choose_witness: A function that returns the partition for a test commit. An offset read with
             consistency ``PROVEN`` uses the test commit to prove that its result is current (see
-            `kafka.offsets`). The function must be set before the first such read.
+            `kafka.committed_offsets`). The function must be set before the first such read.
         retry_until_s: The monotonic time until which startup requests are retried. Once the worker
             has started, the value is infinite.
         batch_bytes: The largest producer batch size that all output topics accept.

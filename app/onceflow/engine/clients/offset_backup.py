@@ -1,9 +1,9 @@
 """Backs up an application's committed offsets in a topic, in case Kafka deletes them.
 
 The backup of one partition's offset is called a *position*. A position is written in the same
-transaction that commits the offset, so the two always agree. `decisions.commit.commit_marker` says
-when a position is written and what it proves. If the topic cannot be created or written, the worker
-logs a warning and runs without the backup.
+transaction that commits the offset, so the two always agree.
+`decisions.commit.offset_metadata_codec` says when a position is written and what it proves. If the
+topic cannot be created or written, the worker logs a warning and runs without the backup.
 
 Positions are read in two cases. First, a committed offset is missing: at the application's first
 start, for a new partition, or after Kafka deleted offsets. Second, a table is materialized from a
@@ -33,14 +33,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import orjson
 
-from onceflow.decisions.commit.commit_marker import (
+from onceflow.decisions.commit.offset_metadata_codec import (
     CommittedOffset,
     OffsetBackupRecord,
     restore_offsets_from_backup,
 )
 from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
 from onceflow.decisions.rescale_plan import RescaleState
-from onceflow.engine.clients.rescale_state import RESCALE_PARTITION, read_rescale_record
+from onceflow.engine.clients.rescale_state_storage import RESCALE_PARTITION, read_rescale_record
 from onceflow.engine.clients.state_origin_records import build_first_offset_record
 from onceflow.engine.clients.topic_creation import (
     TopicCreationPlan,
@@ -52,7 +52,7 @@ from onceflow.environment import env
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.changelog_reader import LOG_START
-from onceflow.kafka.offsets import OffsetsPending
+from onceflow.kafka.committed_offsets import OffsetsPending
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import ADMIN_RETRY_S, OFFSETS_S_MAX, RESTORE_POLL_RECORDS, RESTORE_POLL_S
 from onceflow.observe.log_events import LogEvent
@@ -535,7 +535,7 @@ class OffsetBackup:
         """Return the backed-up offsets of partitions whose committed offsets Kafka has deleted.
 
         Partitions that no worker has ever owned are left out. The backup of a partition may be
-        incomplete; `decisions.commit.commit_marker` explains which data may be missing.
+        incomplete; `decisions.commit.offset_metadata_codec` explains which data may be missing.
 
         Raises:
             OffsetsPending: an open transaction blocks the read.

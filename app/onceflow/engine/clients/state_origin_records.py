@@ -18,7 +18,7 @@ from typing import Final
 
 import msgspec
 
-from onceflow.decisions.commit.commit_marker import OffsetBackupRecord
+from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.decisions.upgrade.table_manifest import StandbyPlan
 from onceflow.engine.clients.upgrade_metadata import (
     MetadataRecord,

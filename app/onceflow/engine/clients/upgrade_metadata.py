@@ -14,7 +14,7 @@ from typing import Final, TypeAlias, TypeVar
 
 import msgspec
 
-from onceflow.decisions.commit.commit_marker import OffsetBackupRecord
+from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.decisions.upgrade.table_manifest import (
     ChangelogCopyPosition,
     Deactivation,

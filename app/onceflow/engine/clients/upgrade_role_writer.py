@@ -15,7 +15,7 @@ from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
 from onceflow.decisions.upgrade.table_manifest import Manifest
 from onceflow.engine.clients.offset_backup import encode_backup_record
 from onceflow.engine.clients.upgrade_metadata import MetadataRecord
-from onceflow.engine.clients.upgrade_role import build_role_record
+from onceflow.engine.clients.upgrade_role_enforcement import build_role_record
 from onceflow.engine.clients.worker_context import offset_backup_topic_name
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig

@@ -16,7 +16,7 @@ from onceflow.decisions.event_time.watermarks import PartitionIdleTimeout
 from onceflow.decisions.rescale_plan import RescaleStage, RescaleState
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.faust_internals import is_event_loop_run_by_worker
-from onceflow.engine.clients.upgrade_role import UpgradeState
+from onceflow.engine.clients.upgrade_role_enforcement import UpgradeState
 from onceflow.environment import env
 from onceflow.errors import (
     ApplicationEnded,
@@ -31,7 +31,7 @@ from onceflow.observe.health import WorkerHealth, WorkerState
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.metrics import WorkerMetrics
-from onceflow.observe.status_snapshot import WorkerStatusTracker
+from onceflow.observe.status_page_data import WorkerStatusTracker
 from onceflow.output_name_suffix import has_name_suffix
 from onceflow.schemas.registry import RegistryClient
 from onceflow.schemas.schema_cache import SchemaCache

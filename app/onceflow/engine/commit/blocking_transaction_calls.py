@@ -22,13 +22,13 @@ from typing import TYPE_CHECKING
 
 from onceflow.decisions.commit import state_machine_effects as fx
 from onceflow.decisions.commit import state_machine_events as ev
-from onceflow.decisions.commit.commit_marker import PartitionReleaseState
 from onceflow.decisions.commit.crash_points import CrashPoint
+from onceflow.decisions.commit.offset_metadata_codec import PartitionReleaseState
 from onceflow.decisions.commit.offset_tracking import PendingTransaction, TransactionPurpose
 from onceflow.engine.clients.kafka_clients import log_pending_offsets
 from onceflow.engine.clients.offset_backup import WorkerEndpoint, encode_backup_record
 from onceflow.engine.clients.upgrade_metadata import build_manifest_record
-from onceflow.engine.clients.upgrade_role import build_version_info_record
+from onceflow.engine.clients.upgrade_role_enforcement import build_version_info_record
 from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded
 from onceflow.engine.tables.global_table import list_non_global_changelogs
@@ -42,13 +42,13 @@ from onceflow.errors import (
 )
 from onceflow.ids import CommitEpoch, Partition
 from onceflow.kafka.blocking_call_thread import CallTimedOut
-from onceflow.kafka.offsets import OffsetReadConsistency, OffsetsPending
+from onceflow.kafka.committed_offsets import OffsetReadConsistency, OffsetsPending
 from onceflow.kafka.producer import ProducerFull, TransactionalProducer, TxnEndOutcome, TxnEndResult
 from onceflow.limits import COMMIT_S_MAX, FLUSH_S_MAX, SEND_OFFSETS_S_MAX
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.metric_definitions import TransactionOutcome
-from onceflow.observe.status_snapshot import FinishedEpochSummary
+from onceflow.observe.status_page_data import FinishedEpochSummary
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients

@@ -25,7 +25,7 @@ from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.commit.group_membership import enforce_revocation_timeouts
 from onceflow.engine.event_time.window_closing import get_wall_clock_timers
 from onceflow.engine.execution.input_partition import DeliveryWaitReason
-from onceflow.engine.execution.processing_gate import set_attempt_id
+from onceflow.engine.execution.record_delivery_pausing import set_attempt_id
 from onceflow.engine.failures.poison_pill_search import BACKOFF_FACTOR
 from onceflow.environment import env
 from onceflow.errors import (

@@ -14,11 +14,11 @@ from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
-from onceflow.kafka.broker_probe import fetch_api_versions
+from onceflow.kafka.cluster_inspection import fetch_api_versions
+from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.kafka.configuration import ClientHooks, build_consumer_config
 from onceflow.kafka.errors import OffsetOutOfRange
 from onceflow.kafka.group_membership import PartitionAssignment, check_consumer_protocol
-from onceflow.kafka.offsets import OffsetReadConsistency
 from onceflow.kafka.poll_thread import PollLimits, PollThread
 from onceflow.limits import (
     CLOSE_S_MAX,

@@ -14,8 +14,11 @@ from typing import TYPE_CHECKING, Any, assert_never
 from onceflow.decisions.commit import partition_takeover as td
 from onceflow.decisions.commit import prepared_txn_recovery as bs
 from onceflow.decisions.commit import state_machine_events as ev
-from onceflow.decisions.commit.commit_marker import OffsetBackupRecord, offsets_expired_error
 from onceflow.decisions.commit.crash_points import CrashPoint
+from onceflow.decisions.commit.offset_metadata_codec import (
+    OffsetBackupRecord,
+    offsets_expired_error,
+)
 from onceflow.decisions.commit.state_machine_effects import BeginPartitionTakeover
 from onceflow.decisions.recreated_topic_detection import (
     RecordedTopicIdentity,
@@ -29,7 +32,7 @@ from onceflow.engine.tables.global_table import list_non_global_changelogs
 from onceflow.engine.tasks.table_backfill import BACKFILL_RECORDS_MAX, BackfillRange
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Offset, Partition
-from onceflow.kafka.offsets import OffsetReadConsistency, OffsetsPending
+from onceflow.kafka.committed_offsets import OffsetReadConsistency, OffsetsPending
 from onceflow.observe import metric_definitions
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger

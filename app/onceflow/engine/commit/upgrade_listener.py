@@ -14,7 +14,10 @@ from typing import TYPE_CHECKING
 from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.clients.offset_backup import encode_backup_record
 from onceflow.engine.clients.upgrade_metadata import MetadataRecord, build_standby_plan_record
-from onceflow.engine.clients.upgrade_role import WorkerUpgradeReport, build_report_record
+from onceflow.engine.clients.upgrade_role_enforcement import (
+    WorkerUpgradeReport,
+    build_report_record,
+)
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.stores.changelog_flush import produce_record_with_retry
 from onceflow.ids import Offset, Partition

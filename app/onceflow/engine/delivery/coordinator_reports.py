@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from onceflow.coordinator.connection_options import options_from_settings
 from onceflow.coordinator.messages import Finding
-from onceflow.decisions.commit.commit_marker import CommitMarker
+from onceflow.decisions.commit.offset_metadata_codec import CommitMarker
 from onceflow.decisions.commit.prepared_txn_recovery import (
     SinkKafkaMismatchFound,
     SinkKafkaMismatchKind,

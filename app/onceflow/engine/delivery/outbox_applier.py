@@ -20,7 +20,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from onceflow.decisions.commit.crash_points import CrashPoint
-from onceflow.decisions.outbox import (
+from onceflow.decisions.outbox_progress import (
     OutboxPartitionBounds,
     Progress,
     find_progress_mismatch,

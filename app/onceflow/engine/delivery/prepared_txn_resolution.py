@@ -17,12 +17,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, assert_never
 
 from onceflow.decisions.commit import prepared_txn_recovery as bs
-from onceflow.decisions.commit.commit_marker import (
+from onceflow.decisions.commit.crash_points import CrashPoint
+from onceflow.decisions.commit.offset_metadata_codec import (
     NO_COMMIT_EPOCH,
     CommittedOffset,
     explain_lost_offsets,
 )
-from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.decisions.commit.prepared_txn_recovery import find_owners_that_may_still_write
 from onceflow.engine.clients.kafka_clients import (
     KafkaClients,

@@ -55,10 +55,10 @@ from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Pa
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.clients.upgrade_role import UpgradeState
+    from onceflow.engine.clients.upgrade_role_enforcement import UpgradeState
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.delivery.coordinator_reports import CoordinatorEpochReporter
-    from onceflow.engine.execution.processing_gate import RecordDeliveryGate
+    from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
     from onceflow.engine.execution.record_event import RecordEvent
     from onceflow.sinks.outbox import OutboxSink
 

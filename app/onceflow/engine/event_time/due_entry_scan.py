@@ -16,7 +16,7 @@ from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerC
 from onceflow.engine.stores.cache_entry import ABSENT
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.table_partition import TablePartition
-from onceflow.state.key_encoding import decode_sortable_seconds
+from onceflow.state.window_key_codec import decode_sortable_seconds
 
 MORE_DUE_KEY = b"\xff"
 """A sentinel key that means that the store has more due entries than were read.

@@ -1,7 +1,7 @@
 """Implements tables whose windows close permanently after a grace period.
 
 Such tables are declared with ``tumbling(grace=)`` or ``hopping(grace=)``.
-`decisions.event_time.grace_period` decides from the watermark which windows are closed.
+`decisions.event_time.window_closing_rules` decides from the watermark which windows are closed.
 
 A late record does not recreate a closed window. The record is sent once to the table's topic for
 late records, with a list of the windows that it missed. If the record also falls into open windows,
@@ -15,20 +15,21 @@ from functools import partial
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, cast
 
-from onceflow.decisions.event_time.grace_period import (
+from onceflow.decisions.event_time.versioned_values import HistoryRetention
+from onceflow.decisions.event_time.window_closing_rules import (
     NOTHING_LATE,
     LatenessCutoffs,
     WindowsWithGracePeriod,
     build_late_headers,
     split_open_and_missed_windows,
 )
-from onceflow.decisions.event_time.versioned_values import HistoryRetention
 from onceflow.decisions.joins.stream_join import JoinInterval
 from onceflow.engine.event_time.windowed_table import (
     CLOSING_WINDOWED_KIND,
     WindowSet,
     WindowWrapper,
 )
+from onceflow.engine.execution.cross_thread_calls import WrongThreadError, callable_from_any_thread
 from onceflow.engine.execution.record_event import (
     RecordEvent,
     current_record,
@@ -36,13 +37,12 @@ from onceflow.engine.execution.record_event import (
 )
 from onceflow.engine.execution.side_effect_guard import LATE_RECORD, admit_send_or_write
 from onceflow.engine.execution.stream_reader import InFlightBatch
-from onceflow.engine.execution.worker_event_loop import WrongThreadError, callable_from_any_thread
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.table_base import StoredTable, parse_duration_ms
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.stores.window_expiry import WindowCloseTimeStore
 from onceflow.errors import ConfigError
-from onceflow.state.key_encoding import GRACE_KEY
+from onceflow.state.window_key_codec import GRACE_KEY
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.fixed_windows import HoppingWindows, WindowRange
@@ -122,15 +122,14 @@ class GraceWindowSet(WindowSet):
     def apply(self, op: Callable[[Any, Any], Any], value: Any, event: Any = None) -> Any:
         """Change the key's value in every open window that the record falls into."""
         wrapper: Any = self.wrapper
-        table: Any = wrapper.table
         try:
-            part: TablePartition = table.part_for_write()
+            part: TablePartition = wrapper.table.part_for_write()
         except WrongThreadError as wrong:
             return wrong.loop.call(self.apply, op, value, event)
         for cell in wrapper.select_open_cells(part, self.key, event or self.event):
             present = cell.value if cell.fresh else part.decode_cell(cell)
             if present is ABSENT:
-                present = table.__missing__(self.key)
+                present = wrapper.table.__missing__(self.key)
             part.write(cell, op(present, value))
         return self
 

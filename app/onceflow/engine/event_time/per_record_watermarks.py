@@ -18,7 +18,7 @@ from onceflow.engine.execution.uncommitted_records import MaxEventTimeScanner
 
 if TYPE_CHECKING:
     from onceflow.engine.execution.input_partition import InputPartition
-    from onceflow.engine.execution.processing_gate import SubscriptionCursor
+    from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
     from onceflow.ids import Partition
 
 UNKNOWN_MS = -1

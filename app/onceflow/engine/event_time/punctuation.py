@@ -52,7 +52,10 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.event_time.state_registry_protocol import EventTimeStateView
     from onceflow.engine.event_time.task_watermarks import TaskWatermarks
-    from onceflow.engine.execution.processing_gate import RecordDeliveryGate, SubscriptionCursor
+    from onceflow.engine.execution.record_delivery_pausing import (
+        RecordDeliveryGate,
+        SubscriptionCursor,
+    )
     from onceflow.engine.execution.stream_reader import InFlightBatch
     from onceflow.engine.failures.failure_handler import FailureHandler
     from onceflow.engine.output.sender import OutputRecordSender

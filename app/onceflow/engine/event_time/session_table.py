@@ -41,9 +41,9 @@ from onceflow.engine.event_time.timer_table_partition import (
 )
 from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerCallbackArgs
 from onceflow.engine.event_time.windowed_table import WindowSet, WindowWrapper
+from onceflow.engine.execution.cross_thread_calls import WrongThreadError, callable_from_any_thread
 from onceflow.engine.execution.record_event import RecordEvent, current_record
 from onceflow.engine.execution.stream_reader import InFlightBatch
-from onceflow.engine.execution.worker_event_loop import WrongThreadError, callable_from_any_thread
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.table_base import (
     StoredTable,
@@ -54,8 +54,8 @@ from onceflow.engine.stores.table_lookup import WindowWrapperLookupMixin
 from onceflow.engine.stores.window_expiry import WindowCloseTimeStore
 from onceflow.engine.stores.window_type import LatenessPolicy, WindowRowFormat, WindowType
 from onceflow.errors import ConfigError
-from onceflow.state.key_encoding import GRACE_KEY
 from onceflow.state.timer_codec import session_page_key, unpack_timer_or_session_row
+from onceflow.state.window_key_codec import GRACE_KEY
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.fixed_windows import WindowRange

@@ -40,8 +40,8 @@ from onceflow.engine.event_time.windowed_table import (
     WindowSet,
     WindowWrapper,
 )
+from onceflow.engine.execution.cross_thread_calls import WrongThreadError, callable_from_any_thread
 from onceflow.engine.execution.record_event import current_record
-from onceflow.engine.execution.worker_event_loop import WrongThreadError, callable_from_any_thread
 from onceflow.engine.serde.json_codec import is_json_serializer
 from onceflow.engine.serde.object_serialization import (
     ANY,
@@ -50,7 +50,7 @@ from onceflow.engine.serde.object_serialization import (
     capture_state,
     restore_from_state,
 )
-from onceflow.engine.serde.typed_json import (
+from onceflow.engine.serde.type_preserving_json import (
     BY_TYPE,
     add_state_hint,
     apply_stored_state_hint,
@@ -59,13 +59,13 @@ from onceflow.engine.serde.typed_json import (
     write_with_type_hint,
 )
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
+from onceflow.engine.stores.structured_value_codec import encode_untyped_row
 from onceflow.engine.stores.table_base import (
     StoredTable,
     check_merge_is_callable,
     parse_duration_ms,
 )
 from onceflow.engine.stores.table_lookup import FoundRow
-from onceflow.engine.stores.typed_value_codec import encode_untyped_row
 from onceflow.engine.stores.window_type import WindowRowFormat, WindowType
 from onceflow.errors import ConfigError
 

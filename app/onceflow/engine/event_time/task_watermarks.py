@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-from onceflow.decisions.commit.commit_marker import MarkerWatermark
+from onceflow.decisions.commit.offset_metadata_codec import MarkerWatermark
 from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
 from onceflow.decisions.event_time.end_of_input import DueTimeRange, WindowClosingTargetWatermark
 from onceflow.decisions.event_time.watermarks import (
@@ -30,7 +30,7 @@ from onceflow.decisions.upgrade.cutover import WindowClosingProgress
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.event_time.late_record_warnings import LateRecordWarner
 from onceflow.engine.event_time.per_record_watermarks import UNKNOWN_MS
-from onceflow.engine.event_time.window_close_delay import get_window_timing
+from onceflow.engine.event_time.window_timing_settings import get_window_timing
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.uncommitted_records import MaxEventTimeScanner
 from onceflow.environment import env
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from onceflow.engine.event_time.upstream_watermarks import UpstreamWatermarks
     from onceflow.engine.execution.consumer_lag_tracker import ReadProgress
     from onceflow.engine.execution.input_partition import InputPartition
-    from onceflow.engine.execution.processing_gate import SubscriptionCursor
+    from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
     from onceflow.engine.execution.record_event import RecordEvent
     from onceflow.engine.stores.task import OpenTasks, Task
     from onceflow.engine.stores.window_expiry import EventTimeTable, ExpiringPartition

@@ -19,8 +19,8 @@ from onceflow.engine.event_time.due_entry_scan import build_window_close_argumen
 from onceflow.engine.event_time.timer_table_partition import TimerOrSessionPartition
 from onceflow.engine.stores.cache_entry import TableCacheEntry
 from onceflow.engine.stores.table_partition import TablePartition
-from onceflow.state.key_encoding import decode_sortable_seconds
 from onceflow.state.timer_codec import split_timer_index_key
+from onceflow.state.window_key_codec import decode_sortable_seconds
 
 if TYPE_CHECKING:
     from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerCallbackArgs

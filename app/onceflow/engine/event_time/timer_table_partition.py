@@ -28,7 +28,6 @@ from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior, Wi
 from onceflow.engine.stores.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.table_partition import TableCodec, TablePartition
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
-from onceflow.state.key_encoding import BOUNDS_BYTES, to_changelog_key, to_changelog_keys
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.timer_codec import (
     ROWS_FROM,
@@ -40,6 +39,7 @@ from onceflow.state.timer_codec import (
     to_main_row_key,
     unpack_timer_or_session_row,
 )
+from onceflow.state.window_key_codec import BOUNDS_BYTES, to_changelog_key, to_changelog_keys
 
 
 def timed_table_kind(

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
-from onceflow.decisions.commit.commit_marker import CommittedOffset
+from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset
 from onceflow.decisions.event_time.watermark_propagation import (
     PendingWatermarks,
     SourcePartitionSnapshot,
@@ -22,11 +22,11 @@ from onceflow.decisions.event_time.watermarks import (
     Progress,
     WatermarkBlockingPartition,
 )
-from onceflow.engine.clients.end_offsets import EndOffsetTracker
+from onceflow.engine.clients.unread_record_detection import EndOffsetTracker
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
-from onceflow.kafka.librdkafka_statistics import RESPONSE_AGE_S_MAX
-from onceflow.kafka.offsets import OffsetReadConsistency
+from onceflow.kafka.committed_offsets import OffsetReadConsistency
+from onceflow.kafka.consumer_lag_stats import RESPONSE_AGE_S_MAX
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients

@@ -25,7 +25,7 @@ from onceflow.engine.execution.record_event import (
     current_event_ref,
 )
 from onceflow.engine.execution.stream_reader import InFlightBatch
-from onceflow.engine.execution.user_error_classification import reraise_interruption
+from onceflow.engine.execution.task_interruption_check import reraise_interruption
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.environment import env

@@ -25,12 +25,12 @@ from onceflow.columns.timestamp_parsing import (
     is_long_numeric_string,
     parse_timestamp_ms,
 )
-from onceflow.decisions.event_time.grace_period import ExpiringWindows
+from onceflow.decisions.event_time.window_closing_rules import ExpiringWindows
 from onceflow.engine.api_types import ConsistencyLevel, Duration, Instant, K, V
 from onceflow.engine.event_time.due_entry_scan import MORE_DUE_KEY, ClosedWindowCollector
 from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerCallbackArgs
+from onceflow.engine.execution.cross_thread_calls import WrongThreadError
 from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
-from onceflow.engine.execution.worker_event_loop import WrongThreadError
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior
 from onceflow.engine.stores.table_codec import UnwindowedTableCodec
@@ -38,15 +38,15 @@ from onceflow.engine.stores.table_lookup import Found, WindowWrapperLookupMixin
 from onceflow.engine.stores.table_partition import KeyConflict, TablePartition
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.errors import DeserializationError
-from onceflow.state.key_encoding import (
+from onceflow.state.restore import StoreKeyLayout
+from onceflow.state.set_table_codec import BYTES_REPR_PREFIXES
+from onceflow.state.window_key_codec import (
     AFTER_WINDOWS_KEY,
     build_window_store_key,
     split_window_key,
     to_changelog_key,
     to_changelog_keys,
 )
-from onceflow.state.restore import StoreKeyLayout
-from onceflow.state.set_table_codec import BYTES_REPR_PREFIXES
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.fixed_windows import HoppingWindows

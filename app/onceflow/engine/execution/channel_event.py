@@ -7,10 +7,10 @@ from typing import Any
 from faust import Event
 from faust.types import AppT, Message
 
-from onceflow.engine.execution.processing_gate import EpochAbortFlag, get_delivery_gate
+from onceflow.engine.execution.output_timestamp_policy import InheritedEventTime
+from onceflow.engine.execution.record_delivery_pausing import EpochAbortFlag, get_delivery_gate
 from onceflow.engine.execution.record_event import RecordEvent, current_event_ref
 from onceflow.engine.execution.side_effect_guard import CHANNEL_PUT, admit_send_or_write
-from onceflow.engine.execution.timestamp_propagation import InheritedEventTime
 
 _NO_GENERATION = -2
 

@@ -14,7 +14,7 @@ from onceflow.ids import CommitEpoch, Offset, Partition
 
 if TYPE_CHECKING:
     from onceflow.engine.execution.input_partition import InputPartition
-    from onceflow.engine.execution.processing_gate import RecordDeliveryGate
+    from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
 
 
 class EpochEnded(NamedTuple):

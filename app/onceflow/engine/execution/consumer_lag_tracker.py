@@ -15,8 +15,8 @@ from onceflow.engine.execution.input_partition import InputPartition, InputParti
 from onceflow.engine.execution.uncommitted_records import get_watermark_times
 from onceflow.environment import env
 from onceflow.ids import Partition
-from onceflow.kafka.librdkafka_statistics import RESPONSE_AGE_S_MAX, PartitionLagStats
-from onceflow.kafka.librdkafka_statistics import parse_consumer_stats as parse_statistics
+from onceflow.kafka.consumer_lag_stats import RESPONSE_AGE_S_MAX, PartitionLagStats
+from onceflow.kafka.consumer_lag_stats import parse_consumer_stats as parse_statistics
 from onceflow.kafka.records import RecordRun
 from onceflow.observe import metric_definitions
 

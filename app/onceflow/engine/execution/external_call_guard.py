@@ -39,7 +39,7 @@ from onceflow.settings import SilentCalls
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
-    from onceflow.engine.execution.worker_event_loop import WorkerEventLoop
+    from onceflow.engine.execution.cross_thread_calls import WorkerEventLoop
 
 log = EventLogger(__name__)
 

@@ -23,7 +23,7 @@ from onceflow.kafka.records import RecordRun
 from onceflow.limits import PIECE_RECORDS_MAX, PIECE_S_LONG, PIECE_S_SHORT
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.processing_gate import SubscriptionCursor
+    from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
     from onceflow.ids import Partition
 
 _PRIORITY_S: Final = 60.0

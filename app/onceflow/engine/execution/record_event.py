@@ -18,6 +18,7 @@ from faust.events import USE_EXISTING_HEADERS, USE_EXISTING_KEY, USE_EXISTING_VA
 from faust.types import AppT, ChannelT, Message, RecordMetadata
 
 from onceflow.engine.api_types import V_co
+from onceflow.engine.execution.output_timestamp_policy import EVENT_TIME, InheritedEventTime
 from onceflow.engine.execution.savepoints import RecordUndoLog
 from onceflow.engine.execution.stream_reader import (
     InFlightBatch,
@@ -25,7 +26,6 @@ from onceflow.engine.execution.stream_reader import (
     SuspectedFailureRecords,
     find_delivered_range,
 )
-from onceflow.engine.execution.timestamp_propagation import EVENT_TIME, InheritedEventTime
 from onceflow.engine.execution.topic_subscription import SubscribedTopic, build_message
 from onceflow.engine.serde.key_codecs import KEY_HEADER
 from onceflow.errors import ConfigError

@@ -15,11 +15,11 @@ from collections.abc import Callable
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final
 
-from onceflow.engine.execution.worker_event_loop import WrongThreadError
+from onceflow.engine.execution.cross_thread_calls import WrongThreadError
 from onceflow.errors import OnceflowError, OutsideRecord, StaleAttempt
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.processing_gate import RecordDeliveryGate
+    from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
     from onceflow.engine.execution.record_event import RecordEvent
     from onceflow.engine.execution.savepoints import Savepoint
 

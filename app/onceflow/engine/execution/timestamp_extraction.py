@@ -21,20 +21,20 @@ import msgspec
 from faust.models import Record
 from faust.types.models import FieldDescriptorT
 
-from onceflow.columns.json_decoding import DECODE_ERRORS
+from onceflow.columns.record_field_decoding import DECODE_ERRORS
 from onceflow.columns.timestamp_parsing import UNITS, parse_event_time, parse_event_times
 from onceflow.engine.clients.faust_internals import model_fields
 from onceflow.engine.execution.batch_slicing import filter_record_run, slice_record_run
+from onceflow.engine.execution.output_timestamp_policy import (
+    get_header_or_kafka_times,
+    parse_time_headers,
+)
 from onceflow.engine.execution.record_event import (
     CurrentRecordWeakRef,
     TimestampExtractorEvent,
     current_event_ref,
 )
 from onceflow.engine.execution.stream_reader import InFlightBatch
-from onceflow.engine.execution.timestamp_propagation import (
-    get_header_or_kafka_times,
-    parse_time_headers,
-)
 from onceflow.engine.execution.topic_subscription import SubscribedTopic, explain_decode_error
 from onceflow.engine.serde.json_codec import is_direct_json_field, is_json_serializer
 from onceflow.errors import ConfigError, DeserializationError

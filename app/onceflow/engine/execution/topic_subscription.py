@@ -17,12 +17,15 @@ from faust.types.tuples import ConsumerMessage
 
 from onceflow.columns.json_parsing import read_json
 from onceflow.engine.api_types import K, V
-from onceflow.engine.execution.processing_gate import SubscriptionCursor, get_delivery_gate
+from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor, get_delivery_gate
 from onceflow.engine.serde.json_codec import is_json_serializer
 from onceflow.engine.serde.key_codecs import KEY_HEADER, decode_key_header
+from onceflow.engine.serde.structured_type_codecs import get_model_reader
+from onceflow.engine.serde.structured_value_encoder import (
+    get_schema_for_sends,
+    needs_topic_value_encoder,
+)
 from onceflow.engine.serde.topic_codecs import TopicCodecs, build_topic_codecs, build_value_encoder
-from onceflow.engine.serde.typed_codecs import get_model_reader
-from onceflow.engine.serde.value_encoder import get_schema_for_sends, needs_topic_value_encoder
 from onceflow.errors import ConfigError
 from onceflow.kafka.records import RecordRun
 

@@ -26,7 +26,7 @@ from onceflow.environment import env
 from onceflow.text_sanitizing import format_error
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.processing_gate import RecordDeliveryGate
+    from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
     from onceflow.engine.execution.stream_reader import SuspectedFailureRecords
     from onceflow.ids import Partition
 

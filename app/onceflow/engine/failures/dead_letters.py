@@ -8,7 +8,7 @@ committed, even if the record is reprocessed many times.
 `onceflow dlq replay` sends dead letters back to their original topic. The command appends the dead
 letter's `READERS` header as the last header, and adds the application's id to it. So only the
 agents that failed on the record receive it again. The other readers of the topic have already
-processed the record. `clients.upgrade_version_history` has the rules for an application with
+processed the record. `clients.cross_version_dead_letters` has the rules for an application with
 several versions.
 """
 
@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final
 import orjson
 
 from onceflow.decisions.commit import state_machine_events as ev
-from onceflow.engine.clients.upgrade_version_history import DeadLetterLocation, VersionLineage
+from onceflow.engine.clients.cross_version_dead_letters import DeadLetterLocation, VersionLineage
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
 from onceflow.engine.execution.stream_reader import FailureOffsetRange, SuspectedFailureRecords

@@ -30,15 +30,15 @@ from onceflow.decisions.error_policy import (
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.execution.batch_slicing import slice_record_run
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
-from onceflow.engine.execution.processing_gate import (
-    RecordDeliveryGate,
-    SubscriptionCursor,
-    set_drain_limit,
-)
 from onceflow.engine.execution.reader_lockstep import (
     make_readers_wait_for_priority,
     prioritize_reader,
     shrink_lockstep_slices,
+)
+from onceflow.engine.execution.record_delivery_pausing import (
+    RecordDeliveryGate,
+    SubscriptionCursor,
+    set_drain_limit,
 )
 from onceflow.engine.execution.record_event import (
     RecordEvent,

@@ -23,7 +23,7 @@ from onceflow.engine.execution.stream_reader import FailureOffsetRange, Suspecte
 from onceflow.errors import ConfigError, OnceflowError, ProcessingError, SerializationError
 from onceflow.ids import CommitEpoch, Offset
 from onceflow.kafka.blocking_call_thread import CallTimedOut
-from onceflow.kafka.broker_probe import examine_topics
+from onceflow.kafka.cluster_inspection import examine_topics
 from onceflow.limits import COMMIT_S_MAX, REFUSED_BACKOFF_S
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger

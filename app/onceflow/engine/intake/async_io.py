@@ -49,7 +49,7 @@ from onceflow.engine.execution.stream_reader import (
     InFlightBatch,
     SuspectedFailureRecords,
 )
-from onceflow.engine.execution.user_error_classification import reraise_interruption
+from onceflow.engine.execution.task_interruption_check import reraise_interruption
 from onceflow.engine.failures.dead_letters import is_for_other_app, resolve_recipients
 from onceflow.environment import env
 from onceflow.errors import ConfigError, ProcessingError
@@ -59,7 +59,7 @@ from onceflow.observe import metric_definitions
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
-    from onceflow.engine.execution.processing_gate import SubscriptionCursor
+    from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
     from onceflow.engine.execution.topic_subscription import SubscribedTopic
     from onceflow.engine.execution.tracing import RecordTracerHolder
     from onceflow.engine.failures.failure_handler import FailureHandler

@@ -50,7 +50,10 @@ from onceflow.kafka.records import RecordRun
 from onceflow.observe import metric_definitions
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.processing_gate import RecordDeliveryGate, SubscriptionCursor
+    from onceflow.engine.execution.record_delivery_pausing import (
+        RecordDeliveryGate,
+        SubscriptionCursor,
+    )
     from onceflow.engine.intake.async_io import AsyncCallManager
     from onceflow.engine.intake.topic_registry import TopicRegistry
     from onceflow.engine.topology.dataflow_graph import DataflowGraph

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from faust.types import AppT
 
     from onceflow.engine.execution.consumer_lag_tracker import ReadProgress
-    from onceflow.engine.execution.processing_gate import SubscriptionCursor
+    from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
 
 log = EventLogger(__name__)
 

@@ -40,7 +40,8 @@ from onceflow.state.join_buffer_codec import (
     pack_buffered_records,
     unpack_buffered_records,
 )
-from onceflow.state.key_encoding import (
+from onceflow.state.task_store import TaskStore
+from onceflow.state.window_key_codec import (
     BOUNDS_BYTES,
     GRACE_KEY,
     SIDES_KEY,
@@ -49,7 +50,6 @@ from onceflow.state.key_encoding import (
     to_changelog_key,
     to_changelog_keys,
 )
-from onceflow.state.task_store import TaskStore
 
 _ROWS_MAX: Final = 64
 _ROWS_BYTES_MAX: Final = 64_000

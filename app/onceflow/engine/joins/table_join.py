@@ -32,7 +32,7 @@ from onceflow.engine.clients.topic_creation import (
 )
 from onceflow.engine.clients.worker_context import DeclaredJoin
 from onceflow.engine.output.sender import OutputRecordSender
-from onceflow.engine.serde.typed_json import read_leading_hint
+from onceflow.engine.serde.type_preserving_json import read_leading_hint
 from onceflow.engine.stores.cache_entry import TableCacheEntry
 from onceflow.engine.stores.changelog_flush import produce_timestamped_results
 from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior

@@ -26,7 +26,7 @@ from onceflow.kafka.errors import ProducerFull, classify_error
 from onceflow.limits import PENDING_SENDS_MAX
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.processing_gate import EpochAbortFlag
+    from onceflow.engine.execution.record_delivery_pausing import EpochAbortFlag
     from onceflow.kafka.idempotent_producer import NonTransactionalProducer
     from onceflow.kafka.producer import TransactionalProducer
 

@@ -28,7 +28,14 @@ from faust.types.tuples import RecordMetadata
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.execution.channel_event import ChannelEvent
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
-from onceflow.engine.execution.processing_gate import EpochAbortFlag, RecordDeliveryGate
+from onceflow.engine.execution.output_timestamp_policy import (
+    EventTimeHeader,
+    InheritedEventTime,
+    OutputTimestampOrigin,
+    OutputTimestampPolicy,
+    strip_time_header,
+)
+from onceflow.engine.execution.record_delivery_pausing import EpochAbortFlag, RecordDeliveryGate
 from onceflow.engine.execution.record_event import (
     AgentContextMarker,
     CurrentRecordWeakRef,
@@ -44,20 +51,13 @@ from onceflow.engine.execution.side_effect_guard import (
     mark_attempt_uncommittable,
     reject_write_outside_transaction,
 )
-from onceflow.engine.execution.timestamp_propagation import (
-    EventTimeHeader,
-    InheritedEventTime,
-    OutputTimestampOrigin,
-    OutputTimestampPolicy,
-    strip_time_header,
-)
 from onceflow.engine.output.pending_sends import (
     AcceptedSendCache,
     AcceptedSendResult,
     PendingSend,
     SendThrottle,
 )
-from onceflow.engine.output.send_validation import (
+from onceflow.engine.output.unsendable_record_errors import (
     check_key_and_value_encoded,
 )
 from onceflow.environment import env

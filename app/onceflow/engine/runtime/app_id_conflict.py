@@ -22,7 +22,7 @@ from onceflow.engine.tables.global_table import list_non_global_changelogs
 from onceflow.environment import env
 from onceflow.errors import TopologyError
 from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
-from onceflow.kafka.offsets import OffsetReadConsistency
+from onceflow.kafka.committed_offsets import OffsetReadConsistency
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients

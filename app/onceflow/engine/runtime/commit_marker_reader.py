@@ -13,11 +13,11 @@ from onceflow.environment import env
 from onceflow.errors import OnceflowError
 from onceflow.gil_switch_interval import short_switch_interval
 from onceflow.ids import Partition
-from onceflow.kafka.offsets import OffsetReadConsistency
+from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.limits import STATE_MARKERS_EVERY_S
 
 if TYPE_CHECKING:
-    from onceflow.decisions.commit.commit_marker import CommittedOffset
+    from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset
     from onceflow.engine.clients.kafka_clients import KafkaClients
 
 

@@ -35,7 +35,7 @@ from onceflow.engine.delivery.two_phase_commit import TwoPhaseCommitter
 from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkSet
 from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochListener
-from onceflow.engine.execution.processing_gate import RecordDeliveryGate
+from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
 from onceflow.engine.execution.tracing import RecordTracerHolder
 from onceflow.engine.failures.dead_letters import DeadLetterWriter
 from onceflow.engine.failures.failure_handler import FailureHandler, resolve_failure_options

@@ -9,11 +9,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
-from onceflow.decisions.commit.commit_marker import parse_marker
+from onceflow.decisions.commit.offset_metadata_codec import parse_marker
 from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
 from onceflow.decisions.upgrade.table_manifest import ActiveVersionPosition
 from onceflow.engine.clients.offset_backup import OffsetBackup
-from onceflow.engine.clients.upgrade_role import (
+from onceflow.engine.clients.upgrade_role_enforcement import (
     find_version_info,
     find_worker_reports,
     map_renamed_tables_and_agents,
@@ -22,7 +22,11 @@ from onceflow.engine.clients.upgrade_role import (
 from onceflow.engine.clients.worker_context import offset_backup_topic_name
 from onceflow.engine.runtime.upgrade_dead_letter_reader import StandbySkippedRecordTracker
 from onceflow.ids import Offset, Partition, TaskId
-from onceflow.kafka.offsets import CommittedOffsetReader, OffsetAndMetadata, OffsetReadConsistency
+from onceflow.kafka.committed_offsets import (
+    CommittedOffsetReader,
+    OffsetAndMetadata,
+    OffsetReadConsistency,
+)
 from onceflow.limits import OFFSETS_S_MAX
 
 if TYPE_CHECKING:

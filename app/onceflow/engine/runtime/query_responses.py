@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from onceflow.engine.tables.row_layouts import (
+from onceflow.engine.tables.row_decoders import (
     RowDecoder,
 )
 from onceflow.errors import OnceflowError, Unanswered

@@ -44,7 +44,7 @@ from onceflow.engine.tables.interactive_query_reads import (
     read_page_of_rows,
     read_single_value,
 )
-from onceflow.engine.tables.row_layouts import (
+from onceflow.engine.tables.row_decoders import (
     RowDecoder,
     RowFilter,
     TableRowDecoder,
@@ -60,12 +60,12 @@ from onceflow.errors import OnceflowError, Unanswered
 from onceflow.http.query_api import InputPosition, QueryClient, StateQuery
 from onceflow.http.query_thread_bridge import PendingQuery
 from onceflow.ids import LEADER_SUFFIX, Incarnation, Partition, TaskId
-from onceflow.kafka.offsets import OffsetReadConsistency
+from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.kafka.partitioner import partition_for
 from onceflow.limits import STATE_OWNER_CHECK_S, STATE_WAIT_S_MAX
 
 if TYPE_CHECKING:
-    from onceflow.decisions.commit.commit_marker import CommitMarker
+    from onceflow.decisions.commit.offset_metadata_codec import CommitMarker
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.clients.worker_context import WorkerContext

@@ -11,9 +11,9 @@ import re
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from onceflow.engine.clients.cross_version_dead_letters import find_retired_versions
 from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.clients.upgrade_metadata import MetadataRecords
-from onceflow.engine.clients.upgrade_version_history import find_retired_versions
 from onceflow.errors import ConfigError
 from onceflow.ids import POSITIONS_SUFFIX
 

@@ -24,7 +24,7 @@ from onceflow.engine.execution.input_partition import DeliveryWaitReason, InputP
 from onceflow.errors import OnceflowError, StandsStill, Unreachable
 from onceflow.ids import Offset, Partition
 from onceflow.kafka.backpressure import BackpressureState
-from onceflow.kafka.offsets import OffsetsPending
+from onceflow.kafka.committed_offsets import OffsetsPending
 from onceflow.observe import metric_definitions
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from onceflow.engine.commit.epoch_driver import EpochDriver
     from onceflow.engine.commit.group_membership import GroupMembership
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
-    from onceflow.engine.execution.processing_gate import RecordDeliveryGate
+    from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
     from onceflow.engine.failures.failure_handler import FailureHandler
     from onceflow.engine.intake.record_intake import RecordIntake
     from onceflow.engine.output.sender import OutputRecordSender

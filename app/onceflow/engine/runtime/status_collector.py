@@ -1,4 +1,4 @@
-"""Collects the data for the status page on request; see ``observe.status_snapshot``.
+"""Collects the data for the status page on request; see ``observe.status_page_data``.
 
 The list of workers comes from describing the consumer group periodically in the background. That
 information is only displayed, and processing never waits for it or depends on it.
@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from onceflow.coordinator.connection_options import DEFAULT_CLUSTER, options_from_settings
 from onceflow.decisions.upgrade.cutover import UpgradeStage
-from onceflow.engine.clients.broker_features import DENIED_BACKOFF_S
+from onceflow.engine.clients.optional_broker_requests import DENIED_BACKOFF_S
 from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.consumer_lag_tracker import compute_lag
@@ -37,7 +37,7 @@ from onceflow.limits import (
 )
 from onceflow.observe import metric_definitions
 from onceflow.observe.health import ROLE_NAMES, TaskState, format_task_name
-from onceflow.observe.status_snapshot import (
+from onceflow.observe.status_page_data import (
     ConsumerGroupRow,
     CoordinatorClusterRow,
     DiagramEdge,

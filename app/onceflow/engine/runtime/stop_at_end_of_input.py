@@ -31,9 +31,9 @@ from onceflow.decisions.event_time.end_of_input import (
     WindowClosingTargetWatermark,
     WorkerExitCondition,
 )
-from onceflow.decisions.event_time.grace_period import WindowsWithGracePeriod
 from onceflow.decisions.event_time.watermarks import FeedingTopics
-from onceflow.engine.clients.end_offsets import EndOffsetTracker
+from onceflow.decisions.event_time.window_closing_rules import WindowsWithGracePeriod
+from onceflow.engine.clients.unread_record_detection import EndOffsetTracker
 from onceflow.engine.event_time.session_table import SessionTablePartition
 from onceflow.engine.runtime.final_window_close_order import DownstreamWatermarkLimiter
 from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
@@ -45,7 +45,7 @@ from onceflow.engine.topology.dataflow_graph import is_onceflow_function
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, StandsStill
 from onceflow.ids import Partition
-from onceflow.kafka.offsets import OffsetReadConsistency
+from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.delivery.outbox_sinks import OutboxSinks
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
-    from onceflow.engine.execution.processing_gate import RecordDeliveryGate
+    from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
     from onceflow.engine.stores.store_manager import StoreManager
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager

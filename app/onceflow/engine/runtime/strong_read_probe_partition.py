@@ -1,7 +1,7 @@
 """Chooses the partition for the test commit (probe) of a strong read.
 
 A strong read commits a test offset and reads it back, to prove that the offsets it fetched are
-current; see `kafka.offsets`.
+current; see `kafka.committed_offsets`.
 
 The test offset is committed for ``__consumer_offsets`` if the ACLs allow it, because earlier
 onceflow releases ignore Kafka's internal topics. For any other topic, their ``lag`` command would
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.ids import Partition
-from onceflow.kafka.offsets import INTERNAL_WITNESS, CoordinatorProbePartition
+from onceflow.kafka.committed_offsets import INTERNAL_WITNESS, CoordinatorProbePartition
 from onceflow.limits import OFFSETS_S_MAX
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.table_lookup import Found, FoundRow, LookupRequest
 from onceflow.engine.stores.window_type import WindowRowFormat, WindowType
-from onceflow.engine.tables.row_layouts import (
+from onceflow.engine.tables.row_decoders import (
     SET_LAYOUTS,
     AggregateRowDecoder,
     create_row_decoder,

@@ -30,7 +30,7 @@ from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
 from onceflow.engine.tables.timers import DormantTimers
 from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.ids import LEADER_SUFFIX
-from onceflow.kafka.offsets import OffsetReadConsistency
+from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.limits import ADMIN_ATTEMPT_S
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger

@@ -1,7 +1,7 @@
 """Reads the dead-letter queues of all application versions during a blue/green upgrade.
 
 The standby version skips the input records that an active version dead-lettered. The rules are in
-`clients.upgrade_version_history`.
+`clients.cross_version_dead_letters`.
 """
 
 from __future__ import annotations
@@ -13,11 +13,8 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-from onceflow.decisions.commit.commit_marker import OffsetBackupRecord
-from onceflow.engine.clients.offset_backup import apply_backup_records
-from onceflow.engine.clients.upgrade_metadata import MetadataRecords, find_manifest
-from onceflow.engine.clients.upgrade_role import UpgradeState, find_version_info
-from onceflow.engine.clients.upgrade_version_history import (
+from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
+from onceflow.engine.clients.cross_version_dead_letters import (
     AgentNames,
     DeadLetterLocation,
     ObsoleteDeadLetters,
@@ -25,6 +22,9 @@ from onceflow.engine.clients.upgrade_version_history import (
     iter_retired_dead_letters,
     select_records_kept_after_retirement,
 )
+from onceflow.engine.clients.offset_backup import apply_backup_records
+from onceflow.engine.clients.upgrade_metadata import MetadataRecords, find_manifest
+from onceflow.engine.clients.upgrade_role_enforcement import UpgradeState, find_version_info
 from onceflow.engine.clients.worker_context import (
     WorkerContext,
     dead_letter_topic_name,

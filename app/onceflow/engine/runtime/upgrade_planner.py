@@ -35,7 +35,7 @@ from onceflow.engine.clients.upgrade_metadata import (
     find_manifest,
     find_standby_plan,
 )
-from onceflow.engine.clients.upgrade_role import find_version_info
+from onceflow.engine.clients.upgrade_role_enforcement import find_version_info
 from onceflow.engine.delivery.two_phase_participants import collect_sinks
 from onceflow.engine.runtime.upgrade_manifest import (
     build_dataflow_processors,

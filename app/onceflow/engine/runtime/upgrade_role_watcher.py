@@ -23,7 +23,11 @@ from onceflow.decisions.upgrade.cutover import (
     UpgradeStage,
 )
 from onceflow.engine.clients.upgrade_metadata import find_manifest
-from onceflow.engine.clients.upgrade_role import AppVersionInfo, find_role, find_version_info
+from onceflow.engine.clients.upgrade_role_enforcement import (
+    AppVersionInfo,
+    find_role,
+    find_version_info,
+)
 from onceflow.engine.clients.upgrade_role_writer import acquire_role_writer, write_roles
 from onceflow.engine.clients.worker_context import offset_backup_topic_name
 from onceflow.engine.execution.input_partition import DeliveryWaitReason
@@ -32,17 +36,17 @@ from onceflow.engine.runtime.retired_version_check import (
     check_new_id_not_retired,
     check_not_retired,
 )
-from onceflow.engine.runtime.upgrade_dead_letter_reader import load_version_history
-from onceflow.engine.runtime.upgrade_manifest import expand_renames
-from onceflow.engine.runtime.upgrade_planner import StandbyPlanner
-from onceflow.engine.runtime.upgrade_validation import (
+from onceflow.engine.runtime.table_rebuild_checks import (
     check_no_input_before_rescale,
     check_no_wall_timers,
 )
+from onceflow.engine.runtime.upgrade_dead_letter_reader import load_version_history
+from onceflow.engine.runtime.upgrade_manifest import expand_renames
+from onceflow.engine.runtime.upgrade_planner import StandbyPlanner
 from onceflow.environment import env
 from onceflow.errors import ApplicationEnded, ConfigError, OnceflowError
 from onceflow.ids import Partition
-from onceflow.kafka.offsets import OffsetsPending
+from onceflow.kafka.committed_offsets import OffsetsPending
 from onceflow.limits import CUTOVER_S_MAX
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -58,7 +62,7 @@ if TYPE_CHECKING:
     from onceflow.engine.commit.epoch_driver import EpochDriver
     from onceflow.engine.delivery.outbox_sinks import OutboxSinks
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
-    from onceflow.engine.execution.processing_gate import RecordDeliveryGate
+    from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
     from onceflow.engine.intake.record_intake import RecordIntake
     from onceflow.engine.output.sender import OutputRecordSender
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry

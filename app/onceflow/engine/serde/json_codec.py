@@ -22,6 +22,7 @@ from faust.types.models import ModelOptions
 from faust.utils import iso8601
 from faust.utils.json import on_default
 
+from onceflow.columns.builtin_scalar_conversion import to_builtin_scalar
 from onceflow.columns.json_parsing import (
     FloatWithSourceDigits,
     copy_bytes_to_free_spare_buffer,
@@ -31,7 +32,6 @@ from onceflow.columns.json_parsing import (
 )
 from onceflow.columns.model_decoding import to_table_storage_form
 from onceflow.columns.plain_data_conversion import NATIVE_TYPES, PlainDataConverter, to_external
-from onceflow.columns.scalar_conversion import to_builtin_scalar
 from onceflow.columns.type_inspection import CLASSES_CACHED_MAX, has_fields
 
 JSON_OPTIONS = orjson.OPT_NON_STR_KEYS | orjson.OPT_UTC_Z

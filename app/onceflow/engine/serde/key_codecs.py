@@ -28,13 +28,13 @@ from faust.models import Record
 from faust.serializers.registry import Registry
 from faust.types import AppT, ModelT, SchemaT
 
+from onceflow.columns.builtin_scalar_conversion import to_builtin_scalar
 from onceflow.columns.json_parsing import (
     encode_json_keeping_digits,
     read_json,
     read_json_keeping_digits,
 )
 from onceflow.columns.model_decoding import ModelDataOrigin, ModelReader, has_fields
-from onceflow.columns.scalar_conversion import to_builtin_scalar
 from onceflow.columns.type_inspection import is_named_tuple, is_pydantic_model
 from onceflow.engine.clients.json_key_quoting import get_key_quoting
 from onceflow.engine.clients.topic_creation import DEDUPLICATED_SUFFIX, REPARTITION_SUFFIX
@@ -46,17 +46,21 @@ from onceflow.engine.serde.key_equality import (
     encode_key_json,
     is_compared_by_fields,
 )
-from onceflow.engine.serde.typed_codecs import (
+from onceflow.engine.serde.structured_type_codecs import (
     build_model_decoder,
     get_model_reader,
     needs_model_reader,
     with_json_fast_path,
 )
-from onceflow.engine.serde.typed_json import decode_typed_value, encode_typed_value, has_type_hint
-from onceflow.engine.serde.value_encoder import iter_input_topics
+from onceflow.engine.serde.structured_value_encoder import iter_input_topics
+from onceflow.engine.serde.type_preserving_json import (
+    decode_typed_value,
+    encode_typed_value,
+    has_type_hint,
+)
 from onceflow.errors import ConfigError, SerializationError
-from onceflow.state.key_encoding import to_record_key
 from onceflow.state.set_table_codec import BYTES_REPR_PREFIXES, unquote_raw_bytes
+from onceflow.state.window_key_codec import to_record_key
 
 KEY_HEADER: Final = "onceflow-key"
 """The header that holds the exact key of a repartitioned record. It is added only if the key cannot

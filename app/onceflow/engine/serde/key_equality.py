@@ -25,8 +25,8 @@ from uuid import UUID
 import msgspec
 from faust.types import ModelT
 
+from onceflow.columns.builtin_scalar_conversion import to_builtin_scalar
 from onceflow.columns.json_parsing import read_json
-from onceflow.columns.scalar_conversion import to_builtin_scalar
 from onceflow.columns.type_inspection import get_field_values, has_fields
 from onceflow.engine.serde.json_codec import (
     format_json_key,
@@ -34,7 +34,7 @@ from onceflow.engine.serde.json_codec import (
     write_json,
     write_table_json,
 )
-from onceflow.engine.serde.typed_json import decode_typed_value, encode_typed_value
+from onceflow.engine.serde.type_preserving_json import decode_typed_value, encode_typed_value
 from onceflow.errors import SerializationError
 
 _ATOMS: Final = frozenset(

@@ -31,8 +31,8 @@ from zoneinfo import ZoneInfo
 import msgspec
 from faust.models import Record
 
+from onceflow.columns.builtin_scalar_conversion import to_builtin_scalar
 from onceflow.columns.json_parsing import FloatWithSourceDigits, read_json
-from onceflow.columns.scalar_conversion import to_builtin_scalar
 from onceflow.columns.type_inspection import is_pydantic_model, is_typed_dict
 from onceflow.engine.serde.changed_class_migration import (
     find_classes_with_fields,
@@ -512,8 +512,8 @@ class _UnionCodec(StateCodec):
 class UntypedValueCodec(StateCodec):
     """Converts the values of a table that has no declared value type.
 
-    Only Faust's models and the classes that `typed_json` lists keep their class. Other objects are
-    restored as plain JSON data.
+    Only Faust's models and the classes that `type_preserving_json` lists keep their class. Other
+    objects are restored as plain JSON data.
     """
 
     def form_for_class(self, cls: Any) -> StateCodec | None:

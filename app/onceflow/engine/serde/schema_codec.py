@@ -39,7 +39,7 @@ from onceflow.engine.serde.json_codec import (
     has_custom_decoding,
     write_json,
 )
-from onceflow.engine.serde.typed_codecs import get_model_reader, needs_model_reader
+from onceflow.engine.serde.structured_type_codecs import get_model_reader, needs_model_reader
 from onceflow.errors import ConfigError
 from onceflow.schemas.registered_schema import (
     AVRO,

@@ -24,7 +24,7 @@ from onceflow.columns.plain_data_conversion import (
 )
 from onceflow.columns.type_inspection import has_fields
 from onceflow.engine.serde.json_codec import write_json
-from onceflow.engine.serde.typed_json import decode_typed_value, encode_typed_value
+from onceflow.engine.serde.type_preserving_json import decode_typed_value, encode_typed_value
 from onceflow.errors import SerializationError
 from onceflow.sinks.row_conversion import Delete, is_row_collection, to_rows_or_deletions
 

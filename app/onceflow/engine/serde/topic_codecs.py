@@ -32,12 +32,12 @@ from onceflow.engine.serde.json_codec import (
 )
 from onceflow.engine.serde.key_codecs import build_topic_key_decoder, build_topic_key_encoder
 from onceflow.engine.serde.schema_codec import TopicSchemaSerdes, get_schema_aware_codec
-from onceflow.engine.serde.typed_codecs import (
+from onceflow.engine.serde.structured_type_codecs import (
     build_model_decoder,
     get_model_reader,
     with_json_fast_path,
 )
-from onceflow.engine.serde.value_encoder import (
+from onceflow.engine.serde.structured_value_encoder import (
     TopicValueEncoder,
     get_schema_for_sends,
     needs_topic_value_encoder,

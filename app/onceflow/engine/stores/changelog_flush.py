@@ -17,7 +17,7 @@ from onceflow.kafka.errors import ProducerFull
 from onceflow.state.task_store import TableChanges
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.timestamp_propagation import OutputTimestampPolicy
+    from onceflow.engine.execution.output_timestamp_policy import OutputTimestampPolicy
     from onceflow.kafka.producer import TransactionalProducer
 
 

@@ -29,8 +29,8 @@ from onceflow.limits import WATCHED_KEYS_MAX
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.schemas.registered_schema import strip_schema_prefix
-from onceflow.state.key_encoding import GRACE_KEY, to_changelog_key, to_record_key
 from onceflow.state.set_table_codec import BYTES_REPR_PREFIXES
+from onceflow.state.window_key_codec import GRACE_KEY, to_changelog_key, to_record_key
 
 log = EventLogger(__name__)
 

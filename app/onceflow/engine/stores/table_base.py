@@ -27,7 +27,8 @@ from mode.utils.times import want_seconds
 
 from onceflow.engine.api_types import K, MaybeNone, V
 from onceflow.engine.clients.worker_context import WorkerContext, get_context
-from onceflow.engine.execution.processing_gate import get_delivery_gate
+from onceflow.engine.execution.cross_thread_calls import WrongThreadError, callable_from_any_thread
+from onceflow.engine.execution.record_delivery_pausing import get_delivery_gate
 from onceflow.engine.execution.record_event import (
     AheadEvent,
     RecordEvent,
@@ -35,12 +36,10 @@ from onceflow.engine.execution.record_event import (
     get_current_ref,
 )
 from onceflow.engine.execution.side_effect_guard import TABLE_WRITE, admit_send_or_write
-from onceflow.engine.execution.worker_event_loop import WrongThreadError, callable_from_any_thread
 from onceflow.engine.output.sender import get_sender
 from onceflow.engine.serde.json_codec import is_json_serializer
 from onceflow.engine.serde.schema_codec import get_schema_aware_codec
 from onceflow.engine.serde.topic_codecs import TopicCodecs
-from onceflow.engine.stores.async_io_table_reads import AsyncCallTableReadGuard
 from onceflow.engine.stores.cache_entry import ABSENT
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
 from onceflow.engine.stores.key_mismatch_warnings import (
@@ -49,6 +48,7 @@ from onceflow.engine.stores.key_mismatch_warnings import (
     warn_if_key_type_changed,
     warn_if_keys_in_wrong_partition,
 )
+from onceflow.engine.stores.stale_read_guard import AsyncCallTableReadGuard
 from onceflow.engine.stores.store_manager import get_store_manager
 from onceflow.engine.stores.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.table_kind_check import is_written_by_other_table_kind
@@ -58,8 +58,8 @@ from onceflow.engine.stores.window_type import WindowType
 from onceflow.engine.topology.agent_inspection import ObjectsUsedByCode, find_objects_used_by
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OutsideRecord, TopologyError
-from onceflow.state.key_encoding import BOUNDS_BYTES
 from onceflow.state.restore import StoreKeyLayout
+from onceflow.state.window_key_codec import BOUNDS_BYTES
 
 if TYPE_CHECKING:
     from onceflow.columns.record_batch import RecordBatch
@@ -279,7 +279,7 @@ _KEYS_FROM = {StoreKeyLayout.PLAIN: 0, StoreKeyLayout.WINDOWED: BOUNDS_BYTES}
 class WindowClosingPolicy(Protocol):
     """The rule for when a table's windows close permanently.
 
-    See `decisions.event_time.grace_period`.
+    See `decisions.event_time.window_closing_rules`.
     """
 
     @property

@@ -2,7 +2,7 @@
 
 In a table without windows, the store key is Faust's changelog key. Faust writes a bytes key
 unchanged and other keys as JSON, so ``b"17"`` and ``17`` have the same encoding. For such ambiguous
-keys, a type hint in front of the stored value records the key's type (see `typed_json`).
+keys, a type hint in front of the stored value records the key's type (see `type_preserving_json`).
 
 In windowed tables and set tables, the key is embedded in a larger JSON value. There Faust writes
 bytes as their Python repr, such as ``"b'ann'"``. Earlier onceflow versions wrote the raw bytes
@@ -36,7 +36,7 @@ from onceflow.engine.serde.key_equality import (
     encode_key_json,
     is_compared_by_fields,
 )
-from onceflow.engine.serde.typed_json import (
+from onceflow.engine.serde.type_preserving_json import (
     apply_type_hint,
     build_type_hint,
     encode_hint,

@@ -17,20 +17,20 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
-from onceflow.columns import aggregate_row_codec as of_aggregates
+from onceflow.columns import window_state_codec as of_aggregates
 from onceflow.columns.json_parsing import parse_strict_json
-from onceflow.state.key_encoding import (
+from onceflow.state.restore import StoreKeyLayout
+from onceflow.state.set_table_codec import PRESENT, split_member_key
+from onceflow.state.task_store import TaskStore
+from onceflow.state.timer_codec import LEGACY_INDEX_VALUE, ROWS_FROM, is_timer_index_key
+from onceflow.state.versioned_table_codec import HEADS_FROM, is_version_node_key
+from onceflow.state.window_key_codec import (
     AFTER_WINDOWS_KEY,
     BOUNDS_BYTES,
     GRACE_KEY,
     decode_sortable_seconds,
     to_changelog_key,
 )
-from onceflow.state.restore import StoreKeyLayout
-from onceflow.state.set_table_codec import PRESENT, split_member_key
-from onceflow.state.task_store import TaskStore
-from onceflow.state.timer_codec import LEGACY_INDEX_VALUE, ROWS_FROM, is_timer_index_key
-from onceflow.state.versioned_table_codec import HEADS_FROM, is_version_node_key
 
 if TYPE_CHECKING:
     from onceflow.engine.stores.table_partition import TablePartition

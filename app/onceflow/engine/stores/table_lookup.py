@@ -13,8 +13,8 @@ from faust.types import AppT
 
 from onceflow.engine.api_types import ConsistencyLevel, Instant, K, MaybeNone, V, V_co
 from onceflow.engine.clients.component_registry import get_component_registry
+from onceflow.engine.execution.cross_thread_calls import WorkerEventLoop
 from onceflow.engine.execution.record_event import current_record
-from onceflow.engine.execution.worker_event_loop import WorkerEventLoop
 from onceflow.errors import OutsideRecord
 
 

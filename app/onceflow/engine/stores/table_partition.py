@@ -29,7 +29,7 @@ from onceflow.engine.serde.key_equality import (
     encode_key_json,
     get_key_classes,
 )
-from onceflow.engine.serde.typed_json import read_leading_hint
+from onceflow.engine.serde.type_preserving_json import read_leading_hint
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
 from onceflow.engine.stores.equal_key_lookup import (
@@ -48,14 +48,14 @@ from onceflow.engine.stores.window_expiry import (
 from onceflow.environment import env
 from onceflow.errors import SerializationError
 from onceflow.kafka.records import RecordRun
-from onceflow.state.key_encoding import (
+from onceflow.state.task_store import TaskStore
+from onceflow.state.window_key_codec import (
     BOUNDS_BYTES,
     GRACE_KEY,
     expired_key_range,
     split_window_key,
     to_changelog_key,
 )
-from onceflow.state.task_store import TaskStore
 
 CACHED_CELLS_MAX = 20_000
 """The maximum number of unchanged cached keys per partition. See `trim_partition_caches`."""

@@ -18,9 +18,9 @@ from faust.types import TopicT
 
 from onceflow.columns.type_inspection import has_fields
 from onceflow.engine.intake.table_catch_up_wait import TableWaitTracker, get_table_wait_tracker
+from onceflow.engine.serde.structured_type_codecs import needs_model_reader
 from onceflow.engine.serde.topic_codecs import TopicCodecs, build_topic_codecs
-from onceflow.engine.serde.typed_codecs import needs_model_reader
-from onceflow.engine.stores.typed_value_codec import create_typed_codec
+from onceflow.engine.stores.structured_value_codec import create_typed_codec
 from onceflow.engine.topology.agent_inspection import find_agent_connections
 from onceflow.errors import ConfigError, DeserializationError
 from onceflow.ids import Partition

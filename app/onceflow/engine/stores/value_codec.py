@@ -15,9 +15,9 @@ from onceflow.columns.json_parsing import read_json
 from onceflow.columns.model_decoding import ModelDataOrigin, has_fields
 from onceflow.engine.serde.json_codec import is_json_serializer
 from onceflow.engine.serde.key_equality import encode_canonical_key
+from onceflow.engine.serde.structured_type_codecs import encode_table_value
 from onceflow.engine.serde.topic_codecs import build_value_decoder
-from onceflow.engine.serde.typed_codecs import encode_table_value
-from onceflow.engine.serde.typed_json import (
+from onceflow.engine.serde.type_preserving_json import (
     apply_type_hint,
     decode_typed_value,
     encode_typed_value,
@@ -25,7 +25,7 @@ from onceflow.engine.serde.typed_json import (
     has_type_hint,
     read_trailing_hint,
 )
-from onceflow.engine.stores.typed_value_codec import create_typed_codec
+from onceflow.engine.stores.structured_value_codec import create_typed_codec
 from onceflow.state.ttl_codec import WRITE_TIME_SUFFIX, strip_write_time
 
 if TYPE_CHECKING:

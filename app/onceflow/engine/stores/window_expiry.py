@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import orjson
 
-from onceflow.decisions.event_time.grace_period import lateness_watermark_ms
 from onceflow.decisions.event_time.watermarks import max_ignoring_none
+from onceflow.decisions.event_time.window_closing_rules import lateness_watermark_ms
 from onceflow.environment import env
 from onceflow.limits import EXPIRED_ROWS_PER_EPOCH
 from onceflow.state.ttl_index import unpack_index_entry

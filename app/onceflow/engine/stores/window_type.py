@@ -13,7 +13,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, ClassVar, Protocol
 
 if TYPE_CHECKING:
-    from onceflow.decisions.event_time.grace_period import LatenessCutoffs
+    from onceflow.decisions.event_time.window_closing_rules import LatenessCutoffs
     from onceflow.engine.stores.table_lookup import FoundRow
 
 

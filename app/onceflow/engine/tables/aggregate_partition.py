@@ -11,12 +11,6 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-from onceflow.columns.aggregate_row_codec import (
-    GRACE_KEY,
-    WINDOW_KEYS_END,
-    decode_window_start_ms,
-    encode_window_key_prefix,
-)
 from onceflow.columns.aggregate_spec import (
     AggregateSpec,
     ChangedWindows,
@@ -32,8 +26,17 @@ from onceflow.columns.session_aggregation import (
     sessions_to_columns,
 )
 from onceflow.columns.window_key_grouping import WindowTimeSlicer, find_records_before
+from onceflow.columns.window_state_codec import (
+    GRACE_KEY,
+    WINDOW_KEYS_END,
+    decode_window_start_ms,
+    encode_window_key_prefix,
+)
 from onceflow.decisions.event_time.end_of_input import DueTimeRange
-from onceflow.decisions.event_time.grace_period import ClosedWindowBounds, build_late_headers
+from onceflow.decisions.event_time.window_closing_rules import (
+    ClosedWindowBounds,
+    build_late_headers,
+)
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
 from onceflow.engine.stores.window_expiry import (
     ExpiredRows,

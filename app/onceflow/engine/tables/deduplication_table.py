@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from faust.types import AppT
 
-from onceflow.decisions.event_time.grace_period import LATE_TABLE_HEADER
-from onceflow.engine.event_time.ttl_table import enable_ttl
+from onceflow.decisions.event_time.window_closing_rules import LATE_TABLE_HEADER
+from onceflow.engine.event_time.ttl_option_validation import enable_ttl
 from onceflow.engine.execution.record_event import RecordEvent, filter_inherited_headers
 from onceflow.engine.execution.side_effect_guard import LATE_RECORD, admit_send_or_write
 from onceflow.engine.stores.cache_entry import ABSENT

@@ -25,7 +25,7 @@ from faust.tables.globaltable import GlobalTable as FaustGlobalTable
 from faust.types import AppT
 
 from onceflow.engine.api_types import K, V
-from onceflow.engine.execution.worker_event_loop import WrongThreadError, callable_from_any_thread
+from onceflow.engine.execution.cross_thread_calls import WrongThreadError, callable_from_any_thread
 from onceflow.engine.serde.key_equality import KeyEncodingCount
 from onceflow.engine.stores.cache_entry import ABSENT
 from onceflow.engine.stores.global_table_replica import (
@@ -42,8 +42,8 @@ from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 from onceflow.engine.tables.table import Table
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.state.key_encoding import BOUNDS_BYTES
 from onceflow.state.restore import StoreKeyLayout
+from onceflow.state.window_key_codec import BOUNDS_BYTES
 
 log = EventLogger(__name__)
 

@@ -18,7 +18,7 @@ from onceflow.engine.stores.equal_key_lookup import (
     iter_equal_keys,
     iter_equal_set_prefixes,
 )
-from onceflow.engine.tables.row_layouts import (
+from onceflow.engine.tables.row_decoders import (
     RowDecoder,
     RowFilter,
     TimerOrSessionRowDecoder,

@@ -21,7 +21,7 @@ from faust.types import AppT, TopicT
 
 from onceflow.engine.api_types import K, V
 from onceflow.engine.event_time.windowed_table import WindowSet, WindowWrapper
-from onceflow.engine.execution.worker_event_loop import callable_from_any_thread
+from onceflow.engine.execution.cross_thread_calls import callable_from_any_thread
 from onceflow.engine.serde.json_codec import is_json_serializer
 from onceflow.engine.serde.key_equality import KeyEncodingCount, count_equal_key_encodings
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
@@ -39,7 +39,6 @@ from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.tables.global_table import ReplicatedTable
 from onceflow.engine.tables.table import Table
 from onceflow.errors import ConfigError
-from onceflow.state.key_encoding import BOUNDS_BYTES, encode_window_bounds, split_window_key
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.set_table_codec import (
     ADD,
@@ -51,6 +50,7 @@ from onceflow.state.set_table_codec import (
     quote_raw_bytes,
     split_member_key,
 )
+from onceflow.state.window_key_codec import BOUNDS_BYTES, encode_window_bounds, split_window_key
 
 
 class SetTableCodec:

@@ -18,7 +18,7 @@ from onceflow.engine.event_time import windowed_table
 from onceflow.engine.event_time.grace_window_table import configure_grace_period
 from onceflow.engine.event_time.session_table import SessionWindowType, configure_sessions
 from onceflow.engine.event_time.sliding_table import SlidingWindowType, configure_sliding_windows
-from onceflow.engine.event_time.ttl_table import TtlOptions, configure_ttl
+from onceflow.engine.event_time.ttl_option_validation import TtlOptions, configure_ttl
 from onceflow.engine.event_time.windowed_table import (
     WINDOWED_KIND,
     WindowWrapper,

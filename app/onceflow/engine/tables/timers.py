@@ -20,7 +20,7 @@ from onceflow.engine.event_time.timer_table_partition import (
 )
 from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerCallbackArgs
 from onceflow.engine.event_time.windowed_table import to_unix_seconds
-from onceflow.engine.execution.worker_event_loop import callable_from_any_thread
+from onceflow.engine.execution.cross_thread_calls import callable_from_any_thread
 from onceflow.engine.stores.table_base import parse_duration_ms
 from onceflow.engine.stores.window_expiry import TIME_SOURCES_BY_CLOCK
 from onceflow.engine.tables.table import Table

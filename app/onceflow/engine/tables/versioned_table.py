@@ -36,8 +36,8 @@ from onceflow.engine.event_time.windowed_table import (
     WindowedCodec,
     to_unix_seconds,
 )
+from onceflow.engine.execution.cross_thread_calls import WrongThreadError
 from onceflow.engine.execution.record_event import current_record
-from onceflow.engine.execution.worker_event_loop import WrongThreadError
 from onceflow.engine.serde.topic_codecs import TopicCodecs
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.table_base import StoredTable, parse_duration_ms
@@ -46,7 +46,6 @@ from onceflow.engine.stores.topic_materialization import decode_change_key, mate
 from onceflow.engine.tables.table import Table
 from onceflow.errors import ConfigError, HistoryGone
 from onceflow.observe import metric_definitions
-from onceflow.state.key_encoding import split_window_key
 from onceflow.state.versioned_table_codec import (
     HEADS_FROM,
     build_version_node_key,
@@ -54,6 +53,7 @@ from onceflow.state.versioned_table_codec import (
     split_version_node_key,
     unpack_version_row,
 )
+from onceflow.state.window_key_codec import split_window_key
 
 if TYPE_CHECKING:
     from onceflow.columns.record_batch import RecordBatch

@@ -14,13 +14,6 @@ from typing import TYPE_CHECKING, Any, cast
 
 from mode.utils.times import want_seconds
 
-from onceflow.columns.aggregate_row_codec import (
-    GRACE_KEY,
-    NUMBERS_KEY,
-    SIZE_KEY,
-    WINDOW_KEYS_END,
-    has_time_prefix,
-)
 from onceflow.columns.aggregate_spec import (
     RECORD_TIMESTAMP,
     AggregateSpec,
@@ -30,16 +23,23 @@ from onceflow.columns.aggregate_spec import (
 )
 from onceflow.columns.record_batch import RecordBatch
 from onceflow.columns.session_aggregation import INDEX_VALUE_PREFIX, encode_timer_index_value
+from onceflow.columns.window_state_codec import (
+    GRACE_KEY,
+    NUMBERS_KEY,
+    SIZE_KEY,
+    WINDOW_KEYS_END,
+    has_time_prefix,
+)
 from onceflow.columns.windowed_aggregation import ColumnarWindowAggregator
 from onceflow.decisions.event_time.session_windows import SessionWindows
 from onceflow.engine.api_types import Duration
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.worker_context import get_context
-from onceflow.engine.execution.processing_gate import get_delivery_gate
+from onceflow.engine.execution.cross_thread_calls import callable_from_any_thread
+from onceflow.engine.execution.output_timestamp_policy import InheritedEventTime
+from onceflow.engine.execution.record_delivery_pausing import get_delivery_gate
 from onceflow.engine.execution.record_event import current_record, filter_inherited_headers
 from onceflow.engine.execution.side_effect_guard import AGGREGATE_UPDATE, admit_send_or_write
-from onceflow.engine.execution.timestamp_propagation import InheritedEventTime
-from onceflow.engine.execution.worker_event_loop import callable_from_any_thread
 from onceflow.engine.output.sender import get_sender
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges, produce_timestamped_results
 from onceflow.engine.stores.table_base import check_topic_subscribed_at_start, resolve_late_topic

@@ -25,7 +25,7 @@ from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.task import OpenTasks, Task
 from onceflow.engine.stores.window_expiry import EventTimeTable
 from onceflow.engine.tables.interactive_query_reads import has_keys_in_wrong_partition
-from onceflow.engine.tables.row_layouts import RowDecoder, create_row_decoder
+from onceflow.engine.tables.row_decoders import RowDecoder, create_row_decoder
 from onceflow.engine.tasks.table_backfill import TableBackfill
 from onceflow.environment import env
 from onceflow.errors import ConfigError, DeserializationError, invariant

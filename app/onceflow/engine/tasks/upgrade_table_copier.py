@@ -45,8 +45,8 @@ from onceflow.observe import metric_definitions
 from onceflow.observe.health import format_task_name
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.state.key_encoding import to_changelog_keys
 from onceflow.state.restore import StoreKeyLayout, to_store_rows
+from onceflow.state.window_key_codec import to_changelog_keys
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients

@@ -10,11 +10,11 @@ from onceflow.engine.commit.replay_checkpointer import (
     get_compaction_lags_ms,
 )
 from onceflow.engine.runtime.topology_description import TopicRole
-from onceflow.kafka import broker_probe
+from onceflow.kafka import cluster_inspection
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.broker_features import ACCEPT_NO_TOPIC_IDS, NO_TOPIC_IDS, BrokerFeature
 from onceflow.operate.check.rules import AppKafkaState, CheckFindingFactory, Finding
-from onceflow.operate.topology import AclResourceType
+from onceflow.operate.topology_export import AclResourceType
 from onceflow.settings import Settings
 
 _TRIMMED_TOPIC_ROLES = frozenset({TopicRole.OUTBOX, TopicRole.REPARTITION})
@@ -61,7 +61,9 @@ def _explain_missing_feature(
     feature: BrokerFeature, versions: Mapping[int, int], facts: AppKafkaState | None
 ) -> str:
     """Return the reason why a feature is unavailable, or "" if it is available."""
-    topics: Mapping[str, broker_probe.TopicInspectionResult] = {} if facts is None else facts.topics
+    topics: Mapping[str, cluster_inspection.TopicInspectionResult] = (
+        {} if facts is None else facts.topics
+    )
     if feature is BrokerFeature.TOPIC_IDS:
         is_missing = feature.is_missing(versions) or not all(t.has_id for t in topics.values())
         return NO_TOPIC_IDS if is_missing else ""
@@ -100,7 +102,7 @@ async def check_history_retention(admin: KafkaAdmin, facts: AppKafkaState, keep_
         return _build_feature_warning(BrokerFeature.ALTER_CONFIGS, problem)
     short = [name for name, lag_ms in get_compaction_lags_ms(known).items() if lag_ms < keep_ms]
     missing = changelogs.keys() - existing.keys() - facts.forbidden if facts.may_make_topics else ()
-    rejection = await broker_probe.validate_config_change(
+    rejection = await cluster_inspection.validate_config_change(
         admin, short, missing, {COMPACTION_LAG_CONFIG: str(keep_ms)}
     )
     if rejection is not None:

@@ -19,7 +19,7 @@ from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka import changelog_reader
 from onceflow.kafka.admin import KafkaAdmin
-from onceflow.kafka.broker_probe import TopicInspectionResult
+from onceflow.kafka.cluster_inspection import TopicInspectionResult
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.records import RecordRun
 from onceflow.operate.check.rules import CheckFindingFactory, Finding

@@ -24,7 +24,7 @@ from onceflow.errors import ConfigError, Unreachable
 from onceflow.kafka.admin import ConsumerGroupInfo
 from onceflow.kafka.blocking_admin_requests import CONSUMER_OFFSETS_TOPIC
 from onceflow.kafka.broker_features import BrokerFeature
-from onceflow.kafka.broker_probe import (
+from onceflow.kafka.cluster_inspection import (
     ClusterInspectionResult,
     TopicInspectionResult,
     TransactionProbeResult,
@@ -32,7 +32,7 @@ from onceflow.kafka.broker_probe import (
 from onceflow.kafka.group_membership import TOO_OLD, TOO_OLD_ACTION, supports_consumer_protocol
 from onceflow.observe.redaction import redact_text
 from onceflow.operate.progress_reporting import pluralize
-from onceflow.operate.topology import AclNeededBy, AclResourceType, KafkaResources
+from onceflow.operate.topology_export import AclNeededBy, AclResourceType, KafkaResources
 from onceflow.settings import GroupProtocol, Settings
 
 
@@ -260,7 +260,7 @@ def _check_offsets_retention(
 ) -> Finding:
     """Check how long Kafka retains committed offsets.
 
-    `decisions.commit.commit_marker` describes what happens after the offsets expire.
+    `decisions.commit.offset_metadata_codec` describes what happens after the offsets expire.
     """
     minutes = int(broker["offsets.retention.minutes"])
     days = minutes / 1_440

@@ -34,15 +34,15 @@ from onceflow.engine.runtime.topology_description import (
 )
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import Partition
-from onceflow.kafka import broker_probe
+from onceflow.kafka import cluster_inspection
 from onceflow.kafka.admin import KafkaAdmin, describe_group
 from onceflow.kafka.broker_features import BrokerFeature
-from onceflow.kafka.broker_probe import ClusterInspectionResult, TopicInspectionResult
 from onceflow.kafka.changelog_reader import read_to_end
+from onceflow.kafka.cluster_inspection import ClusterInspectionResult, TopicInspectionResult
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.limits import CHECKED_DEAD_LETTERS_MAX
 from onceflow.localkafka.cluster_config import is_port_free
-from onceflow.observe.status_snapshot import (
+from onceflow.observe.status_page_data import (
     FailingAgentRow,
     count_agent_failure,
     redact_and_truncate,
@@ -54,11 +54,11 @@ from onceflow.operate.check.broker_features import (
 )
 from onceflow.operate.check.key_partitioning import check_key_placement
 from onceflow.operate.check.rules import AppKafkaState, CheckFindingFactory, CheckReport, Finding
-from onceflow.operate.check.schemas import check_schema_compatibility
+from onceflow.operate.check.schema_compatibility import check_schema_compatibility
 from onceflow.operate.dlq.dead_letters import DeadLetter, parse_dead_letters
 from onceflow.operate.progress_reporting import pluralize
 from onceflow.operate.target_app import CommandTarget
-from onceflow.operate.topology import list_required_resources
+from onceflow.operate.topology_export import list_required_resources
 from onceflow.settings import Settings, host_port
 from onceflow.sinks import Files
 from onceflow.sinks.gid import Scope
@@ -271,7 +271,7 @@ class _PreflightCheckRunner:
         cluster_id = None
         with closing(KafkaAdmin(self.target.config, self.timeout_s)) as admin:
             try:
-                cluster = await broker_probe.examine_cluster(admin)
+                cluster = await cluster_inspection.examine_cluster(admin)
             except OnceflowError as error:
                 self.findings.append(rules.report_kafka_unreachable(error))
                 self.findings.append(
@@ -299,7 +299,7 @@ class _PreflightCheckRunner:
     ) -> None:
         settings, timeout_s = self.target.settings, min(self.timeout_s, 5.0)
         versions = await asyncio.to_thread(
-            broker_probe.fetch_api_versions, self.target.config, timeout_s
+            cluster_inspection.fetch_api_versions, self.target.config, timeout_s
         )
         self.findings += [
             rules.report_reachable_brokers(cluster),
@@ -328,10 +328,10 @@ class _PreflightCheckRunner:
     async def _describe_topics(
         self, admin: KafkaAdmin, names: frozenset[str]
     ) -> tuple[Mapping[str, TopicInspectionResult], Mapping[str, Mapping[str, str] | None]]:
-        topics = await broker_probe.examine_topics(admin, names)
+        topics = await cluster_inspection.examine_topics(admin, names)
         seen = [name for name, facts in topics.items() if not facts.is_denied]
         found = await asyncio.gather(
-            *(broker_probe.examine_topic_configs(admin, name) for name in seen)
+            *(cluster_inspection.examine_topic_configs(admin, name) for name in seen)
         )
         return topics, dict(zip(seen, found, strict=True))
 
@@ -357,7 +357,7 @@ class _PreflightCheckRunner:
             topics,
             configs,
             await describe_group(admin, topology.app) if has_groups else None,
-            await broker_probe.find_uncreatable_topics(admin, missing),
+            await cluster_inspection.find_uncreatable_topics(admin, missing),
             frozenset(runtime.topic_registry.time_extractors),
         )
         self.findings += rules.check_app_kafka_resources(facts)
@@ -380,12 +380,12 @@ class _PreflightCheckRunner:
                 CheckFindingFactory("clock").skipped("not compared (--no-probe)"),
             ]
             return
-        name = broker_probe.PROBE_PREFIX + secrets.token_hex(4)
+        name = cluster_inspection.PROBE_PREFIX + secrets.token_hex(4)
         prefix = "onceflow" if self.topology is None else self.topology.app
         topic, has_broker_time = await self._create_probe_topic(admin, cluster, name)
         try:
             outcome = await asyncio.to_thread(
-                broker_probe.probe_transaction,
+                cluster_inspection.probe_transaction,
                 self.target.config,
                 f"{prefix}.{name}",
                 self.target.settings.transaction_timeout_ms,

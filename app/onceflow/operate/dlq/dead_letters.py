@@ -26,14 +26,14 @@ from typing import Any, NamedTuple
 
 import orjson
 
-from onceflow.decisions.event_time.grace_period import compute_closed_window_bounds
+from onceflow.decisions.event_time.window_closing_rules import compute_closed_window_bounds
 from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
-from onceflow.engine.clients.offset_backup import find_known_topics
-from onceflow.engine.clients.upgrade_metadata import find_manifest, find_standby_plan
-from onceflow.engine.clients.upgrade_version_history import (
+from onceflow.engine.clients.cross_version_dead_letters import (
     ObsoleteDeadLetters,
     get_shadow_replay_id,
 )
+from onceflow.engine.clients.offset_backup import find_known_topics
+from onceflow.engine.clients.upgrade_metadata import find_manifest, find_standby_plan
 from onceflow.engine.clients.worker_context import dead_letter_topic_name
 from onceflow.engine.execution.timestamp_extraction import TimestampExtractor, assign_event_times
 from onceflow.engine.failures import dead_letters as named
@@ -52,8 +52,8 @@ from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.changelog_reader import LOG_START, read_to_end
+from onceflow.kafka.committed_offsets import OffsetAndMetadata
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import OffsetAndMetadata
 from onceflow.kafka.records import Headers, RecordRun
 from onceflow.limits import ADMIN_S_MAX, OFFSETS_S_MAX
 from onceflow.operate.lag import (
@@ -205,7 +205,7 @@ class RedriveVersionRouter:
     failed while ``owner`` was active, it goes to the currently active version. If it failed while
     ``owner`` was a standby in shadow mode, it goes only to ``owner``.
 
-    `engine.clients.upgrade_version_history` defines the rules.
+    `engine.clients.cross_version_dead_letters` defines the rules.
     """
 
     family: AppVersionFamily

@@ -12,7 +12,7 @@ import re
 from typing import Final, NamedTuple
 
 from onceflow.kafka.records import Headers
-from onceflow.operate.records.line_parser import InputLine, build_line_error
+from onceflow.operate.records.input_line_reader import InputLine, build_line_error
 
 _NULLS: Final = ("null", "NULL")
 """The strings that the console consumer and ``kcat -Z`` print for a null key or value."""

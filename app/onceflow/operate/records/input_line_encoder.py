@@ -23,13 +23,13 @@ from onceflow.operate.records.console_line_splitting import (
     InputColumnOptions,
     is_json_text,
 )
-from onceflow.operate.records.json_records import ParsedJsonRecord, parse_json_record_line
-from onceflow.operate.records.line_parser import (
+from onceflow.operate.records.input_line_reader import (
     InputLine,
     KeyTimeExtractor,
     build_line_error,
     encode_line_key,
 )
+from onceflow.operate.records.json_records import ParsedJsonRecord, parse_json_record_line
 
 _KEY_BEFORE_JSON: Final = re.compile(r"""[^{\["]*?([\t:;|,]) *[{\[]""")
 

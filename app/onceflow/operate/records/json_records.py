@@ -17,7 +17,7 @@ import msgspec
 import orjson
 
 from onceflow.columns.json_parsing import parse_strict_json
-from onceflow.engine.tables.row_layouts import decode_for_display
+from onceflow.engine.tables.row_decoders import decode_for_display
 from onceflow.kafka.records import Headers, RecordRun
 from onceflow.operate.schema_decoding import decode_with_schema
 from onceflow.schemas.schema_cache import SchemaCache

@@ -25,7 +25,7 @@ from onceflow.kafka.idempotent_producer import NonTransactionalProducer
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import FLUSH_S_MAX
 from onceflow.operate.records.input_line_encoder import LineFormat, LineToRecordEncoder
-from onceflow.operate.records.line_parser import InputLine
+from onceflow.operate.records.input_line_reader import InputLine
 from onceflow.operate.target_app import CommandTarget
 from onceflow.text_sanitizing import format_duration
 

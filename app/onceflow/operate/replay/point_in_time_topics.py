@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, cast
 
-from onceflow.decisions.commit.commit_marker import CommitMarker, PartitionReleaseState
+from onceflow.decisions.commit.offset_metadata_codec import CommitMarker, PartitionReleaseState
 from onceflow.engine.clients.worker_context import offset_backup_topic_name
 from onceflow.errors import ConfigError
 from onceflow.ids import CommitEpoch, Partition, new_worker_instance_id
@@ -25,8 +25,8 @@ from onceflow.kafka.changelog_reader import (
     LogReadStalled,
     drop_records_from_offset,
 )
+from onceflow.kafka.committed_offsets import OffsetAndMetadata
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import OffsetAndMetadata
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import LOG_IDLE_TIMEOUT_S, RESTORE_POLL_RECORDS, RESTORE_POLL_S
 from onceflow.operate.state.table_reader import fold_changelog_to_rows

@@ -37,7 +37,7 @@ from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import TopicRole, describe_topology
 from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
 from onceflow.engine.serde.schema_codec import use_json_for_schemas
-from onceflow.engine.tables.row_layouts import decode_for_display, iter_key_encodings
+from onceflow.engine.tables.row_decoders import decode_for_display, iter_key_encodings
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.ids import Partition, TaskId
 from onceflow.kafka.admin import KafkaAdmin
@@ -46,7 +46,7 @@ from onceflow.kafka.partitioner import partition_for
 from onceflow.kafka.records import RecordRun
 from onceflow.observe.health import TaskState
 from onceflow.operate.dlq.dead_letters import parse_dead_letters
-from onceflow.operate.records.trial_run import (
+from onceflow.operate.records.in_memory_app_runner import (
     DecodedDeadLetter,
     DecodedOutputRecord,
     decode_produced_record,

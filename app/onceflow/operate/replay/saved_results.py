@@ -17,7 +17,7 @@ import orjson
 
 from onceflow.columns.json_parsing import encode_plain_json
 from onceflow.errors import ConfigError
-from onceflow.operate.records.trial_run import DecodedDeadLetter, DecodedOutputRecord
+from onceflow.operate.records.in_memory_app_runner import DecodedDeadLetter, DecodedOutputRecord
 from onceflow.operate.replay.runner import ReplayedInputRecord
 from onceflow.operate.replay.state_comparison import ChangedEntry
 

@@ -7,13 +7,13 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from onceflow.decisions.rescale_plan import KeyPartitioningChecker
-from onceflow.engine.event_time.window_close_delay import get_window_timing
+from onceflow.engine.event_time.window_timing_settings import get_window_timing
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.runtime.ttl_cutoff import compute_ttl_cutoff_ms, get_ttl_ms
-from onceflow.engine.serde.typed_json import count_state_hints
+from onceflow.engine.serde.type_preserving_json import count_state_hints
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
-from onceflow.engine.tables.row_layouts import (
+from onceflow.engine.tables.row_decoders import (
     RowDecoder,
     WindowBounds,
     create_row_decoder,

@@ -2,7 +2,7 @@
 
 The history consists of replay checkpoints, in which the workers record their offsets over time; see
 `decisions.replay_checkpoints`. A checkpoint is usable only while Kafka still has the records that
-it refers to. This module checks the topics for that; see `decisions.changelog_compaction_horizon`.
+it refers to. This module checks the topics for that; see `decisions.intact_changelog_history`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from itertools import chain
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from onceflow.decisions.changelog_compaction_horizon import (
+from onceflow.decisions.intact_changelog_history import (
     ChangelogEntry,
     IntactHistoryStart,
     find_intact_history_start,
@@ -35,7 +35,7 @@ from onceflow.engine.commit.replay_checkpointer import (
 )
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
-from onceflow.engine.tables.row_layouts import SET_LAYOUTS, RowFilter
+from onceflow.engine.tables.row_decoders import SET_LAYOUTS, RowFilter
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.admin import KafkaAdmin

@@ -30,7 +30,7 @@ from math import inf
 from typing import Any
 from uuid import uuid4
 
-from onceflow.decisions.commit.commit_marker import OffsetBackupRecord, parse_marker
+from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord, parse_marker
 from onceflow.decisions.rescale_plan import (
     PartitionCopyProgress,
     RescaledTopic,
@@ -41,7 +41,7 @@ from onceflow.decisions.rescale_plan import (
     used_partition_counts,
 )
 from onceflow.engine.clients.kafka_clients import transactional_id
-from onceflow.engine.clients.rescale_state import (
+from onceflow.engine.clients.rescale_state_storage import (
     RESCALE_KEY,
     RESCALE_PARTITION,
     encode_rescale_state,
@@ -51,7 +51,7 @@ from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX, outbox_to
 from onceflow.engine.clients.worker_context import offset_backup_topic_name, wall_ms
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.deduplication_table import DeduplicationTable, extract_record_keys
-from onceflow.engine.tables.row_layouts import create_row_decoder
+from onceflow.engine.tables.row_decoders import create_row_decoder
 from onceflow.errors import DataAtRisk
 from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.kafka.admin import KafkaAdmin
@@ -61,12 +61,12 @@ from onceflow.kafka.cli_transaction_writer import (
     OutgoingPartitionBatch,
     OutgoingRecord,
 )
-from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import (
+from onceflow.kafka.committed_offsets import (
     CommittedOffsetReader,
     OffsetReadConsistency,
     commit_as_non_member,
 )
+from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.partitioner import partition_for
 from onceflow.limits import ADMIN_S_MAX, OFFSETS_S_MAX, RESCALE_SAMPLE_RECORDS
 from onceflow.operate.lag import open_admin_clients

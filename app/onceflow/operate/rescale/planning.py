@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from onceflow.decisions.commit.commit_marker import PartitionReleaseState, parse_marker
+from onceflow.decisions.commit.offset_metadata_codec import PartitionReleaseState, parse_marker
 from onceflow.decisions.rescale_plan import (
     REPARTITION_ADVICE,
     KeyPartitioningChecker,
@@ -25,7 +25,7 @@ from onceflow.decisions.rescale_plan import (
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import Partition
 from onceflow.kafka.admin import TopicDescription
-from onceflow.kafka.offsets import OffsetAndMetadata
+from onceflow.kafka.committed_offsets import OffsetAndMetadata
 from onceflow.operate.reset.planning import (
     RESCALE_GUARD,
     StoppedAppState,

@@ -27,7 +27,7 @@ from onceflow.decisions.rescale_plan import (
     PartitionCopyProgress,
     list_new_partitions_for_split,
 )
-from onceflow.engine.tables.row_layouts import (
+from onceflow.engine.tables.row_decoders import (
     AggregateRowDecoder,
     JoinBufferDecoder,
     RowDecoder,
@@ -41,9 +41,9 @@ from onceflow.kafka.partitioner import partitions_for
 from onceflow.limits import RESCALE_MEMORY_BYTES
 from onceflow.operate.rescale.planning import SAME_AS_RECORD_KEY
 from onceflow.operate.state.changelog_rows import ChangedRows, ChangelogRowAccessor, KeyForm, Keys
-from onceflow.state.key_encoding import to_record_key
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.set_table_codec import BYTES_REPR_PREFIXES, unquote_raw_bytes
+from onceflow.state.window_key_codec import to_record_key
 
 _QUOTE = ord('"')
 _FIRST_AND_LAST = itemgetter(0, -1)

@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
-from onceflow.decisions.commit.commit_marker import OffsetBackupRecord
+from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.decisions.replay_checkpoints import encode_reset_checkpoint
 from onceflow.engine.clients.kafka_clients import transactional_id, transactional_ids
 from onceflow.engine.clients.offset_backup import encode_backup_record, encode_topic_tombstone
@@ -42,17 +42,17 @@ from onceflow.engine.clients.worker_context import (
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.engine.stores.topic_id_check import FILE_NAME
-from onceflow.engine.tables.row_layouts import create_row_decoder
+from onceflow.engine.tables.row_decoders import create_row_decoder
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin, describe_group
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
-from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import (
+from onceflow.kafka.committed_offsets import (
     CommittedOffsetReader,
     OffsetReadConsistency,
     commit_as_non_member,
 )
+from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.producer import fence_transactional_id
 from onceflow.limits import ADMIN_S_MAX, FENCE_S_MAX, OFFSETS_S_MAX, TOMBSTONES_MAX
 from onceflow.operate.lag import fetch_committed_offsets, load_offset_backup, open_admin_clients

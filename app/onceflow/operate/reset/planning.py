@@ -23,7 +23,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import NamedTuple
 
-from onceflow.decisions.commit.commit_marker import (
+from onceflow.decisions.commit.offset_metadata_codec import (
     NO_COMMIT_EPOCH,
     CommitMarker,
     OffsetBackupRecord,
@@ -35,7 +35,7 @@ from onceflow.engine.runtime.topology_description import EdgeKind, Topology, fin
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import Incarnation, Partition
 from onceflow.kafka.admin import GroupMember
-from onceflow.kafka.offsets import OffsetAndMetadata
+from onceflow.kafka.committed_offsets import OffsetAndMetadata
 
 
 class DuplicatedOutputs(NamedTuple):

@@ -10,5 +10,5 @@ simulation is deterministic, so that change is the cause of any difference.
 
 The parent process (`seed_sweep`, `difference_diagnosis`, `sandbox_launcher`) never imports the
 application. Each run happens in a separate sandboxed process (`sandbox_main`, `sandbox`,
-`scenario`). `sandbox_messages` defines the messages between the processes.
+`single_run`). `sandbox_messages` defines the messages between the processes.
 """

@@ -15,7 +15,7 @@ from onceflow.engine.failures.dead_letters import ERROR, STACK, TOPIC
 from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.engine.runtime.topology_description import TopicRole, Topology, describe_topology
 from onceflow.engine.tables.global_table import ReplicatedTable
-from onceflow.engine.tables.row_layouts import create_row_decoder, decode_for_display
+from onceflow.engine.tables.row_decoders import create_row_decoder, decode_for_display
 from onceflow.ids import LEADER_SUFFIX
 from onceflow.observe.logs import strip_library_frames
 from onceflow.operate.dlq.dead_letters import split_dead_letter_headers

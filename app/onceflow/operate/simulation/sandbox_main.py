@@ -20,10 +20,10 @@ from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.engine.serde.schema_codec import install_schema_formats, use_json_for_schemas
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.operate.records.input_line_encoder import LineFormat, LineToRecordEncoder
-from onceflow.operate.records.line_parser import InputLine, KeyTimeExtractor
-from onceflow.operate.simulation.app_loader import AppModuleIsolator
+from onceflow.operate.records.input_line_reader import InputLine, KeyTimeExtractor
 from onceflow.operate.simulation.duplicate_http_calls import HttpCallRecorder
 from onceflow.operate.simulation.http_stub import HttpStub
+from onceflow.operate.simulation.per_worker_app_import import AppModuleIsolator
 from onceflow.operate.simulation.result_collection import list_input_topics
 from onceflow.operate.simulation.sandbox import START_THREAD, Sandbox
 from onceflow.operate.simulation.sandbox_launcher import (
@@ -38,7 +38,7 @@ from onceflow.operate.simulation.sandbox_messages import (
     SandboxTaskOutcome,
     SandboxTaskRequest,
 )
-from onceflow.operate.simulation.scenario import SimulationScenario
+from onceflow.operate.simulation.single_run import SimulationScenario
 from onceflow.operate.simulation.source_line_attribution import (
     OperationOriginTracker,
     UserCodeDetector,

@@ -17,7 +17,7 @@ import msgspec
 
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError
-from onceflow.operate.records.line_parser import read_line_batches
+from onceflow.operate.records.input_line_reader import read_line_batches
 from onceflow.operate.simulation.difference_diagnosis import (
     FindingWithAffectedOutputs,
     NondeterminismCauseFinder,

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import NamedTuple
 
-from onceflow.columns.aggregate_row_codec import START_BYTES
-from onceflow.engine.tables.row_layouts import (
+from onceflow.columns.window_state_codec import START_BYTES
+from onceflow.engine.tables.row_decoders import (
     SET_LAYOUTS,
     AggregateRowDecoder,
     JoinBufferDecoder,
@@ -25,10 +25,10 @@ from onceflow.limits import RESCALE_PIECE_BYTES, RESCALE_PIECE_RECORDS
 from onceflow.operate.progress_reporting import ProgressCallback
 from onceflow.operate.state.table_reader import fold_changelog_to_rows
 from onceflow.state.join_buffer_codec import strip_timer_names
-from onceflow.state.key_encoding import from_changelog_key, to_changelog_key
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.set_table_codec import ADD, DISCARD, encode_operation_key, split_member_key
 from onceflow.state.timer_codec import extract_table_key_json
+from onceflow.state.window_key_codec import from_changelog_key, to_changelog_key
 
 ChangedRows = Mapping[bytes, bytes | None]
 """Maps the key of each changed row to its new value, or to None if it was deleted.

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from onceflow.engine.tables.row_layouts import (
+from onceflow.engine.tables.row_decoders import (
     AggregateRowDecoder,
     JoinBufferDecoder,
     RowDecoder,

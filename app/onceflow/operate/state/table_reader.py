@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 from onceflow.engine.clients.offset_backup import QueryRoutingDirectory
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.tables.row_layouts import (
+from onceflow.engine.tables.row_decoders import (
     SET_LAYOUTS,
     RowDecoder,
     RowFilter,
@@ -43,9 +43,9 @@ from onceflow.kafka.configuration import ClientConfig
 from onceflow.limits import STATE_ROWS_HELD_MAX, STATE_ROWS_MAX
 from onceflow.operate.lag import read_offset_backup_topic
 from onceflow.operate.state.ttl_cutoffs import fetch_ttl_cutoffs_ms
-from onceflow.state.key_encoding import from_changelog_keys
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.set_table_codec import set_operations_to_rows
+from onceflow.state.window_key_codec import from_changelog_keys
 
 _FIRST_SERVER_ERROR_STATUS = 500
 """The lowest HTTP status code that means a server error.

@@ -32,14 +32,14 @@ from onceflow.engine.clients.upgrade_metadata import (
     build_deactivation_record,
     find_deactivation,
 )
-from onceflow.engine.clients.upgrade_role import merge_closed_windows
+from onceflow.engine.clients.upgrade_role_enforcement import merge_closed_windows
 from onceflow.engine.clients.upgrade_role_writer import acquire_role_writer, write_roles
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, OutcomeUnknown, TransactionAborted, Unreachable
 from onceflow.ids import Partition
-from onceflow.kafka.offsets import OffsetReadConsistency, OffsetsPending
+from onceflow.kafka.committed_offsets import OffsetReadConsistency, OffsetsPending
 from onceflow.limits import CUTOVER_S_MAX
-from onceflow.operate.upgrade.cutover_blockers import (
+from onceflow.operate.upgrade.cutover_readiness import (
     BacklogRange,
     CutoverBacklogReader,
     VersionPairOffsets,

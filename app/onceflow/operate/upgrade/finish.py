@@ -19,6 +19,15 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, UpgradeRole, UpgradeStage
+from onceflow.engine.clients.cross_version_dead_letters import (
+    ObsoleteDeadLetters,
+    build_dead_letter_records,
+    build_former_version_record,
+    build_retired_version_record,
+    find_former_versions,
+    find_retired_versions,
+    select_records_kept_after_retirement,
+)
 from onceflow.engine.clients.kafka_clients import transactional_ids
 from onceflow.engine.clients.offset_backup import (
     QueryRoutingDirectory,
@@ -32,21 +41,12 @@ from onceflow.engine.clients.topic_creation import (
     outbox_topic_name,
 )
 from onceflow.engine.clients.upgrade_metadata import MetadataRecord, MetadataRecords, find_manifest
-from onceflow.engine.clients.upgrade_role import (
+from onceflow.engine.clients.upgrade_role_enforcement import (
     build_role_record,
     find_version_info,
     find_worker_reports,
 )
 from onceflow.engine.clients.upgrade_role_writer import acquire_role_writer
-from onceflow.engine.clients.upgrade_version_history import (
-    ObsoleteDeadLetters,
-    build_dead_letter_records,
-    build_former_version_record,
-    build_retired_version_record,
-    find_former_versions,
-    find_retired_versions,
-    select_records_kept_after_retirement,
-)
 from onceflow.engine.clients.worker_context import (
     dead_letter_topic_name,
     offset_backup_topic_name,
@@ -58,7 +58,7 @@ from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import LEADER_SUFFIX, POSITIONS_SUFFIX, Partition
 from onceflow.kafka.admin import delete_group
 from onceflow.kafka.cli_transaction_writer import OutgoingRecord
-from onceflow.kafka.offsets import OffsetReadConsistency
+from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.kafka.producer import fence_transactional_id
 from onceflow.limits import FENCE_S_MAX, OFFSETS_S_MAX
 from onceflow.operate.dlq.dead_letters import (
@@ -68,7 +68,7 @@ from onceflow.operate.dlq.dead_letters import (
 )
 from onceflow.operate.progress_reporting import pluralize
 from onceflow.operate.reset.planning import StoppedAppState, find_worker_instances_to_fence
-from onceflow.operate.upgrade.dead_letters import read_agent_failures
+from onceflow.operate.upgrade.dead_letter_impact import read_agent_failures
 from onceflow.operate.upgrade.sink_cleanup import (
     delete_bookkeeping,
     find_unfinished_sink_work,

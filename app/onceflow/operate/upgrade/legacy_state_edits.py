@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import orjson
 
-from onceflow.decisions.commit.commit_marker import PartitionReleaseState, parse_marker
+from onceflow.decisions.commit.offset_metadata_codec import PartitionReleaseState, parse_marker
 from onceflow.decisions.upgrade.table_manifest import Manifest
 from onceflow.engine.clients.offset_backup import encode_backup_record
 from onceflow.engine.clients.state_origin_records import StateCorrection

@@ -24,13 +24,13 @@ from heapq import nsmallest
 from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from onceflow.decisions.commit.commit_marker import parse_marker
+from onceflow.decisions.commit.offset_metadata_codec import parse_marker
 from onceflow.decisions.upgrade.cutover import UpgradeStage, WindowClosingProgress
 from onceflow.decisions.upgrade.table_manifest import StandbyPlan, StandbyTablePlan, TtlDefinition
 from onceflow.engine.clients.state_origin_records import StateCorrection, find_corrections
-from onceflow.engine.clients.upgrade_role import merge_closed_windows
+from onceflow.engine.clients.upgrade_role_enforcement import merge_closed_windows
 from onceflow.engine.clients.worker_context import wall_ms
-from onceflow.engine.tables.row_layouts import create_row_decoder
+from onceflow.engine.tables.row_decoders import create_row_decoder
 from onceflow.environment import env
 from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import (
@@ -39,9 +39,9 @@ from onceflow.kafka.changelog_reader import (
     LogReadStalled,
     poll_until_end,
 )
-from onceflow.kafka.offsets import OffsetsPending
+from onceflow.kafka.committed_offsets import OffsetsPending
 from onceflow.kafka.records import RecordRun
-from onceflow.operate.upgrade.cutover_blockers import (
+from onceflow.operate.upgrade.cutover_readiness import (
     BacklogKind,
     BacklogRange,
     CutoverBacklogReader,

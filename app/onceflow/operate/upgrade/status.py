@@ -9,12 +9,15 @@ from typing import TYPE_CHECKING, NamedTuple
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress, window_overlap_ms
 from onceflow.decisions.upgrade.table_manifest import StandbyPlan, TableTreatment
 from onceflow.engine.clients.offset_backup import find_paused_agents
-from onceflow.engine.clients.upgrade_role import map_renamed_tables_and_agents, merge_closed_windows
+from onceflow.engine.clients.upgrade_role_enforcement import (
+    map_renamed_tables_and_agents,
+    merge_closed_windows,
+)
 from onceflow.engine.clients.worker_context import dead_letter_topic_name
-from onceflow.engine.event_time.window_close_delay import has_sessions
+from onceflow.engine.event_time.window_timing_settings import has_sessions
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
-from onceflow.operate.upgrade.cutover_blockers import (
+from onceflow.operate.upgrade.cutover_readiness import (
     BacklogKind,
     CutoverBacklogReader,
     VersionPairOffsets,
@@ -23,7 +26,7 @@ from onceflow.operate.upgrade.cutover_blockers import (
     find_shared_topics,
     pair_input_offsets,
 )
-from onceflow.operate.upgrade.dead_letters import count_shadow_failures
+from onceflow.operate.upgrade.dead_letter_impact import count_shadow_failures
 from onceflow.operate.upgrade.rebuild_checks import RebuiltTableChecker, RebuiltTableReport
 from onceflow.operate.upgrade.version_state_reader import VersionPairReader, VersionSnapshot
 

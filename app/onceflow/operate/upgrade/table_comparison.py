@@ -16,7 +16,7 @@ from onceflow.columns.json_parsing import encode_plain_json
 from onceflow.decisions.joins.stream_join import JoinInterval
 from onceflow.decisions.upgrade.table_manifest import StandbyTablePlan
 from onceflow.engine.stores.value_codec import canonicalize_row
-from onceflow.engine.tables.row_layouts import (
+from onceflow.engine.tables.row_decoders import (
     AggregateRowDecoder,
     JoinBufferDecoder,
     RowDecoder,

@@ -13,7 +13,7 @@ from contextlib import closing
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from onceflow.decisions.commit.commit_marker import (
+from onceflow.decisions.commit.offset_metadata_codec import (
     OffsetBackupRecord,
     PartitionReleaseState,
     parse_marker,
@@ -26,7 +26,7 @@ from onceflow.engine.clients.upgrade_metadata import (
     find_manifest,
     find_standby_plan,
 )
-from onceflow.engine.clients.upgrade_role import (
+from onceflow.engine.clients.upgrade_role_enforcement import (
     AppVersionInfo,
     WorkerUpgradeReport,
     find_role,
@@ -39,7 +39,11 @@ from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader
-from onceflow.kafka.offsets import OffsetAndMetadata, OffsetReadConsistency, OffsetsPending
+from onceflow.kafka.committed_offsets import (
+    OffsetAndMetadata,
+    OffsetReadConsistency,
+    OffsetsPending,
+)
 from onceflow.limits import CUTOVER_S_MAX, OFFSETS_S_MAX, RESTORE_POLL_RECORDS, RESTORE_POLL_S
 
 if TYPE_CHECKING:

@@ -26,11 +26,11 @@ from confluent_kafka import (
 
 from onceflow.ids import Partition
 from onceflow.simulation.kafka.broker import BROKER_ID, Broker
-from onceflow.simulation.kafka.client import HOST, PORT, SimulatedClientCore
+from onceflow.simulation.kafka.client_base import HOST, PORT, SimulatedClientCore
+from onceflow.simulation.kafka.group_offsets import METADATA_BYTES_MAX
 from onceflow.simulation.kafka.incremental_group import HEARTBEAT_INTERVAL_S, SESSION_TIMEOUT_S
 from onceflow.simulation.kafka.network import BrokerError, Request, create_immediate_reply_handler
-from onceflow.simulation.kafka.offsets import METADATA_BYTES_MAX
-from onceflow.simulation.kafka.transactions import TRANSACTION_TIMEOUT_MS_MAX
+from onceflow.simulation.kafka.transaction_coordinator import TRANSACTION_TIMEOUT_MS_MAX
 
 K = TypeVar("K")
 Futures = dict[K, Future[Any]]

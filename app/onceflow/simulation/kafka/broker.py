@@ -15,17 +15,17 @@ from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, ConsumerGroupState, Ka
 
 from onceflow.ids import Partition
 from onceflow.kafka.blocking_admin_requests import CONSUMER_OFFSETS_TOPIC
-from onceflow.simulation.kafka.group import ConsumerGroup, GroupMetadata
-from onceflow.simulation.kafka.log import (
+from onceflow.simulation.kafka.group_coordinator import ConsumerGroup, GroupMetadata
+from onceflow.simulation.kafka.group_offsets import GroupOffsets, Offsets
+from onceflow.simulation.kafka.network import BrokerError, Network
+from onceflow.simulation.kafka.partition_log import (
     PartitionLog,
     ProducerBatch,
     ProducerEpoch,
     StoredRecord,
     Topic,
 )
-from onceflow.simulation.kafka.network import BrokerError, Network
-from onceflow.simulation.kafka.offsets import GroupOffsets, Offsets
-from onceflow.simulation.kafka.transactions import TransactionCoordinator
+from onceflow.simulation.kafka.transaction_coordinator import TransactionCoordinator
 
 G = TypeVar("G", bound=ConsumerGroup[Any])
 

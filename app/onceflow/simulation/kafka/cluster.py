@@ -13,17 +13,17 @@ import confluent_kafka
 import confluent_kafka.admin
 
 from onceflow.ids import Partition
-from onceflow.kafka.offsets import OffsetAndMetadata
+from onceflow.kafka.committed_offsets import OffsetAndMetadata
 from onceflow.kafka.partitioner import partition_for
 from onceflow.kafka.records import Headers
 from onceflow.simulation.kafka.admin import AdminClient
 from onceflow.simulation.kafka.broker import Broker
-from onceflow.simulation.kafka.client import SimulatedClientCore
+from onceflow.simulation.kafka.client_base import SimulatedClientCore
 from onceflow.simulation.kafka.consumer import Consumer
-from onceflow.simulation.kafka.log import Record, StoredRecord
 from onceflow.simulation.kafka.network import Network
+from onceflow.simulation.kafka.partition_log import Record, StoredRecord
 from onceflow.simulation.kafka.producer import AutoClosingProducerProxy, Producer
-from onceflow.simulation.kafka.transactions import CommittedTransaction
+from onceflow.simulation.kafka.transaction_coordinator import CommittedTransaction
 from onceflow.simulation.scheduler import Scheduler
 
 

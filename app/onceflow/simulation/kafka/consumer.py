@@ -10,13 +10,13 @@ from typing import Any, Final
 from confluent_kafka import OFFSET_INVALID, KafkaError, Message, TopicPartition
 
 from onceflow.ids import Partition
-from onceflow.simulation.kafka.client import SimulatedClientCore
-from onceflow.simulation.kafka.fetcher import Fetcher
-from onceflow.simulation.kafka.group_member import (
+from onceflow.simulation.kafka.client_base import SimulatedClientCore
+from onceflow.simulation.kafka.consumer_membership import (
     ClassicProtocolMembership,
     IncrementalProtocolMembership,
     RebalanceCallbackKind,
 )
+from onceflow.simulation.kafka.fetcher import Fetcher
 from onceflow.simulation.kafka.network import Request, create_immediate_reply_handler
 from onceflow.simulation.kafka.producer import to_committed_offsets
 

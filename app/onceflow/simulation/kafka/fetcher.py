@@ -27,9 +27,9 @@ from confluent_kafka import (
 
 from onceflow.ids import Partition
 from onceflow.simulation.kafka.broker import BROKER_ID
-from onceflow.simulation.kafka.client import BROKER_NAME, SimulatedClientCore
-from onceflow.simulation.kafka.log import PartitionLog, StoredRecord
+from onceflow.simulation.kafka.client_base import BROKER_NAME, SimulatedClientCore
 from onceflow.simulation.kafka.network import BrokerError, ReplyHandle, Request
+from onceflow.simulation.kafka.partition_log import PartitionLog, StoredRecord
 
 _SHORT_FETCH_PROBABILITY: Final = 0.1
 """The probability that a simulated fetch returns only a few of the available records.

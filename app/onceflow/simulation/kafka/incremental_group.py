@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from confluent_kafka import ConsumerGroupState, KafkaError
 
 from onceflow.ids import Partition
-from onceflow.simulation.kafka.group import (
+from onceflow.simulation.kafka.group_coordinator import (
     BrokerSideMember,
     ConsumerGroup,
     GroupMetadata,

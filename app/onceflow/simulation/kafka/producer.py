@@ -10,12 +10,12 @@ from typing import Any, Final, TypeVar
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
 
 from onceflow.ids import Partition
-from onceflow.kafka.offsets import OffsetAndMetadata
-from onceflow.simulation.kafka.client import SimulatedClientCore
-from onceflow.simulation.kafka.group import GroupMetadata
-from onceflow.simulation.kafka.log import ProducerEpoch, Record, estimate_record_bytes
+from onceflow.kafka.committed_offsets import OffsetAndMetadata
+from onceflow.simulation.kafka.client_base import SimulatedClientCore
+from onceflow.simulation.kafka.group_coordinator import GroupMetadata
+from onceflow.simulation.kafka.group_offsets import Offsets
 from onceflow.simulation.kafka.network import Request, create_immediate_reply_handler
-from onceflow.simulation.kafka.offsets import Offsets
+from onceflow.simulation.kafka.partition_log import ProducerEpoch, Record, estimate_record_bytes
 from onceflow.simulation.kafka.producer_sender import DeliveryCallback, QueuedRecord, RecordSender
 
 T = TypeVar("T")

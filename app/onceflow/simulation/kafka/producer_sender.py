@@ -13,9 +13,14 @@ from confluent_kafka import TIMESTAMP_CREATE_TIME, TIMESTAMP_LOG_APPEND_TIME, Ka
 from onceflow.ids import Partition
 from onceflow.kafka.partitioner import partition_for
 from onceflow.simulation.kafka.broker import ProduceResponse
-from onceflow.simulation.kafka.client import SimulatedClientCore
-from onceflow.simulation.kafka.log import BATCH_OVERHEAD_BYTES, ProducerBatch, ProducerEpoch, Record
+from onceflow.simulation.kafka.client_base import SimulatedClientCore
 from onceflow.simulation.kafka.network import Request, create_immediate_reply_handler
+from onceflow.simulation.kafka.partition_log import (
+    BATCH_OVERHEAD_BYTES,
+    ProducerBatch,
+    ProducerEpoch,
+    Record,
+)
 
 DeliveryCallback = Callable[[KafkaError | None, Message], None]
 

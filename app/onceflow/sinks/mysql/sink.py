@@ -35,7 +35,7 @@ from onceflow.sinks.mysql.session import (
     is_data_error,
     parse_dsn,
 )
-from onceflow.sinks.mysql.table_checks import (
+from onceflow.sinks.mysql.startup_checks import (
     MySQLTableValidator,
     check_server_supports_xa,
     create_sink_table,

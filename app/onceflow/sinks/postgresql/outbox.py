@@ -31,7 +31,7 @@ from onceflow.sinks.postgresql.row_encoding import (
     build_text_row,
 )
 from onceflow.sinks.postgresql.session import PostgreSQLSession, format_error, is_data_error
-from onceflow.sinks.postgresql.table_checks import ensure_internal_table, validate_sink_table
+from onceflow.sinks.postgresql.startup_checks import ensure_internal_table, validate_sink_table
 from onceflow.sinks.postgresql.type_encoding import PostgreSQLColumn
 from onceflow.sinks.postgresql.writer import BEGIN, RowDataError, TableWriter
 from onceflow.sinks.row_conversion import build_sink_not_open_error

@@ -19,7 +19,7 @@ from datetime import datetime, time
 from functools import lru_cache, partial
 from typing import Any, Final, TypeAlias, cast
 
-from onceflow.columns import csv_encoding
+from onceflow.columns import bulk_load_encoding
 from onceflow.columns.lazy_pyarrow import ArrowTable
 from onceflow.columns.record_batch import KEY_COLUMN, OFFSET_COLUMN, TIMESTAMP_COLUMN
 from onceflow.errors import SerializationError
@@ -122,12 +122,12 @@ class PostgreSQLRowEncoder:
         if type(value) is dict:
             shape, row = shaped = self._encode_row_or_deletion(cast("Row", value))
             return EncodedRows(1, shape.estimate_bytes(row), [shaped])
-        table = csv_encoding.as_arrow_table(value)
+        table = bulk_load_encoding.as_arrow_table(value)
         if table is not None:
             return self._encode_arrow(table)
         items = to_rows_or_deletions(value)
         if len(items) >= COLUMNAR_ROWS_MIN:
-            table = csv_encoding.try_rows_to_table(items)
+            table = bulk_load_encoding.try_rows_to_table(items)
             if table is not None and self._accepts_columns(table):
                 return self._encode_arrow(table)
         return self.encode_rows(items)
@@ -166,7 +166,7 @@ class PostgreSQLRowEncoder:
                 or can_format_with_str(self._columns[name].kind, python)
                 or find_text_converter(self._columns[name].kind, python) is not None
             )
-            for name, python in csv_encoding.get_column_types(table).items()
+            for name, python in bulk_load_encoding.get_column_types(table).items()
         )
 
     def _is_formatted_by_arrow(self, name: str, python: type) -> bool:
@@ -239,10 +239,10 @@ class PostgreSQLRowEncoder:
         own = [n for n in table.column_names if n in self._columns or n not in BATCH_COLUMNS]
         if len(own) < len(table.column_names):
             table = table.select(own)
-        types = csv_encoding.get_column_types(table)
+        types = bulk_load_encoding.get_column_types(table)
         names = tuple(types)
         self._validator.check_column_names(names)
-        absent = csv_encoding.find_columns_with_nulls(table)
+        absent = bulk_load_encoding.find_columns_with_nulls(table)
         self._validator.check_required_values({name: name for name in names if name not in absent})
         converters = {
             name: self._get_converter_or_raise(name, python)
@@ -250,7 +250,7 @@ class PostgreSQLRowEncoder:
             if python is not type(None) and not self._is_formatted_by_arrow(name, python)
         }
         try:
-            fitted = csv_encoding.convert_columns_to_text(table, converters)
+            fitted = bulk_load_encoding.convert_columns_to_text(table, converters)
         except (ValueError, TypeError, OverflowError, SerializationError) as error:
             raise self._build_unwritable_value_error(error) from error
         return EncodedRows(len(table), int(fitted.nbytes), ValidatedArrowTable(names, fitted))
@@ -280,7 +280,7 @@ def arrow_to_text_rows(columns: tuple[str, ...], table: ArrowTable) -> list[Shap
     """Convert an Arrow table to rows of strings, each paired with its encoding plan."""
     return [
         build_text_row(columns, texts, is_delete=False)
-        for texts in csv_encoding.table_to_text_rows(table)
+        for texts in bulk_load_encoding.table_to_text_rows(table)
     ]
 
 

@@ -27,7 +27,7 @@ from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Pa
 from onceflow.sinks.postgresql.outbox import PostgreSQLOutbox
 from onceflow.sinks.postgresql.row_encoding import PostgreSQLRowEncoder
 from onceflow.sinks.postgresql.session import PostgreSQLSession, format_error, is_data_error
-from onceflow.sinks.postgresql.table_checks import (
+from onceflow.sinks.postgresql.startup_checks import (
     MARKER_COLUMNS,
     MARKERS,
     check_prepared_transaction_slots,

@@ -31,8 +31,11 @@ from typing import Any, Final, cast
 
 import msgspec
 
+from onceflow.columns.builtin_scalar_conversion import (
+    may_convert_to_builtin_scalar,
+    to_builtin_scalar,
+)
 from onceflow.columns.plain_data_conversion import json_default
-from onceflow.columns.scalar_conversion import may_convert_to_builtin_scalar, to_builtin_scalar
 from onceflow.errors import SerializationError
 from onceflow.sinks.row_conversion import prepare_for_msgspec, to_json_text_rejecting_nan
 

@@ -26,7 +26,7 @@ from typing import Final
 
 import psycopg
 
-from onceflow.columns import csv_encoding
+from onceflow.columns import bulk_load_encoding
 from onceflow.limits import PARTICIPANT_LOCK_S_MAX, PREPARE_S_MAX
 from onceflow.sinks.participant import EncodedRows
 from onceflow.sinks.postgresql.row_encoding import (
@@ -38,7 +38,7 @@ from onceflow.sinks.postgresql.row_encoding import (
     split_into_statements,
 )
 from onceflow.sinks.postgresql.session import PostgreSQLSession, is_data_error
-from onceflow.sinks.postgresql.table_checks import quote_table_name
+from onceflow.sinks.postgresql.startup_checks import quote_table_name
 from onceflow.sinks.postgresql.type_encoding import (
     UNQUOTED_KINDS,
     ColumnTypeCategory,
@@ -124,7 +124,7 @@ class TableWriter:
             self._copy(batch.columns, format_copy_text(batch.rows).encode(), "")
 
     def _copy_arrow_tables(self, batch: StatementBatch) -> None:
-        texts = [csv_encoding.encode_csv(table) for table in batch.tables]
+        texts = [bulk_load_encoding.encode_csv(table) for table in batch.tables]
         if any(b"\n\\." in text for text in texts):
             # Servers before version 18 treat such a line as the end of the data, even inside
             # quotes.
@@ -158,7 +158,9 @@ class TableWriter:
             self._delete_by_keys(deleted_keys)
         if batch.tables:
             bare = {name for name in batch.columns if self._columns[name].kind in UNQUOTED_KINDS}
-            self._upsert(batch.columns, csv_encoding.encode_array_literals(batch.tables, bare), [])
+            self._upsert(
+                batch.columns, bulk_load_encoding.encode_array_literals(batch.tables, bare), []
+            )
         elif batch.columns:
             flags = (
                 ["t" if shape.is_delete else "f" for shape, _ in batch.rows] if deleted_keys else []

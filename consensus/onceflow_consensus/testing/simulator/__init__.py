@@ -6,7 +6,7 @@ A whole cluster runs in one thread, and one seed determines everything that happ
 - ``faults`` and ``requests`` implement the actions.
 - ``simulated_cluster`` runs the event queue, and ``environment`` simulates the network.
 - ``disks``, ``process`` and ``replica`` simulate a node.
-- ``safety_checker`` and ``engines_under_test`` check the safety properties.
+- ``safety_checker`` and ``engine_invariants`` check the safety properties.
 - ``runner`` runs plans, checks liveness, shrinks failing plans and formats reports.
-- ``mutation_testing`` and ``known_bugs`` inject bugs, to prove that the simulator finds them.
+- ``mutation_testing`` and ``injected_bugs`` inject bugs, to prove that the simulator finds them.
 """

@@ -11,9 +11,9 @@ import sys
 import time
 from pathlib import Path
 
-from onceflow_consensus.testing.simulator.engines_under_test import ENGINES
+from onceflow_consensus.testing.simulator.engine_invariants import ENGINES
 from onceflow_consensus.testing.simulator.fault_plan import SimulationPlan, generate_plan
-from onceflow_consensus.testing.simulator.known_bugs import KNOWN_BUGS
+from onceflow_consensus.testing.simulator.injected_bugs import KNOWN_BUGS
 from onceflow_consensus.testing.simulator.mutation_testing import install_mutation
 from onceflow_consensus.testing.simulator.runner import (
     SeedSweepResult,

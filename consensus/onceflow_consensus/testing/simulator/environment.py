@@ -14,7 +14,7 @@ from random import Random
 
 from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.replica import PeerMessage
-from onceflow_consensus.testing.simulator.engines_under_test import EngineInvariantChecker
+from onceflow_consensus.testing.simulator.engine_invariants import EngineInvariantChecker
 from onceflow_consensus.testing.simulator.fault_plan import SimulationSetup
 from onceflow_consensus.testing.simulator.safety_checker import SafetyPropertyChecker
 

@@ -25,7 +25,7 @@ from onceflow_consensus.raft.messages import NO_PEER
 from onceflow_consensus.testing.simulator.environment import TICK_MS
 from onceflow_consensus.testing.simulator.fault_plan import SimulationPlan, generate_plan
 from onceflow_consensus.testing.simulator.faults import perform_action
-from onceflow_consensus.testing.simulator.known_bugs import KNOWN_BUGS
+from onceflow_consensus.testing.simulator.injected_bugs import KNOWN_BUGS
 from onceflow_consensus.testing.simulator.mutation_testing import install_mutation
 from onceflow_consensus.testing.simulator.process import ProcessState
 from onceflow_consensus.testing.simulator.replica import SimulatedReplica

@@ -18,7 +18,7 @@ from onceflow_consensus.raft.messages import RaftSnapshot
 from onceflow_consensus.raft.ready import PeerSendResult
 from onceflow_consensus.replica import PeerMessage
 from onceflow_consensus.testing.simulator.disks import SimulatedDisk, create_disk
-from onceflow_consensus.testing.simulator.engines_under_test import EngineInvariantChecker
+from onceflow_consensus.testing.simulator.engine_invariants import EngineInvariantChecker
 from onceflow_consensus.testing.simulator.environment import ProcessEnvironment, SimulatedNetwork
 from onceflow_consensus.testing.simulator.fault_plan import SimulationPlan
 from onceflow_consensus.testing.simulator.process import ProcessState

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from simulation.workers.mutations.source import Edit
 
-GATE = "engine.execution.processing_gate"
+GATE = "engine.execution.record_delivery_pausing"
 DRIVER = "engine.commit.epoch_driver"
 AGENT = "engine.adapter.agent"
 STREAM = "engine.adapter.stream"
@@ -93,7 +93,8 @@ _FORWARD = """\
 _RUN_ACTOR = "(with_savepoints(coro, runtime.gate, undo_until_s) if undo_until_s else coro)"
 _RUNTIME_IMPORT = "from onceflow.engine.runtime.runtime import "
 _IMPORT = (
-    f"from onceflow.engine.execution.processing_gate import suspended_if_carried\n{_RUNTIME_IMPORT}"
+    "from onceflow.engine.execution.record_delivery_pausing import suspended_if_carried\n"
+    f"{_RUNTIME_IMPORT}"
 )
 
 CARRY_OVER = (

@@ -170,8 +170,8 @@ _EVENT_TIME = (
 _STRONG_READ = Mutation(
     "strong-read-metadata",
     "A strong read commits offset metadata that is not a commit marker, on which workers exit.",
-    Edit("kafka.offsets", "None, marker.encode()", "None, token_hex(8)"),
-    Edit("kafka.offsets", " if p.topic != group + POSITIONS_SUFFIX", ""),
+    Edit("kafka.committed_offsets", "None, marker.encode()", "None, token_hex(8)"),
+    Edit("kafka.committed_offsets", " if p.topic != group + POSITIONS_SUFFIX", ""),
     Edit(
         "engine.runtime.strong_read_probe_partition", "if self._is_internal_allowed:", "if False:"
     ),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from simulation.workers.mutations.source import Edit, Mutation
 
-BACKLOG = "operate.upgrade.cutover_blockers"
+BACKLOG = "operate.upgrade.cutover_readiness"
 
 MUTATIONS = (
     Mutation(
@@ -32,7 +32,11 @@ MUTATIONS = (
     Mutation(
         "ready-reads-on",
         "A worker that has not seen the cutover processes what an active one has repartitioned.",
-        Edit("engine.clients.upgrade_role", "return self.ready_limits.get(partition, 0)", "pass"),
+        Edit(
+            "engine.clients.upgrade_role_enforcement",
+            "return self.ready_limits.get(partition, 0)",
+            "pass",
+        ),
         scenario="worker_learns_of_cutover_late",
     ),
     Mutation(

@@ -15,7 +15,7 @@ from onceflow.coordinator.messages import (
     TxnLogChangeResult,
     WorkersResponse,
 )
-from onceflow.decisions.commit.commit_marker import CommitMarker
+from onceflow.decisions.commit.offset_metadata_codec import CommitMarker
 from onceflow.errors import OnceflowError
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
 from onceflow.operate.resolve_transaction import (

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from onceflow.columns.aggregate_row_codec import decode_window_start_ms, encode_window_key_prefix
 from onceflow.columns.record_batch import RecordBatch
+from onceflow.columns.window_state_codec import decode_window_start_ms, encode_window_key_prefix
 from onceflow.columns.windowed_aggregation import AggregateSpec, ColumnarWindowAggregator
 from onceflow.errors import (
     ColumnDecodeError,

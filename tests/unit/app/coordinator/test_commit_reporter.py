@@ -6,8 +6,8 @@ import pytest
 
 from harness.awaiting import until
 from harness.consensus.single_node_coordinator import build_client_options, coordinator_group
-from onceflow.coordinator import app_transaction_log
 from onceflow.coordinator import commit_reporter as records_module
+from onceflow.coordinator import transaction_log_state
 from onceflow.coordinator.commit_reporter import (
     CoordinatorReporter,
     OrphanedTransactions,
@@ -102,7 +102,7 @@ async def test_worker_reports_appear_in_the_transaction_log(tmp_path):
 
 
 async def test_a_settled_owner_has_no_in_doubt_transactions(tmp_path, monkeypatch):
-    monkeypatch.setattr(app_transaction_log.limits, "COORDINATOR_ENDED_KEPT", 3)
+    monkeypatch.setattr(transaction_log_state.limits, "COORDINATOR_ENDED_KEPT", 3)
     async with coordinator_group(tmp_path) as port:
         records = records_of(port)
         for commit_epoch in (6, 7, 8):

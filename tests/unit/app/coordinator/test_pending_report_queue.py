@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from onceflow.coordinator.app_transaction_log import TRANSITIONS
 from onceflow.coordinator.messages import (
     Aborted,
     Committed,
@@ -13,6 +12,7 @@ from onceflow.coordinator.messages import (
     Prepared,
 )
 from onceflow.coordinator.pending_report_queue import IMPORTANCE, ReportBacklog
+from onceflow.coordinator.transaction_log_state import TRANSITIONS
 from onceflow.ids import Partition
 from onceflow.limits import COORDINATOR_REPORT_CHANGES_MAX
 

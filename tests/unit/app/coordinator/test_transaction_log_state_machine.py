@@ -5,8 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from onceflow.coordinator import app_transaction_log, messages
-from onceflow.coordinator.app_transaction_log import DECISIONS, TRANSITIONS, apply_txn_transition
+from onceflow.coordinator import messages, transaction_log_state
 from onceflow.coordinator.limits import (
     COORDINATOR_CHANGES_MAX,
     COORDINATOR_ENDED_KEPT,
@@ -43,6 +42,7 @@ from onceflow.coordinator.messages import (
     encode_command,
     encode_query,
 )
+from onceflow.coordinator.transaction_log_state import DECISIONS, TRANSITIONS, apply_txn_transition
 from onceflow.coordinator.transaction_log_state_machine import TxnLogStateMachine
 from onceflow.errors import InvariantViolation
 from onceflow_consensus.errors import SnapshotUnreadable
@@ -277,9 +277,9 @@ def test_a_command_and_its_response_are_bounded(replica):
 
 
 def test_repeatable_reports_are_rejected_at_capacity(replica, monkeypatch):
-    monkeypatch.setitem(app_transaction_log._CAPACITY, TxnCategory.OPEN, 1)
-    monkeypatch.setattr(app_transaction_log.limits, "COORDINATOR_WORKERS_MAX", 1)
-    monkeypatch.setattr(app_transaction_log.limits, "COORDINATOR_PARTITIONS_MAX", 2)
+    monkeypatch.setitem(transaction_log_state._CAPACITY, TxnCategory.OPEN, 1)
+    monkeypatch.setattr(transaction_log_state.limits, "COORDINATOR_WORKERS_MAX", 1)
+    monkeypatch.setattr(transaction_log_state.limits, "COORDINATOR_PARTITIONS_MAX", 2)
     assert replica.tell(
         prepared(1),
         prepared(2),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from onceflow.decisions.outbox import (
+from onceflow.decisions.outbox_progress import (
     OutboxPartitionBounds,
     Progress,
     find_progress_mismatch,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from onceflow.decisions.commit.commit_marker import (
+from onceflow.decisions.commit.offset_metadata_codec import (
     CommitMarker,
     MarkerWatermark,
     PartitionReleaseState,

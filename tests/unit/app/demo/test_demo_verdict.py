@@ -12,7 +12,7 @@ import pytest
 from typer.testing import CliRunner
 
 from onceflow.cli import demo as command
-from onceflow.decisions.commit.commit_marker import (
+from onceflow.decisions.commit.offset_metadata_codec import (
     CommitMarker,
     CommittedOffset,
     PartitionReleaseState,
@@ -37,7 +37,7 @@ from onceflow.demo.result_verification import (
 )
 from onceflow.demo.runner import DemoRunOptions, DemoRunResult, compute_flight_highlights
 from onceflow.demo.topic_and_table_names import FLIGHTS, REPORTS, WINDOWS, list_partitions
-from onceflow.engine.clients.upgrade_role import ShadowProducer, UpgradeState
+from onceflow.engine.clients.upgrade_role_enforcement import ShadowProducer, UpgradeState
 from onceflow.errors import DataAtRisk, Unreachable
 from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition
 

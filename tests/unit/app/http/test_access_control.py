@@ -15,7 +15,7 @@ from onceflow.http.access_control import HttpSecurity, is_loopback, parse_auth_t
 from onceflow.http.server import HttpDataSources, HttpServer, ListenAddress, ListenAddressOrigin
 from onceflow.observe.health import WorkerHealth
 from onceflow.observe.metrics import WorkerMetrics
-from onceflow.observe.status_snapshot import WorkerStatusTracker
+from onceflow.observe.status_page_data import WorkerStatusTracker
 from onceflow.settings import HttpExposure, Settings
 
 TOKEN = "correct-horse-battery"

@@ -21,7 +21,7 @@ from onceflow.http.query_thread_bridge import PendingQuery, WorkerQueryReceiver
 from onceflow.http.server import HttpDataSources, HttpServer, ListenAddress, ListenAddressOrigin
 from onceflow.observe.health import WorkerHealth
 from onceflow.observe.metrics import WorkerMetrics
-from onceflow.observe.status_snapshot import WorkerStatusTracker
+from onceflow.observe.status_page_data import WorkerStatusTracker
 from onceflow.settings import HttpExposure
 
 if TYPE_CHECKING:

@@ -34,7 +34,7 @@ from onceflow.http.status_page import (
 )
 from onceflow.observe.coordinator_monitoring import NodeIdentity, NodeMonitor
 from onceflow.observe.health import WorkerHealth
-from onceflow.observe.status_snapshot import (
+from onceflow.observe.status_page_data import (
     ConsumerGroupRow,
     DiagramEdge,
     DiagramNode,

@@ -24,7 +24,7 @@ from onceflow.limits import HTTP_CONNECTIONS_MAX, HTTP_LINE_BYTES_MAX
 from onceflow.observe.health import WorkerHealth
 from onceflow.observe.metric_definitions import DEAD_LETTERS
 from onceflow.observe.metrics import WorkerMetrics
-from onceflow.observe.status_snapshot import WorkerStatusTracker
+from onceflow.observe.status_page_data import WorkerStatusTracker
 from onceflow.settings import HttpExposure
 
 if TYPE_CHECKING:

@@ -3,7 +3,12 @@
 from __future__ import annotations
 
 from onceflow.ids import Partition
-from onceflow.observe.status_snapshot import SAMPLE_S, TREND_S, ThroughputSampleRow, ThroughputTrend
+from onceflow.observe.status_page_data import (
+    SAMPLE_S,
+    TREND_S,
+    ThroughputSampleRow,
+    ThroughputTrend,
+)
 
 ORDERS = Partition("orders", 0)
 

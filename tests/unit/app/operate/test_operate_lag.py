@@ -10,12 +10,12 @@ import pytest
 
 from onceflow.cli.console_output import print_json
 from onceflow.cli.lag import print_lag_report
-from onceflow.decisions.commit.commit_marker import CommitMarker, PartitionReleaseState
+from onceflow.decisions.commit.offset_metadata_codec import CommitMarker, PartitionReleaseState
 from onceflow.decisions.commit.partition_takeover import OffsetResetPolicy
 from onceflow.errors import DataAtRisk, OnceflowError
 from onceflow.ids import CommitEpoch, Incarnation, Partition
 from onceflow.kafka.admin import ConsumerGroupInfo, GroupMember
-from onceflow.kafka.offsets import OffsetAndMetadata
+from onceflow.kafka.committed_offsets import OffsetAndMetadata
 from onceflow.operate.lag import (
     UNKNOWN_TIMESTAMP,
     CommittedOffsetState,

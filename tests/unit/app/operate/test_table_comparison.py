@@ -13,7 +13,7 @@ from onceflow.decisions.upgrade.table_manifest import (
     TableDefinition,
     TableTreatment,
 )
-from onceflow.engine.serde.typed_json import encode_typed_value
+from onceflow.engine.serde.type_preserving_json import encode_typed_value
 from onceflow.ids import Partition
 from onceflow.kafka.records import RecordRun
 from onceflow.operate.upgrade.legacy_state_edits import AppDowntime, find_corrections_during
@@ -22,13 +22,13 @@ from onceflow.operate.upgrade.table_comparison import (
     is_user_timer_table,
     select_row_decoder,
 )
-from onceflow.state.key_encoding import GRACE_KEY, to_changelog_key
 from onceflow.state.timer_codec import (
     ROWS_FROM,
     pack_timer_or_session_row,
     session_page_key,
     timer_index_key,
 )
+from onceflow.state.window_key_codec import GRACE_KEY, to_changelog_key
 
 ANN = b'"ann"'
 WINDOW = b'["ann",[0.0,59.9]]'

@@ -7,7 +7,7 @@ import pytest
 import onceflow
 from onceflow.cli.upgrade import describe_unshared_topics
 from onceflow.cli.worker import BlueGreenWorkerOptions
-from onceflow.decisions.commit.commit_marker import (
+from onceflow.decisions.commit.offset_metadata_codec import (
     CommitMarker,
     OffsetBackupRecord,
     PartitionReleaseState,
@@ -29,16 +29,16 @@ from onceflow.engine.clients.upgrade_metadata import (
     build_manifest_record,
     build_standby_plan_record,
 )
-from onceflow.engine.clients.upgrade_role import (
+from onceflow.engine.clients.upgrade_role_enforcement import (
     AppVersionInfo,
     WorkerUpgradeReport,
     map_renamed_tables_and_agents,
 )
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import Partition
-from onceflow.kafka.offsets import OffsetAndMetadata
+from onceflow.kafka.committed_offsets import OffsetAndMetadata
 from onceflow.operate.upgrade.cutover import CutoverDirection, is_cutover_needed
-from onceflow.operate.upgrade.cutover_blockers import (
+from onceflow.operate.upgrade.cutover_readiness import (
     BacklogKind,
     BacklogRange,
     describe_backlog,

@@ -15,7 +15,7 @@ import onceflow
 from onceflow.engine.clients.worker_context import get_context
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.operate.check.rules import FindingLevel
-from onceflow.operate.check.schemas import check_schema_compatibility
+from onceflow.operate.check.schema_compatibility import check_schema_compatibility
 from onceflow.schemas.registered_schema import SchemaAccessMode, find_required_data_rule
 from onceflow.testing import TopologyDriver, WorkerFailed
 

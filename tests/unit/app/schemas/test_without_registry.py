@@ -5,9 +5,9 @@ from __future__ import annotations
 import faust
 
 import onceflow
+from onceflow.operate.records.in_memory_app_runner import DecodedOutputRecord, InMemoryAppRun
 from onceflow.operate.records.input_line_encoder import LineFormat
-from onceflow.operate.records.line_parser import InputLine, KeyTimeExtractor
-from onceflow.operate.records.trial_run import DecodedOutputRecord, InMemoryAppRun
+from onceflow.operate.records.input_line_reader import InputLine, KeyTimeExtractor
 from onceflow.testing import TopologyDriver
 
 

@@ -7,8 +7,8 @@ import pytest
 from harness.state.task_stores import open_store
 from onceflow.errors import DeserializationError
 from onceflow.limits import RESTORE_CHUNK_BYTES, RESTORE_CHUNK_RECORDS
-from onceflow.state.key_encoding import build_window_store_key
 from onceflow.state.restore import RestoreLoader, StoreKeyLayout
+from onceflow.state.window_key_codec import build_window_store_key
 
 
 @pytest.fixture

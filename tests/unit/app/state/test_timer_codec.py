@@ -11,7 +11,6 @@ from onceflow.decisions.event_time.timer_index import (
     TimerOrSessionRow,
     timer_due_ms,
 )
-from onceflow.state.key_encoding import from_changelog_key, to_changelog_key
 from onceflow.state.timer_codec import (
     ROWS_FROM,
     due_timers_end_key,
@@ -23,6 +22,7 @@ from onceflow.state.timer_codec import (
     to_main_row_key,
     unpack_timer_or_session_row,
 )
+from onceflow.state.window_key_codec import from_changelog_key, to_changelog_key
 
 TIMES = st.integers(-(10**12), 253_402_300_800_000)
 SPANS = st.lists(

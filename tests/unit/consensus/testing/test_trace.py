@@ -32,7 +32,7 @@ from onceflow_consensus.testing.confchange import parse_membership_changes
 from onceflow_consensus.testing.memory_disk import MemoryLog
 from onceflow_consensus.testing.simulator.__main__ import main as simulate
 from onceflow_consensus.testing.simulator.fault_plan import generate_plan
-from onceflow_consensus.testing.simulator.known_bugs import KNOWN_BUGS
+from onceflow_consensus.testing.simulator.injected_bugs import KNOWN_BUGS
 from onceflow_consensus.testing.simulator.mutation_testing import apply_mutation
 from onceflow_consensus.testing.simulator.runner import run_plan
 from onceflow_consensus.testing.trace_judge import check_trace, main

@@ -6,7 +6,8 @@ import pytest
 
 from onceflow.decisions.commit import state_machine_effects as fx
 from onceflow.decisions.commit import state_machine_events as ev
-from onceflow.decisions.commit.commit_marker import (
+from onceflow.decisions.commit.epoch_states import EpochState
+from onceflow.decisions.commit.offset_metadata_codec import (
     CommitMarker,
     CommittedOffset,
     MarkerWatermark,
@@ -14,7 +15,6 @@ from onceflow.decisions.commit.commit_marker import (
     PartitionReleaseState,
     parse_marker,
 )
-from onceflow.decisions.commit.epoch_states import EpochState
 from onceflow.decisions.commit.offset_tracking import (
     OwnedPartitionPosition,
     PendingTransaction,

@@ -9,8 +9,8 @@ import pytest
 
 from onceflow.decisions.commit import state_machine_effects as fx
 from onceflow.decisions.commit import state_machine_events as ev
-from onceflow.decisions.commit.commit_marker import CommitMarker, CommittedOffset
 from onceflow.decisions.commit.epoch_states import IGNORED, EpochState
+from onceflow.decisions.commit.offset_metadata_codec import CommitMarker, CommittedOffset
 from onceflow.decisions.commit.sink_txn_state import SinkTxnPhase
 from onceflow.decisions.commit.state_machine import CommitStateMachine
 from onceflow.errors import InvariantViolation

@@ -6,13 +6,13 @@ import pytest
 
 from onceflow.decisions.commit import state_machine_effects as fx
 from onceflow.decisions.commit import state_machine_events as ev
-from onceflow.decisions.commit.commit_marker import (
+from onceflow.decisions.commit.epoch_states import EpochState
+from onceflow.decisions.commit.offset_metadata_codec import (
     CommitMarker,
     CommittedOffset,
     PartitionReleaseState,
     parse_marker,
 )
-from onceflow.decisions.commit.epoch_states import EpochState
 from onceflow.decisions.commit.retry_backoff import RetryBackoff
 from onceflow.decisions.commit.sink_txn_state import SinkTxnPhase, SinkTxnTracker
 from onceflow.decisions.commit.state_machine import CommitStateMachine

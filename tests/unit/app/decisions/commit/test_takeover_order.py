@@ -5,7 +5,7 @@ import pytest
 from harness.driver.procedures import ProcedureStepper
 from onceflow.decisions.commit import partition_takeover as td
 from onceflow.decisions.commit import prepared_txn_recovery as bs
-from onceflow.decisions.commit.commit_marker import (
+from onceflow.decisions.commit.offset_metadata_codec import (
     CommitMarker,
     CommittedOffset,
     MarkerWatermark,

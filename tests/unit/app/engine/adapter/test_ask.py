@@ -14,7 +14,7 @@ from faust.agents.replies import BarrierState, ReplyPromise
 import onceflow
 from onceflow.engine.adapter.reply_consumer import ReplyConsumer
 from onceflow.engine.adapter.view_router import Router
-from onceflow.engine.execution.processing_gate import RecordDeliveryGate, SubscriptionCursor
+from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate, SubscriptionCursor
 from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.errors import ConfigError, OutcomeUnknown, Unreachable
 from onceflow.ids import AttemptId, Partition

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from onceflow.decisions.commit.commit_marker import OffsetBackupRecord, restore_offsets_from_backup
+from onceflow.decisions.commit.offset_metadata_codec import (
+    OffsetBackupRecord,
+    restore_offsets_from_backup,
+)
 from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
 from onceflow.engine.clients.offset_backup import (
     QueryRoutingDirectory,

@@ -7,11 +7,15 @@ import time
 import pytest
 
 import onceflow
-from onceflow.decisions.commit.commit_marker import CommitMarker
+from onceflow.decisions.commit.offset_metadata_codec import CommitMarker
 from onceflow.engine.clients.kafka_clients import read_offsets_by_owner
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import CommitEpoch, Incarnation, Partition
-from onceflow.kafka.offsets import OffsetAndMetadata, OffsetReadConsistency, OffsetsPending
+from onceflow.kafka.committed_offsets import (
+    OffsetAndMetadata,
+    OffsetReadConsistency,
+    OffsetsPending,
+)
 
 OURS, THEIRS = Partition("words", 0), Partition("words", 1)
 

@@ -9,7 +9,7 @@ from harness.awaiting import until
 from harness.sinks.small_apps import copy_into, new_app
 from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
 from onceflow.decisions.commit import state_machine_events as ev
-from onceflow.decisions.commit.commit_marker import PartitionReleaseState, parse_marker
+from onceflow.decisions.commit.offset_metadata_codec import PartitionReleaseState, parse_marker
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver

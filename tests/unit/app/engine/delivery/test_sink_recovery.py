@@ -25,7 +25,7 @@ from onceflow.coordinator.messages import (
 from onceflow.coordinator.transaction_log_client import CoordinatorClient
 from onceflow.decisions.commit import partition_takeover as td
 from onceflow.decisions.commit import prepared_txn_recovery as bs
-from onceflow.decisions.commit.commit_marker import CommitMarker, PartitionReleaseState
+from onceflow.decisions.commit.offset_metadata_codec import CommitMarker, PartitionReleaseState
 from onceflow.decisions.commit.state_machine_effects import BeginPartitionTakeover
 from onceflow.engine.delivery import prepared_txn_resolution
 from onceflow.engine.delivery.prepared_txn_resolution import (
@@ -36,7 +36,11 @@ from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkSet
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import OnceflowError, ParticipantUnavailable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
-from onceflow.kafka.offsets import OffsetAndMetadata, OffsetReadConsistency, OffsetsPending
+from onceflow.kafka.committed_offsets import (
+    OffsetAndMetadata,
+    OffsetReadConsistency,
+    OffsetsPending,
+)
 from onceflow.operate.resolve_transaction import fetch_committed_epochs
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.participant import Standing as RowStanding

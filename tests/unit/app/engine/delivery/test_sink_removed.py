@@ -6,7 +6,7 @@ import pytest
 
 from harness.sinks.small_apps import copy_into, new_app
 from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
-from onceflow.decisions.commit.commit_marker import PartitionReleaseState, parse_marker
+from onceflow.decisions.commit.offset_metadata_codec import PartitionReleaseState, parse_marker
 from onceflow.engine.delivery import prepared_txn_resolution
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ParticipantUnavailable

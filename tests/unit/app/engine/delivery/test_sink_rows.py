@@ -14,17 +14,17 @@ from harness.sinks.small_apps import copy_into, feed, new_app, rows_of, sample
 from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
 from onceflow.decisions import error_policy
 from onceflow.decisions.commit.epoch_states import EpochState
-from onceflow.engine.clients.upgrade_role import UpgradeState
+from onceflow.engine.clients.upgrade_role_enforcement import UpgradeState
 from onceflow.engine.delivery import prepared_txn_resolution
 from onceflow.engine.delivery.two_phase_commit import SinkPausedPartitions
 from onceflow.engine.delivery.two_phase_participants import EpochRowBuffer
+from onceflow.engine.execution.cross_thread_calls import WorkerEventLoop
 from onceflow.engine.execution.input_partition import InputPartitions
 from onceflow.engine.execution.stream_reader import (
     DeliveredRecords,
     FailureOffsetRange,
     StreamReader,
 )
-from onceflow.engine.execution.worker_event_loop import WorkerEventLoop
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import (
     ConfigError,

@@ -11,7 +11,7 @@ from harness.sinks.small_apps import copy_into, feed, new_app
 from harness.sinks.sqlite_participant import SqliteParticipant
 from onceflow.coordinator.messages import Finding
 from onceflow.decisions.commit import prepared_txn_recovery as bs
-from onceflow.decisions.commit.commit_marker import parse_marker
+from onceflow.decisions.commit.offset_metadata_codec import parse_marker
 from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkSet
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError, ParticipantUnavailable

@@ -11,7 +11,7 @@ import pytest
 
 import onceflow
 from harness.driver.rebalancing import RebalanceDriver
-from onceflow.decisions.commit.commit_marker import parse_marker
+from onceflow.decisions.commit.offset_metadata_codec import parse_marker
 from onceflow.engine.runtime import stop_at_end_of_input
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver

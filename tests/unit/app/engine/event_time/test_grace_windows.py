@@ -14,7 +14,7 @@ import faust
 import pytest
 
 import onceflow
-from onceflow.decisions.commit.commit_marker import parse_marker
+from onceflow.decisions.commit.offset_metadata_codec import parse_marker
 from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError

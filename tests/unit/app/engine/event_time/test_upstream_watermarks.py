@@ -8,7 +8,7 @@ import asyncio
 import json
 
 import onceflow
-from onceflow.decisions.commit.commit_marker import parse_marker
+from onceflow.decisions.commit.offset_metadata_codec import parse_marker
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.topology.dataflow_graph import get_dataflow_graph
 from onceflow.errors import Unreachable

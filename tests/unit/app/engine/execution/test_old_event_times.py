@@ -13,7 +13,7 @@ import pytest
 
 import onceflow
 from onceflow.engine.clients.worker_context import wall_ms
-from onceflow.engine.execution.timestamp_propagation import (
+from onceflow.engine.execution.output_timestamp_policy import (
     EVENT_TIME,
     EventTimeHeader,
     parse_time_header,

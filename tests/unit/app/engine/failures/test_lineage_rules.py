@@ -7,12 +7,7 @@ import pytest
 
 import onceflow
 from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
-from onceflow.engine.clients.upgrade_role import (
-    AppVersionInfo,
-    UpgradeState,
-    build_version_info_record,
-)
-from onceflow.engine.clients.upgrade_version_history import (
+from onceflow.engine.clients.cross_version_dead_letters import (
     DeadLetterLocation,
     ObsoleteDeadLetters,
     VersionLineage,
@@ -21,6 +16,11 @@ from onceflow.engine.clients.upgrade_version_history import (
     build_standby_reset_record,
     get_shadow_replay_id,
     iter_retired_dead_letters,
+)
+from onceflow.engine.clients.upgrade_role_enforcement import (
+    AppVersionInfo,
+    UpgradeState,
+    build_version_info_record,
 )
 from onceflow.engine.failures.dead_letters import (
     NOBODY,

@@ -9,7 +9,7 @@ import onceflow
 from onceflow.engine.failures import txn_error_attribution
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError, SerializationError, TransactionAborted
-from onceflow.kafka.broker_probe import TopicInspectionResult
+from onceflow.kafka.cluster_inspection import TopicInspectionResult
 from onceflow.kafka.errors import classify_error
 from onceflow.kafka.producer import TxnEndOutcome, TxnEndResult
 from onceflow.testing import TopologyDriver

@@ -8,7 +8,7 @@ import types
 
 import pytest
 
-from onceflow.engine.execution.processing_gate import RecordDeliveryGate, SubscriptionCursor
+from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate, SubscriptionCursor
 from onceflow.engine.execution.record_event import (
     CurrentRecordWeakRef,
     RecordEvent,

@@ -11,9 +11,9 @@ from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.status_collector import build_topology_diagram
 from onceflow.http.status_page import render_status_page
 from onceflow.ids import OnRetriesExhausted, Partition
-from onceflow.kafka.librdkafka_statistics import PartitionLagStats
+from onceflow.kafka.consumer_lag_stats import PartitionLagStats
 from onceflow.kafka.records import RecordRun
-from onceflow.observe.status_snapshot import PartitionState
+from onceflow.observe.status_page_data import PartitionState
 from onceflow.testing import TopologyDriver
 
 

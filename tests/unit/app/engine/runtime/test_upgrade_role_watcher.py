@@ -16,7 +16,7 @@ from onceflow.decisions.upgrade.cutover import (
     WindowClosingProgress,
     Windows,
 )
-from onceflow.engine.clients.upgrade_role import (
+from onceflow.engine.clients.upgrade_role_enforcement import (
     UpgradeState,
     build_role_record,
     wrap_for_shadow_mode,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from onceflow.engine.runtime.status_collector import summarize_consumer_group
 from onceflow.ids import Partition
 from onceflow.kafka.admin import ABSENT, ConsumerGroupInfo, GroupMember
-from onceflow.observe.status_snapshot import GroupMemberStatusRow
+from onceflow.observe.status_page_data import GroupMemberStatusRow
 
 ORDERS = [Partition("orders", number) for number in range(5)]
 LEADER = Partition("shop-__assignor-__leader", 0)

@@ -11,7 +11,7 @@ from uuid import UUID
 import pytest
 
 import onceflow
-from onceflow.decisions.commit.commit_marker import OffsetBackupRecord
+from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.engine.clients.offset_backup import KeyFormatRecord
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError, TopologyError, Unreachable

@@ -9,7 +9,7 @@ from harness.commands.in_memory import CommandAdmin, MemoryReader
 from onceflow.engine.stores.key_mismatch_warnings import find_misplaced_key
 from onceflow.ids import Partition
 from onceflow.kafka import changelog_reader
-from onceflow.kafka.broker_probe import TopicInspectionResult
+from onceflow.kafka.cluster_inspection import TopicInspectionResult
 from onceflow.kafka.partitioner import partition_for
 from onceflow.kafka.records import RecordRun
 from onceflow.operate.check.key_partitioning import check_key_placement

@@ -9,7 +9,7 @@ import pytest
 
 import onceflow
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.tables.row_layouts import create_row_decoder
+from onceflow.engine.tables.row_decoders import create_row_decoder
 from onceflow.errors import ConfigError
 from onceflow.operate.state.table_reader import (
     TableChangelogSource,

@@ -34,7 +34,7 @@ from onceflow.errors import ConfigError, Unreachable
 from onceflow.kafka import changelog_reader as changelog
 from onceflow.kafka.admin import ConsumerGroupInfo, GroupMember
 from onceflow.kafka.broker_features import BrokerFeature
-from onceflow.kafka.broker_probe import (
+from onceflow.kafka.cluster_inspection import (
     BrokerAddress,
     ClusterInspectionResult,
     TopicInspectionResult,
@@ -72,7 +72,7 @@ from onceflow.operate.check.runner import (
     merge_duplicate_findings,
     report_skipped_sinks,
 )
-from onceflow.operate.topology import list_required_resources
+from onceflow.operate.topology_export import list_required_resources
 from onceflow.settings import Settings
 from onceflow.testing.memory_clients import MemoryReader
 

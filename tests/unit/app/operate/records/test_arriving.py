@@ -10,8 +10,8 @@ from random import Random
 import pytest
 
 from onceflow.errors import ConfigError
-from onceflow.operate.records import line_parser
-from onceflow.operate.records.line_parser import InputLine, read_line_batches
+from onceflow.operate.records import input_line_reader
+from onceflow.operate.records.input_line_reader import InputLine, read_line_batches
 
 TEXT = '{"n": "Zoë"}\r\n\n  {"n": 2}\n\t\n{"n": "\U0001f600"}'
 LINES = [
@@ -49,7 +49,7 @@ def test_invalid_bytes_are_rejected_with_the_line():
 
 
 def test_an_endless_line_is_rejected(monkeypatch):
-    monkeypatch.setattr(line_parser, "_LINE_BYTES_MAX", 50)
+    monkeypatch.setattr(input_line_reader, "_LINE_BYTES_MAX", 50)
     with pytest.raises(ConfigError, match="Line 2 of it is longer than 50"):
         read(b"one\n" + b"x" * 90, Random(0))
 
@@ -74,7 +74,7 @@ def test_a_long_line_is_not_copied_for_each_chunk():
 async def test_lines_from_a_pipe_are_delivered_as_they_arrive():
     reading, writing = os.pipe()
     os.write(writing, b"one\ntw")
-    arrivals = line_parser.stream_line_batches(lambda: io.FileIO(reading), "it")
+    arrivals = input_line_reader.stream_line_batches(lambda: io.FileIO(reading), "it")
     assert await anext(arrivals) == [InputLine(1, "one")]
     os.write(writing, b"o\n\xff")
     assert await anext(arrivals) == [InputLine(2, "two")]

@@ -14,8 +14,8 @@ from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.kafka.records import RecordRun
 from onceflow.operate.records.input_line_encoder import LineFormat, LineToRecordEncoder
+from onceflow.operate.records.input_line_reader import InputLine, KeyTimeExtractor
 from onceflow.operate.records.json_records import build_record_document
-from onceflow.operate.records.line_parser import InputLine, KeyTimeExtractor
 from onceflow.operate.schema_decoding import decode_with_schema
 
 PARTS = (

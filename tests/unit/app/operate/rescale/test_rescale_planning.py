@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from onceflow.decisions.commit.commit_marker import CommitMarker, PartitionReleaseState
+from onceflow.decisions.commit.offset_metadata_codec import CommitMarker, PartitionReleaseState
 from onceflow.decisions.rescale_plan import (
     KeyPartitioningChecker,
     PartitionCopyProgress,
@@ -17,7 +17,7 @@ from onceflow.decisions.rescale_plan import (
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import CommitEpoch, Incarnation, Partition
 from onceflow.kafka.admin import TopicDescription
-from onceflow.kafka.offsets import OffsetAndMetadata
+from onceflow.kafka.committed_offsets import OffsetAndMetadata
 from onceflow.operate.rescale.planning import (
     InputProducerRunState,
     RescaleDirection,

@@ -8,7 +8,7 @@ import pytest
 
 import onceflow
 from harness.driver.table_driver import TableDriver, make_app
-from onceflow.engine.tables.row_layouts import create_row_decoder
+from onceflow.engine.tables.row_decoders import create_row_decoder
 from onceflow.ids import Partition
 from onceflow.kafka.records import RecordRun
 from onceflow.operate.rescale.planning import SAME_AS_RECORD_KEY

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from onceflow.decisions.commit.commit_marker import (
+from onceflow.decisions.commit.offset_metadata_codec import (
     CommitMarker,
     OffsetBackupRecord,
     PartitionReleaseState,
@@ -16,7 +16,7 @@ from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import CommitEpoch, Incarnation, Partition
 from onceflow.kafka.admin import GroupMember
-from onceflow.kafka.offsets import OffsetAndMetadata
+from onceflow.kafka.committed_offsets import OffsetAndMetadata
 from onceflow.operate.reset.execute import remove_stores
 from onceflow.operate.reset.planning import (
     RESET_GUARD,
@@ -180,7 +180,7 @@ def test_a_guard_is_an_unfinished_reset_and_foreign_metadata_is_replaced():
 
 
 def test_the_reset_guard_is_not_a_valid_marker_so_workers_stop_at_it():
-    from onceflow.decisions.commit.commit_marker import parse_marker  # noqa: PLC0415
+    from onceflow.decisions.commit.offset_metadata_codec import parse_marker  # noqa: PLC0415
 
     with pytest.raises(DataAtRisk, match="unfinished onceflow reset"):
         parse_marker(RESET_GUARD)

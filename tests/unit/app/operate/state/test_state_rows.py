@@ -6,12 +6,12 @@ import orjson
 import pytest
 
 from onceflow.cli.console_output import format_utc_time
-from onceflow.columns.aggregate_row_codec import (
+from onceflow.columns.aggregate_spec import AggregateSpec
+from onceflow.columns.window_state_codec import (
     NumberKind,
     WindowRowCodec,
     encode_window_key_prefix,
 )
-from onceflow.columns.aggregate_spec import AggregateSpec
 from onceflow.decisions.event_time.timer_index import TimerOrSession, TimerOrSessionRow
 from onceflow.decisions.event_time.versioned_values import (
     ValueVersion,
@@ -19,7 +19,7 @@ from onceflow.decisions.event_time.versioned_values import (
     VersionNodeAddress,
     VersionTreeHead,
 )
-from onceflow.engine.tables.row_layouts import (
+from onceflow.engine.tables.row_decoders import (
     AggregateRowDecoder,
     RowFilter,
     RowKeyParts,

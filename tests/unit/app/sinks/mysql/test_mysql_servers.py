@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from onceflow.errors import ConfigError, Unreachable
-from onceflow.sinks.mysql.table_checks import check_server_settings
+from onceflow.sinks.mysql.startup_checks import check_server_settings
 
 SAFE = {
     "binlog_format": "ROW",

@@ -1,0 +1,206 @@
+"""Decides which windows are closed and which records are late, for windows with a grace period.
+
+A window closes when its task's watermark reaches the window's end plus ``grace``. Its result is
+then emitted once, and any further record for it is late. With hopping windows, a record can be too
+late for its older windows but on time for its newer windows. The record then counts in the open
+windows. It also goes to the late topic, with a list of the windows that it missed.
+
+The lateness check costs one comparison per record, against a time in ``LatenessCutoffs``. That time
+stays the same for a whole transaction, so it also works for a whole column of timestamps.
+
+The state store has the same layout as for other windowed tables (``state/window_key_codec.py``).
+Keys begin with the window's start, and sort by time. So the closed windows form one key range, and
+the first row is the next window to close. A record reads and writes only the rows of its open
+windows.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from onceflow.errors import ConfigError
+
+if TYPE_CHECKING:
+    from onceflow.decisions.event_time.fixed_windows import HoppingWindows, WindowRange
+
+
+class LatenessCutoffs(NamedTuple):
+    """Two event times, in seconds, that decide which records are late and which windows closed.
+
+    Fields:
+        late_before_s: a record before this time is late for at least one of its windows.
+        first_open_s: a window that starts before this time is closed.
+    """
+
+    late_before_s: float = float("-inf")
+    first_open_s: float = float("-inf")
+
+
+NOTHING_LATE = LatenessCutoffs()
+
+
+def check_grace_not_negative(grace_ms: int) -> None:
+    """Raise `ConfigError` for a negative grace period."""
+    if grace_ms < 0:
+        raise ConfigError(
+            f"a grace period of {grace_ms / 1000} s is negative and would treat in-order records "
+            "as late. Use 0 if records arrive in order, or the maximum delay of out-of-order "
+            "records."
+        )
+
+
+class ClosedWindowBounds(NamedTuple):
+    """The boundary between closed and open windows, in milliseconds.
+
+    Fields:
+        until_ms: the end of the last closed window. A record before this time is late for at least
+            one window.
+        first_open_ms: the start of the first open window.
+    """
+
+    until_ms: int
+    first_open_ms: int
+
+
+def compute_closed_window_bounds(late_ms: int, size_ms: int, step_ms: int) -> ClosedWindowBounds:
+    """Return the end of the last closed window and the start of the first open window.
+
+    A window is closed if it ends at or before ``late_ms``.
+    """
+    until_ms = late_ms // step_ms * step_ms  # they end at multiples of the step
+    return ClosedWindowBounds(until_ms, until_ms - size_ms + step_ms)
+
+
+class OpenAndMissedWindows(NamedTuple):
+    """The windows of one record, split into open windows and windows that it missed.
+
+    A missed window was already closed when the record arrived. Both lists are ordered oldest first.
+    """
+
+    missed: list[WindowRange]
+    open: list[WindowRange]
+
+
+@dataclass(frozen=True, slots=True)
+class WindowsWithGracePeriod:
+    """Windows that close permanently when their grace period ends."""
+
+    windows: HoppingWindows
+    grace_ms: int = 0
+
+    def __post_init__(self) -> None:
+        check_grace_not_negative(self.grace_ms)
+
+    def due_ms(self, start_s: float) -> int:
+        """Return the watermark at which the window that starts at ``start_s`` closes.
+
+        An earlier application version may have stored windows with another step. The end of such a
+        window is rounded down to a multiple of the current step.
+        """
+        end_s, step_s = int(start_s) + int(self.windows.size_s), int(self.windows.step_s)
+        return end_s // step_s * step_s * 1000 + self.grace_ms
+
+    def bounds(self, watermark_ms: int | None) -> LatenessCutoffs:
+        """Return the cutoff times for late records and closed windows, at this watermark.
+
+        If the watermark is None (unknown), no record is late and no window is closed.
+        """
+        if watermark_ms is None:
+            return NOTHING_LATE
+        size_ms, step_ms = int(self.windows.size_s) * 1000, int(self.windows.step_s) * 1000
+        until_ms, first_open_ms = compute_closed_window_bounds(
+            watermark_ms - self.grace_ms, size_ms, step_ms
+        )
+        return LatenessCutoffs(until_ms / 1000, first_open_ms / 1000)
+
+
+@dataclass(frozen=True, slots=True)
+class ExpiringWindows:
+    """Windows that are deleted when their retention time (``expires``) has passed.
+
+    If a record arrives for a deleted window, the window is created again.
+    """
+
+    windows: HoppingWindows
+
+    @property
+    def grace_ms(self) -> int:
+        """The event-time duration for which a window is retained after its end."""
+        return round(self.windows.expires_s * 1000)
+
+    def due_ms(self, start_s: float) -> int:
+        """Return the watermark at which the window with this start is deleted."""
+        return (int(start_s) + int(self.windows.size_s)) * 1000 + self.grace_ms
+
+    def bounds(self, watermark_ms: int) -> LatenessCutoffs:
+        """Return the cutoff time for expired windows, at this watermark.
+
+        Windows that start before ``first_open_s`` have expired. With this window type, no record
+        counts as late.
+        """
+        over_s = (watermark_ms - self.grace_ms) // 1000
+        return LatenessCutoffs(first_open_s=over_s - int(self.windows.size_s) + 1)
+
+
+def split_open_and_missed_windows(
+    ranges: list[WindowRange], bounds: LatenessCutoffs
+) -> OpenAndMissedWindows:
+    """Split a record's windows, ordered oldest first, into missed and open windows."""
+    first = bisect_left(ranges, bounds.first_open_s, key=_window_start_s)
+    return OpenAndMissedWindows(ranges[:first], ranges[first:])
+
+
+def _window_start_s(window: WindowRange) -> float:
+    return window[0]
+
+
+def lateness_watermark_ms(
+    closed_ms: int | None, grace_ms: int, watermark_ms: int | None
+) -> int | None:
+    """Return the watermark to use for deciding whether a record is late.
+
+    The result is normally the task's watermark. It is raised if necessary, so that closed windows
+    never reopen. That is needed if an earlier application version read other topics or had a
+    shorter grace period.
+
+    Args:
+        closed_ms: the time up to which windows have already been closed, or None.
+        grace_ms: the current grace period.
+        watermark_ms: the task's watermark; None if it is unknown.
+    """
+    if closed_ms is None or (watermark_ms is not None and watermark_ms >= closed_ms + grace_ms):
+        return watermark_ms
+    return closed_ms + grace_ms
+
+
+LATE_TABLE_HEADER = "onceflow-late-table"
+"""The Kafka header that names the table for which a record in the late topic came too late."""
+
+LATE_WINDOWS_HEADER = "onceflow-late-windows"
+"""The Kafka header that lists the windows that were already closed when a late record arrived.
+
+The value is JSON. Each window has the same format as in the table's keys.
+"""
+
+LISTED_WINDOWS_MAX: Final = 100
+"""The maximum number of missed windows that are listed in a late record's header.
+
+That many windows take about 3 kB. A record may be in 100,000 windows, and the full list would
+exceed Kafka's record size limit.
+"""
+
+
+def build_late_headers(table: str, missed: list[WindowRange]) -> list[tuple[str, bytes]]:
+    """Return the headers to add to a record that is sent to the late topic."""
+    if len(missed) <= LISTED_WINDOWS_MAX:
+        windows = f"[{','.join(map(_format_window, missed))}]"
+    else:
+        first, last = map(_format_window, (missed[0], missed[-1]))
+        windows = f'{{"first":{first},"last":{last},"count":{len(missed)}}}'
+    return [(LATE_TABLE_HEADER, table.encode()), (LATE_WINDOWS_HEADER, windows.encode())]
+
+
+def _format_window(window: WindowRange) -> str:
+    return f"[{window[0]},{window[1]}]"

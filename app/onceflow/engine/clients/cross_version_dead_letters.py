@@ -1,0 +1,260 @@
+"""Tracks an application's earlier versions, and the records that they dead-lettered.
+
+A dead-letter record can be replayed after a blue/green upgrade has replaced the version that failed
+on it. Three rules ensure that each input record counts exactly once across all versions:
+
+- If the *active* version dead-lettered a record, the record had no effect. The standby version
+  skips the original too. The replayed copy is ordinary input for every version.
+- If only a standby in *shadow mode* dead-lettered a record, the active version has already emitted
+  its output. The replayed copy is then a *repair*: only that standby processes it, and only in
+  shadow mode.
+- If a reset has made the application read the original again, the dead-letter record is *obsolete*.
+
+These facts are stored as metadata records in the offset backup topic. A standby records the earlier
+versions before it becomes active, so an active worker reads only its own backup topic. When
+`upgrade finish` deletes a version, it moves that version's metadata records to the active version.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
+from typing import Final, TypeAlias
+
+from msgspec import Struct
+
+from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
+from onceflow.engine.clients.upgrade_metadata import (
+    MetadataRecord,
+    MetadataRecords,
+    build_json_record,
+    read_json_record,
+)
+from onceflow.ids import Partition
+
+AgentNames: TypeAlias = Mapping[str, str]
+"""Maps the agent names of another version to their names in this version."""
+
+_FORMER: Final = "former version "
+_RETIRED: Final = "retired "
+_FAILURES: Final = "left out "
+_OBSOLETE: Final = "obsolete "
+_RESETS: Final = Partition("standby resets ", 0)
+
+_FAILURES_PER_RECORD: Final = 1_000
+"""The most references to dead-letter records that are stored in one metadata record.
+
+This keeps the metadata record far below Kafka's size limit of 1 MB.
+"""
+
+
+class DeadLetterLocation(Struct, frozen=True, array_like=True):
+    """A reference to a dead-letter record and its original, without the record's content.
+
+    Attributes:
+        version: The id of the application version whose dead-letter queue holds the record.
+        queue_id: The topic id of that queue.
+        place: The record's partition number and offset in that queue.
+        source, offset: The partition and offset of the original input record.
+        agents: The agents that failed on the record, by their names in ``version``.
+        is_shadow: Whether the agents failed while the version was in shadow mode.
+        was_replayed: Whether the record has been replayed from the queue. Only CLI commands set
+            this field.
+    """
+
+    version: str
+    queue_id: str
+    place: tuple[int, int]
+    source: Partition
+    offset: int
+    agents: tuple[str, ...]
+    is_shadow: bool = False
+    was_replayed: bool = False
+
+
+class VersionLineage:
+    """Tracks the other versions of this application that are active or have been active.
+
+    Attributes:
+        former: Maps the application id of each such version to a dict of agent names. The dict maps
+            that version's agent names to the names in this version.
+        repair_id: The id to which dead-letter records are addressed when they are replayed for this
+            version in shadow mode.
+    """
+
+    def __init__(self) -> None:
+        self.former: dict[str, AgentNames] = {}
+        self.repair_id = ""
+        self._app_id = ""
+        self._agents = frozenset[str]()
+
+    def set_identity(self, app_id: str, agents: Iterable[str], metadata: MetadataRecords) -> None:
+        """Store this version's application id and agent names, and compute its ``repair_id``.
+
+        ``metadata`` holds the contents of this version's offset backup topic.
+        """
+        self._app_id, self._agents = app_id, frozenset(agents)
+        self.repair_id = get_shadow_replay_id(app_id, metadata)
+
+    def add_former_versions(self, versions: Mapping[str, AgentNames]) -> None:
+        """Add application versions that are or were active, ignoring this version itself.
+
+        ``versions`` maps each application id to the translation of its agent names into this
+        version's names.
+        """
+        self.former |= {name: each for name, each in versions.items() if name != self._app_id}
+
+    def build_records(self) -> Iterator[MetadataRecord]:
+        """Yield one metadata record for each other application version that is or was active."""
+        return (build_former_version_record(*each) for each in self.former.items())
+
+    def find_successor_agents(self, version: str | None, agents: Collection[str]) -> frozenset[str]:
+        """Return this version's agents that correspond to ``agents`` of an earlier version.
+
+        ``version`` is the application id of the earlier version, or None if it is unknown.
+
+        An agent in ``agents`` may have no counterpart, for example if it was renamed without
+        ``renamed=``. The result then also includes every agent that is new since the earlier
+        version. Agents that existed in both versions are not added, because they have already
+        processed the same records.
+        """
+        if version is None:
+            names = {old: new for each in self.former.values() for old, new in each.items()}
+        else:
+            names = self.former.get(version, {})
+        found = frozenset(names.get(each, each) for each in agents)
+        if version not in self.former or found <= self._agents:
+            return found
+        return found | (self._agents - {*names.values()})
+
+
+def build_former_version_record(version: str, agents: AgentNames) -> MetadataRecord:
+    return build_json_record(Partition(_FORMER + version, 0), agents)
+
+
+def find_former_versions(metadata: MetadataRecords) -> dict[str, AgentNames]:
+    """Return the earlier application versions that are recorded in a version's metadata.
+
+    The result maps each application id to the translation of its agent names. onceflow release
+    c43723ae records no earlier versions.
+    """
+    return {
+        key.topic.removeprefix(_FORMER): read_json_record(metadata, key, dict[str, str]) or {}
+        for key in metadata
+        if key.topic.startswith(_FORMER)
+    }
+
+
+def get_shadow_replay_id(app_id: str, metadata: MetadataRecords) -> str:
+    """Return the id to which dead-letter replays for a standby version are addressed.
+
+    The id applies while the version is in shadow mode. It changes when the application is reset, so
+    that records from earlier replays are ignored.
+    """
+    return f"{app_id} in shadow mode {_get_reset_count(metadata)}"
+
+
+def build_standby_reset_record(metadata: MetadataRecords) -> MetadataRecord:
+    """Return the metadata record that increments a standby version's count of resets.
+
+    The new count changes the result of `get_shadow_replay_id`.
+    """
+    return build_json_record(_RESETS, _get_reset_count(metadata) + 1)
+
+
+def _get_reset_count(metadata: MetadataRecords) -> int:
+    return read_json_record(metadata, _RESETS, int) or 0
+
+
+def build_retired_version_record(version: str, active: str) -> MetadataRecord:
+    """Return the metadata record that marks a version as removed by `upgrade finish`.
+
+    ``active`` is the version that replaced it.
+    """
+    return build_json_record(Partition(_RETIRED + version, 0), active)
+
+
+def find_retired_versions(metadata: MetadataRecords) -> dict[str, str]:
+    """Map each version that `upgrade finish` deleted to the version that was active then."""
+    return {
+        key.topic.removeprefix(_RETIRED): read_json_record(metadata, key, str) or ""
+        for key in metadata
+        if key.topic.startswith(_RETIRED)
+    }
+
+
+def build_dead_letter_records(
+    version: str, failures: Sequence[DeadLetterLocation]
+) -> Iterator[MetadataRecord]:
+    """Yield metadata records that list which input records a deleted version dead-lettered.
+
+    `upgrade finish` deletes the old version's dead-letter queue. These records preserve the
+    references in ``failures``.
+    """
+    for number, first in enumerate(range(0, len(failures), _FAILURES_PER_RECORD)):
+        part = failures[first : first + _FAILURES_PER_RECORD]
+        yield build_json_record(Partition(_FAILURES + version, number), part)
+
+
+def iter_retired_dead_letters(metadata: MetadataRecords) -> Iterator[DeadLetterLocation]:
+    """Yield references to the dead-letter records of versions that `upgrade finish` deleted."""
+    for key in metadata:
+        if key.topic.startswith(_FAILURES):
+            yield from read_json_record(metadata, key, list[DeadLetterLocation]) or ()
+
+
+def select_records_kept_after_retirement(
+    metadata: MetadataRecords,
+) -> dict[Partition, OffsetBackupRecord]:
+    """Return the metadata records that must be kept when `upgrade finish` deletes a version.
+
+    These records describe previously deleted versions and dead-letter records.
+    """
+    prefixes = _RETIRED, _FAILURES, _OBSOLETE
+    return {key: record for key, record in metadata.items() if key.topic.startswith(prefixes)}
+
+
+def build_obsolete_dead_letter_records(
+    failures: Iterable[DeadLetterLocation], obsolete: Collection[DeadLetterLocation]
+) -> Iterator[MetadataRecord]:
+    """Yield metadata records that mark the dead-letter records in ``obsolete`` as obsolete.
+
+    A dead-letter record is obsolete once a reset makes the application read the original again. One
+    metadata record covers a range of consecutive dead-letter records. ``failures`` must list all
+    dead-letter records in queue order.
+    """
+    ranges = groupby(failures, lambda f: (f.version, f.queue_id, f.place[0], f in obsolete))
+    for (version, queue_id, number, is_obsolete), members in ranges:
+        if is_obsolete:
+            offsets = [each.place[1] for each in members]
+            key = Partition(f"{_OBSOLETE}{version} {queue_id} {offsets[0]}-{offsets[-1]}", number)
+            yield key, OffsetBackupRecord("", 0, "", is_last=False)
+
+
+class ObsoleteDeadLetters:
+    """The set of dead-letter records whose originals were processed again after a reset."""
+
+    def __init__(self, metadata: MetadataRecords) -> None:
+        self._ranges: dict[tuple[str, str, int], list[tuple[int, int]]] = {}
+        for name, number in metadata:
+            if name.startswith(_OBSOLETE):
+                version, queue_id, span = name.removeprefix(_OBSOLETE).split(" ")
+                first, last = map(int, span.split("-"))
+                self._ranges.setdefault((version, queue_id, number), []).append((first, last))
+        for ranges in self._ranges.values():
+            ranges.sort()
+
+    def is_obsolete(self, version: str, queue_id: str, position: tuple[int, int]) -> bool:
+        """Return whether a dead-letter record's original was processed again after a reset.
+
+        ``position`` is the record's (partition number, offset) in the dead-letter queue.
+        """
+        number, offset = position
+        ranges = self._ranges.get((version, queue_id, number), [])
+        # The ranges do not overlap: a reset leaves out the dead letters that are already obsolete.
+        index = bisect_right(ranges, offset, key=lambda each: each[0])
+        return index > 0 and offset <= ranges[index - 1][1]
+
+    def __contains__(self, failure: DeadLetterLocation) -> bool:
+        return self.is_obsolete(failure.version, failure.queue_id, failure.place)

@@ -1,0 +1,208 @@
+"""Decides when a worker looks for hanging transactions and repairs them.
+
+A transaction *hangs* if Kafka has committed or aborted it, but has left it open in a partition.
+`kafka.hanging_transactions` describes the repair itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from itertools import count
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from onceflow.environment import env
+from onceflow.errors import ConfigError, OnceflowError, Unreachable
+from onceflow.ids import Partition
+from onceflow.kafka.blocking_admin_requests import CONSUMER_OFFSETS_TOPIC
+from onceflow.kafka.committed_offsets import OffsetsPending
+from onceflow.kafka.hanging_transactions import (
+    BlockedPartitionsReport,
+    HangingTxnRepair,
+    HangingTxnRepairLimits,
+)
+from onceflow.limits import HANGING_TXN_CHECK_S, HANGING_TXN_RECHECK_S, TAKEOVER_RETRY_S
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.client_factories import AdminClientProvider
+    from onceflow.engine.clients.worker_context import TransientErrorTracker
+
+T = TypeVar("T")
+
+log = EventLogger(__name__)
+
+_BUDGET: Final = HangingTxnRepairLimits(time_s=20.0, log_bytes=32 << 20)
+"""The time and log bytes that a worker may spend on repairing hanging transactions.
+
+The limits are small, because the agents are paused during the repair. Small limits usually suffice,
+because a transaction's outcome is usually found near the end of the log.
+"""
+
+_ATTEMPTS: Final = 5
+"""The maximum number of attempts to repair hanging transactions.
+
+After that many failures, the worker starts to use its new producer anyway.
+"""
+
+
+class HangingTxnRepairer:
+    """Finds an application's hanging transactions, and commits or aborts them.
+
+    A transaction *hangs* if Kafka has decided its outcome, but has left it open in a partition. A
+    failed repair never stops the worker.
+
+    Attributes:
+        written_topics: A function that returns the topics that this worker may have written to.
+    """
+
+    def __init__(
+        self, clients: AdminClientProvider, transient_errors: TransientErrorTracker, id_prefix: str
+    ) -> None:
+        self.written_topics: Callable[[], Collection[str]] = frozenset[str]
+        self._clients = clients
+        self._transient_errors = transient_errors
+        self._worker_ids = re.compile(re.escape(id_prefix) + r"[^.]+\.[01]")
+        self._cleared: dict[Partition, int] = {}
+        self._due_s: dict[Partition | frozenset[Partition], float] = {}
+
+    async def repair_own_transactions(self, transactional_ids: Iterable[str]) -> None:
+        """End any hanging transactions of this worker's producers before they are used again.
+
+        A transaction *hangs* if Kafka has left it open in a partition. Without the repair, the
+        producer's next commit or abort would also apply to the hanging records.
+
+        The check normally costs one metadata request and one offset request. It costs more if a
+        partition leader has changed since the last call.
+
+        If a transaction definitely hangs and this worker cannot repair it, the method waits until
+        it is repaired from outside.
+        """
+        ids = re.compile("|".join(map(re.escape, transactional_ids)))
+        for attempt in count(1):
+            try:
+                survey = await self._clients.retry_transient_errors(
+                    self._find_blocked_output_partitions
+                )
+            except OnceflowError as error:
+                _log_failures([error])
+                return
+            repair = await self._run_repair(survey, ids, _BUDGET)
+            _log_repaired(repair)
+            if not repair.failures:
+                self._cleared |= {p: each.leader_epoch for p, each in survey.blocked.items()}
+                return
+            is_denied = all(isinstance(error, ConfigError) for error in repair.failures)
+            if attempt < _ATTEMPTS and not is_denied:
+                await asyncio.sleep(TAKEOVER_RETRY_S)
+                continue
+            self._transient_errors.record(repair.failures[0])
+            if repair.hanging - repair.ended.keys():
+                _log_failures(repair.failures)
+                await asyncio.sleep(HANGING_TXN_RECHECK_S)
+                continue
+            # After the failover of a replicated partition, another producer is the likely cause.
+            if any(each.in_sync_replicas <= 1 for each in survey.blocked.values()):
+                _log_failures(repair.failures)
+            return
+
+    async def _find_blocked_output_partitions(self) -> BlockedPartitionsReport:
+        survey = await self._find_blocked_partitions(
+            {*self.written_topics(), CONSUMER_OFFSETS_TOPIC}, self._cleared
+        )
+        if survey.leaderless:
+            raise Unreachable(
+                "These partitions have no leader: "
+                f"{', '.join(_format_partitions(survey.leaderless))}. No data is lost, but "
+                "processing waits for them. Check that all brokers are running"
+            )
+        return survey
+
+    async def repair_all_transactions(
+        self, budget: HangingTxnRepairLimits
+    ) -> tuple[BlockedPartitionsReport, HangingTxnRepair]:
+        """End the hanging transactions of all of the application's workers.
+
+        Every topic that this client is allowed to see is searched.
+        """
+        topics = {each.topic for each in await self._clients.admin.list_partitions()}
+        survey = await self._find_blocked_partitions({*topics, CONSUMER_OFFSETS_TOPIC}, {})
+        return survey, await self._run_repair(survey, self._worker_ids, budget)
+
+    async def read_and_repair_if_blocked(
+        self, reading: Awaitable[T], read: Partition | frozenset[Partition]
+    ) -> T:
+        """Await a read from Kafka, and repair hanging transactions if they keep blocking it.
+
+        ``reading`` reads either records or committed offsets. An open transaction can block such a
+        read. If repeated reads stay blocked, the transaction may be hanging, which means that it
+        will never time out.
+
+        Raises:
+            OffsetsPending: The read is blocked. The caller must repeat it.
+        """
+        try:
+            found = await reading
+        except OffsetsPending:
+            now_s = env.monotonic()
+            if now_s >= self._due_s.setdefault(read, now_s + HANGING_TXN_CHECK_S):
+                self._due_s[read] = now_s + HANGING_TXN_RECHECK_S
+                try:
+                    await self._unblock_topic(
+                        read.topic if isinstance(read, Partition) else CONSUMER_OFFSETS_TOPIC
+                    )
+                except OnceflowError as error:
+                    _log_failures([error])
+            raise
+        self._due_s.pop(read, None)
+        return found
+
+    async def _unblock_topic(self, topic: str) -> None:
+        survey = await self._find_blocked_partitions({topic}, {})
+        if survey.denied:
+            raise ConfigError(f"Looking for hanging transactions needs the Read ACL on {topic}.")
+        if survey.blocked:
+            _, repair = await self.repair_all_transactions(_BUDGET)
+            _log_repaired(repair)
+            _log_failures(repair.failures)
+
+    async def _find_blocked_partitions(
+        self, topics: Collection[str], cleared: dict[Partition, int]
+    ) -> BlockedPartitionsReport:
+        clients = self._clients
+        return await clients.factories.find_blocked(
+            clients.admin, clients.config.group, topics, cleared
+        )
+
+    async def _run_repair(
+        self, survey: BlockedPartitionsReport, ids: re.Pattern[str], budget: HangingTxnRepairLimits
+    ) -> HangingTxnRepair:
+        repair = HangingTxnRepair(self._clients.admin, self._clients.config, ids, budget)
+        await repair.run(survey.blocked)
+        return repair
+
+
+def _format_partitions(partitions: Iterable[Partition]) -> list[str]:
+    return [f"{each.topic}-{each.number}" for each in sorted(partitions)]
+
+
+def _log_repaired(repair: HangingTxnRepair) -> None:
+    if ended := repair.ended:
+        log.warning(
+            LogEvent.TRANSACTION_FORGOTTEN,
+            committed=_format_partitions(each for each in ended if ended[each]),
+            aborted=_format_partitions(each for each in ended if not ended[each]),
+            meaning="Kafka had committed or aborted these hanging transactions but left them open "
+            "in these partitions; the worker has ended them",
+        )
+
+
+def _log_failures(failures: Iterable[OnceflowError]) -> None:
+    for error in sorted(set(map(str, failures))):
+        log.warning(
+            LogEvent.TRANSACTION_FORGOTTEN,
+            error=error,
+            action="run 'onceflow txn end-forgotten MODULE:APP' with the ACLs that its help names",
+        )

@@ -1,0 +1,461 @@
+"""Decides what this worker may read and send during a blue/green upgrade.
+
+The decision depends on the *role* of the worker's application version, such as active or shadow.
+`decisions.upgrade.cutover` defines the roles.
+
+Each version stores its role and its workers' progress in its offset backup topic.
+`runtime.upgrade_role_watcher` reads these records.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+
+import orjson
+
+from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
+from onceflow.decisions.event_time.watermarks import max_ignoring_none
+from onceflow.decisions.upgrade.cutover import (
+    FROZEN_TIME_STAGES,
+    SHADOW_STAGES,
+    STANDALONE_ROLE,
+    UpgradeRole,
+    UpgradeStage,
+    WindowClosingProgress,
+    Windows,
+)
+from onceflow.decisions.upgrade.table_manifest import ActiveVersionPosition, Manifest, StandbyPlan
+from onceflow.engine.clients.cross_version_dead_letters import VersionLineage
+from onceflow.ids import LEADER_SUFFIX, Partition
+from onceflow.kafka.idempotent_producer import DeliveryReport
+
+if TYPE_CHECKING:
+    from onceflow.kafka.producer import TransactionalProducer
+    from onceflow.kafka.records import RecordRun
+
+_ROLE = Partition("role ", 0)
+_VERSION_INFO = Partition("after ", 0)
+_REPORT = "report "
+"""The key prefix of the records in which workers report their upgrade progress.
+
+The records are stored in the offset backup topic. See `offset_backup`.
+"""
+
+
+class WorkerUpgradeReport(NamedTuple):
+    """One worker's report of its progress in a blue/green upgrade.
+
+    Fields:
+        incarnation: The id of the worker instance.
+        number: The sequence number of the role that the worker has adopted (`UpgradeRole.number`).
+        is_done: Whether the worker has completed the work that this role requires.
+        between: The topics through which the application sends records only to itself.
+        closed: Maps each table to how far its windows are closed.
+    """
+
+    incarnation: str
+    number: int
+    is_done: bool
+    between: tuple[str, ...] = ()
+    closed: Mapping[str, WindowClosingProgress] = {}
+
+
+class AppVersionInfo(NamedTuple):
+    """Describes an application version for the other version in a blue/green upgrade.
+
+    A worker publishes the description whenever it takes ownership of partitions.
+
+    Fields:
+        after: The application id of the version that this version replaces, or "" if there is no
+            predecessor.
+        sends: The topics to which this version's code sends.
+        renamed: Maps this version's renamed tables and agents to their names in the predecessor.
+    """
+
+    after: str = ""
+    sends: frozenset[str] = frozenset()
+    renamed: Mapping[str, str] = {}
+
+
+def build_role_record(role: UpgradeRole) -> tuple[Partition, OffsetBackupRecord]:
+    """Return the metadata record that stores a version's role in a blue/green upgrade."""
+    return _ROLE, OffsetBackupRecord(role.other, role.number, role.stage, is_last=False)
+
+
+def build_version_info_record(info: AppVersionInfo) -> tuple[Partition, OffsetBackupRecord]:
+    """Return the metadata record that describes an application version.
+
+    Workers rewrite this record whenever they take ownership of partitions. The role is stored in a
+    separate record, so that workers do not overwrite a role that a command has changed.
+    """
+    text = orjson.dumps([sorted(info.sends), info.renamed]).decode()
+    return _VERSION_INFO, OffsetBackupRecord(info.after, 0, text, is_last=False)
+
+
+def find_version_info(metadata: Mapping[Partition, OffsetBackupRecord]) -> AppVersionInfo:
+    """Return the `AppVersionInfo` stored in a version's metadata, or an empty description."""
+    if _VERSION_INFO not in metadata:
+        return AppVersionInfo()
+    sends, renamed = orjson.loads(metadata[_VERSION_INFO].metadata or "[[],{}]")
+    return AppVersionInfo(metadata[_VERSION_INFO].topic_id, frozenset(sends), renamed)
+
+
+def map_renamed_tables_and_agents(
+    other: AppVersionInfo, app_id: str, own: AppVersionInfo
+) -> dict[str, str]:
+    """Map the other version's table and agent names to their names in this version.
+
+    Only renamed tables and agents are included.
+
+    Args:
+        other: the other version's description.
+        app_id: this version's id.
+        own: this version's description.
+    """
+    if other.after == app_id:
+        return dict(other.renamed)
+    return {former: name for name, former in own.renamed.items()}
+
+
+def find_role(metadata: Mapping[Partition, OffsetBackupRecord]) -> UpgradeRole:
+    """Return a version's role in a blue/green upgrade, according to its metadata records."""
+    at, after = metadata.get(_ROLE), find_version_info(metadata).after
+    if at is not None:
+        return UpgradeRole(UpgradeStage(at.metadata), at.topic_id, at.offset)
+    return UpgradeRole(UpgradeStage.SHADOW, after) if after else STANDALONE_ROLE
+
+
+def build_report_record(
+    name: str, report: WorkerUpgradeReport
+) -> tuple[Partition, OffsetBackupRecord]:
+    """Return the metadata record that stores the upgrade progress of the worker ``name``.
+
+    The record replaces that worker's earlier reports.
+    """
+    closed = {
+        table: [[*each.windows], each.partitions, [*each.clocks_ms.items()]]
+        for table, each in report.closed.items()
+    }
+    text = orjson.dumps([report.is_done, report.between, closed]).decode()
+    record = OffsetBackupRecord(report.incarnation, report.number, text, is_last=False)
+    return Partition(_REPORT + name, 0), record
+
+
+def find_worker_reports(
+    metadata: Mapping[Partition, OffsetBackupRecord],
+) -> dict[str, WorkerUpgradeReport]:
+    """Return the latest upgrade progress report of each worker instance."""
+    found: dict[str, WorkerUpgradeReport] = {}
+    for partition, at in metadata.items():
+        if partition.topic.startswith(_REPORT):
+            is_done, between, tables = orjson.loads(at.metadata)
+            closed = {
+                name: WindowClosingProgress(Windows(*windows), count, dict(clocks_ms))
+                for name, (windows, count, clocks_ms) in tables.items()
+            }
+            found[at.topic_id] = WorkerUpgradeReport(
+                at.topic_id, at.offset, is_done, tuple(between), closed
+            )
+    return found
+
+
+def merge_closed_windows(
+    reports: Iterable[WorkerUpgradeReport], names: Mapping[str, str]
+) -> dict[str, WindowClosingProgress]:
+    """Combine the workers' reports on how far each table's windows have closed.
+
+    ``names`` maps the table names in the reports to the names that the result uses.
+    """
+    together: dict[str, WindowClosingProgress] = {}
+    for own_name, closed in [each for report in reports for each in report.closed.items()]:
+        name = names.get(own_name, own_name)
+        known = together.get(name)
+        together[name] = closed if known is None or known[:2] != closed[:2] else known.merge(closed)
+    return together
+
+
+class UpgradeState:
+    """This worker's view of its application version's role in a blue/green upgrade.
+
+    A version that is not active is the *standby*. It runs in shadow mode, in which its external
+    output is dropped.
+
+    Fields:
+        latest_role: The role that was most recently read from Kafka.
+        role: The role that applies to the current transaction.
+        is_role_verified: Whether the role was read again after this worker took over its
+            partitions. A command may have changed the role just before the takeover, and relies on
+            workers following the change.
+        is_delivered: Whether the sinks have received all rows of committed transactions. The value
+            is known only while the version is draining.
+        version_info: This version's description. If the version has a predecessor, the names of its
+            internal topics contain its application id.
+        must_return_input: Whether the agents must drop their queued input, so that the other
+            version processes it. The queue may be long, and no version would be active while the
+            agents worked through it.
+        reported: The role number and the ``is_done`` flag of this worker's last progress report.
+        ready_limits: The offsets up to which internal topics are read in the role READY. They are
+            the end offsets from just before the role was last seen to be READY. Later records may
+            come from a worker that is already active, so their output must not be dropped.
+        limits: Maps each partition to the offset up to which agents may read in shadow mode.
+            Partitions that the other version does not read have no limit.
+        closed: Maps each table to how far the other version has closed its windows. None until the
+            other version reports this.
+        names: Maps the other version's names of renamed tables and agents to their names in this
+            version.
+        intermediate_topics: The topics that this version both writes and reads, and that the other
+            version does not read. This version must read them to the end before it becomes
+            inactive.
+        private_topics: The intermediate topics that the other version does not write to. This
+            version must write to them even in shadow mode.
+        ancestors: The application ids of this version's predecessors, as in the `Manifest`.
+        allows_calls: Whether external calls are permitted in shadow mode despite this version's own
+            setting. The new version or the rollback command can give this permission.
+        manifest: The description of this version's tables and topics. It is published when the
+            worker next takes ownership of partitions.
+        plan: The plan by which this version builds its state while it is the standby.
+        frozen: The tables that agents must not change in the current transaction. Only copying from
+            the active version may change them.
+        active_positions: The active version's position in each partition that both versions read.
+            For any other partition that ``plan`` skips, the position is the log start offset.
+        outputs_while_draining: A count of the commits that produced output during draining. Each
+            such commit makes an earlier check of ``is_delivered`` obsolete.
+        waiting_for: The reasons why this worker's last progress report said that it was not done.
+        on_adopted: The callbacks to run when ``role`` changes.
+        lineage: The versions that were active earlier. This version processes their replayed
+            dead-letter records.
+        left_out: The input records that the other version dead-lettered, as ``{partition: {offset:
+            agents}}``. The same agents of this version skip these records until they are replayed
+            from the dead-letter queue.
+    """
+
+    def __init__(self, repartition_topics: Collection[str]) -> None:
+        self.latest_role = self.role = STANDALONE_ROLE
+        self.is_role_verified = self.is_delivered = True
+        self.reported: tuple[int, bool] = (0, False)
+        self.version_info = AppVersionInfo()
+        self.limits: Mapping[Partition, int] = {}
+        self.ready_limits: Mapping[Partition, int] = {}
+        self.closed: Mapping[str, WindowClosingProgress] | None = None
+        self.names: Mapping[str, str] = {}
+        self.intermediate_topics = self.private_topics = frozenset[str]()
+        self.must_return_input = False
+        self.ancestors: tuple[str, ...] = ()
+        self.allows_calls = False
+        self.manifest = Manifest()
+        self.frozen = frozenset[str]()
+        self._plan = StandbyPlan()
+        self.active_positions: Mapping[Partition, ActiveVersionPosition] = {}
+        self.waiting_for: list[str] = []
+        self.outputs_while_draining = 0
+        self.on_adopted: list[Callable[[], None]] = []
+        self.lineage = VersionLineage()
+        self.left_out: dict[Partition, dict[int, set[str]]] = {}
+        self._repartition_topics = repartition_topics
+
+    @property
+    def plan(self) -> StandbyPlan:
+        return self._plan
+
+    @plan.setter
+    def plan(self, plan: StandbyPlan) -> None:
+        self._plan = plan
+        self._update_frozen_tables()
+
+    def _update_frozen_tables(self) -> None:
+        tables = self._plan.tables if self.is_shadow else {}
+        self.frozen = frozenset(name for name, table in tables.items() if not table.is_computed)
+
+    @property
+    def is_shadow(self) -> bool:
+        """Whether this version is the standby of a blue/green upgrade, so its output is dropped."""
+        return self.role.stage in SHADOW_STAGES
+
+    @property
+    def predecessor_app_ids(self) -> tuple[str, ...]:
+        """The ids of other versions whose dead-letter records this version accepts on replay."""
+        # Release c43723ae records no lineage, only the version that it began after.
+        former = *self.lineage.former, self.version_info.after
+        return (*former, self.role.other, self.lineage.repair_id) if self.is_shadow else former
+
+    @property
+    def is_event_time_frozen(self) -> bool:
+        """Whether this version's role in a blue/green upgrade keeps watermarks from advancing."""
+        return self.role.stage in FROZEN_TIME_STAGES
+
+    @property
+    def is_changing(self) -> bool:
+        """Whether this version is in the middle of a role change in a blue/green upgrade.
+
+        The other version is waiting for the change to finish.
+        """
+        return (
+            self.role.stage in {UpgradeStage.DRAINING, UpgradeStage.READY}
+            or self.latest_role is not self.role
+        )
+
+    def adopt_latest_role(self) -> None:
+        """Switch this worker to the upgrade role that was most recently read from Kafka.
+
+        If the role changes, run the ``on_adopted`` callbacks. Call this method only between
+        transactions.
+        """
+        is_draining = self.latest_role.stage is UpgradeStage.DRAINING
+        self.must_return_input = is_draining and (
+            self.must_return_input or self.role.stage is not UpgradeStage.DRAINING
+        )
+        self.is_delivered &= not self.must_return_input
+        if self.role is not self.latest_role:
+            self.role = self.latest_role
+            self._update_frozen_tables()
+            for notify in self.on_adopted:
+                notify()
+
+    def is_report_due(self, *, is_done: bool) -> bool:
+        """Return whether a blue/green upgrade needs this worker to commit.
+
+        A commit is needed to adopt a new role, or to publish a progress report that differs from
+        the last report.
+        """
+        return self.latest_role is not self.role or (
+            bool(self.role.other) and self.reported != (self.role.number, is_done)
+        )
+
+    def force_new_report(self) -> None:
+        """Make the worker send a new upgrade progress report.
+
+        This is needed when the worker's instance id has changed, because the last report has the
+        old id.
+        """
+        self.reported = (0, False)
+
+    def should_consume_topic(self, topic: str) -> bool:
+        """Return whether this version consumes a topic in its current upgrade role."""
+        stage = self.role.stage
+        if stage is UpgradeStage.ACTIVE or topic.endswith(LEADER_SUFFIX):
+            return True
+        if stage is UpgradeStage.SHADOW:
+            return topic not in self._plan.skipped and topic not in self._plan.deferred
+        return stage is not UpgradeStage.INACTIVE and self._is_intermediate_topic(topic)
+
+    def count_processable_records(self, run: RecordRun) -> int:
+        """Return how many leading records of a polled batch may be processed now.
+
+        In a blue/green upgrade, the version's role may forbid reading a topic, or reading beyond an
+        offset.
+        """
+        if (
+            self.latest_role is not self.role
+            or not self.is_role_verified
+            or not self.should_consume_topic(run.topic)
+        ):
+            return 0
+        limit = self._get_offset_limit(run.partition)
+        return len(run) if limit is None else bisect_left(run.offsets, limit)
+
+    def can_process(self, partition: Partition, position: int) -> bool:
+        """Return whether the version's upgrade role allows reading a partition at ``position``."""
+        limit = self._get_offset_limit(partition)
+        return self.should_consume_topic(partition.topic) and (limit is None or position < limit)
+
+    def _get_offset_limit(self, partition: Partition) -> int | None:
+        if self.role.stage is UpgradeStage.READY:
+            return self.ready_limits.get(partition, 0)
+        return self.limits.get(partition) if self.role.stage is UpgradeStage.SHADOW else None
+
+    def is_private_topic(self, topic: str) -> bool:
+        """Return whether this application is the only known writer of a topic."""
+        return topic in self._repartition_topics or topic in self.private_topics
+
+    def _is_intermediate_topic(self, topic: str) -> bool:
+        return topic in self._repartition_topics or topic in self.intermediate_topics
+
+    def cap_watermark_ms(
+        self, table: str, place: tuple[int, int], windows: Windows, watermark_ms: int | None
+    ) -> int | None:
+        """Limit a watermark, so that a standby closes no windows ahead of the active version.
+
+        In a blue/green upgrade, the active version's watermark is returned unchanged. A result of
+        None means that no window may close.
+
+        Args:
+            table: The table's name.
+            place: The partition number and the table's partition count.
+            windows: The table's window settings.
+            watermark_ms: The watermark of the table's input, or None if it is unknown.
+        """
+        stage = self.role.stage
+        if stage not in SHADOW_STAGES:
+            return watermark_ms
+        if stage is UpgradeStage.INACTIVE or self.closed is None or table in self.frozen:
+            return None
+        if table not in self.closed:
+            return watermark_ms
+        limit_ms = self.closed[table].watermark_limit_ms(*place, windows)
+        if stage is UpgradeStage.READY:  # no on-time record can still arrive
+            return max_ignoring_none(limit_ms)
+        return None if watermark_ms is None or limit_ms is None else min(watermark_ms, limit_ms)
+
+
+class ShadowProducer:
+    """Wraps a transactional producer, and drops all records except those to internal topics.
+
+    The standby version of a blue/green upgrade uses this wrapper. The set of internal topics may
+    still grow after the transaction has begun.
+    """
+
+    def __init__(
+        self, producer: TransactionalProducer, own: Collection[str], upgrade: UpgradeState
+    ) -> None:
+        self.wrapped = producer
+        self._own = own
+        self._upgrade = upgrade
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.wrapped, name)
+
+    def produce(self, topic: str, *arguments: Any, **options: Any) -> None:
+        """Produce a record if its topic is internal; otherwise drop it."""
+        if topic in self._own or self._upgrade.is_private_topic(topic):
+            self.wrapped.produce(topic, *arguments, **options)
+
+    def produce_many(
+        self, topic: str, partition: int | None, keys: Any, values: Any, *rest: Any
+    ) -> int:
+        """Produce records if ``topic`` is internal, and drop them otherwise.
+
+        Return the number of records that were accepted. Dropped records count as accepted.
+        """
+        if topic in self._own or self._upgrade.is_private_topic(topic):
+            return self.wrapped.produce_many(topic, partition, keys, values, *rest)
+        return len(values)
+
+
+class ShadowPlainProducer:
+    """A stand-in for the non-transactional producer that drops every record.
+
+    It is used in shadow mode, that is, by the standby version of a blue/green upgrade.
+    """
+
+    queued = 0
+
+    async def send(self, topic: str, *_: Any) -> DeliveryReport:
+        """Drop the record instead of sending it, and return a dummy delivery report."""
+        return DeliveryReport(topic, -1, -1, 0)
+
+
+def wrap_for_shadow_mode(
+    producer: TransactionalProducer, own: Collection[str], upgrade: UpgradeState
+) -> TransactionalProducer:
+    """Wrap a producer so that it drops all records except those to internal topics.
+
+    The standby version of a blue/green upgrade uses the wrapper. ``own`` lists the internal topics.
+    """
+    return cast("TransactionalProducer", ShadowProducer(producer, own, upgrade))
+
+
+def unwrap_producer(producer: object) -> object:
+    """Return the producer inside a `ShadowProducer`, or the argument itself."""
+    return producer.wrapped if isinstance(producer, ShadowProducer) else producer

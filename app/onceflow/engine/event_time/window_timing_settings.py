@@ -1,0 +1,33 @@
+"""Derives the window timing (close delay and step) of any windowed table or aggregate."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from onceflow.decisions.event_time.window_closing_rules import WindowsWithGracePeriod
+from onceflow.decisions.upgrade.cutover import Windows
+from onceflow.engine.stores.table_base import StoredTable
+from onceflow.engine.stores.window_type import WindowRowFormat
+
+
+def has_sessions(table: Any) -> bool:
+    """Return whether a table or columnar aggregate uses session windows."""
+    if not isinstance(table, StoredTable):
+        return bool(table.spec.gap_ms)
+    return table.kind.window_type.row_format is WindowRowFormat.SESSIONS
+
+
+def get_window_timing(table: Any) -> Windows:
+    """Return the close delay and the step of a table's or columnar aggregate's windows.
+
+    The close delay is the time from a window's end until the window closes. The step is the time
+    between the starts of two consecutive windows.
+    """
+    if not isinstance(table, StoredTable):
+        spec = table.spec
+        return Windows((spec.grace_ms or 0) + (spec.gap_ms or 0), spec.step_ms)
+    match table.grace:
+        case WindowsWithGracePeriod(windows, grace_ms):
+            return Windows(grace_ms, int(windows.step_s) * 1000)
+        case _:
+            return Windows(table.kind.window_type.gap_ms + table.callback_delay_ms)

@@ -1,0 +1,61 @@
+"""Runs an agent instance (actor) so that a failed record can be rolled back.
+
+The rollback uses savepoints; see `savepoints`. A savepoint is valid only until the actor next
+suspends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Generator
+from functools import partial
+from types import coroutine
+from typing import TYPE_CHECKING, Any
+
+from onceflow.engine.execution.savepoints import RecordUndoLog
+from onceflow.environment import env
+
+if TYPE_CHECKING:
+    from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
+
+
+@coroutine
+def with_savepoints(
+    actor: Awaitable[None], gate: RecordDeliveryGate, until_s: float
+) -> Generator[Any, Any, None]:
+    """Run an actor so that the writes and sends of a failed record can be rolled back.
+
+    Savepoints are taken until ``until_s`` on the monotonic clock.
+    """
+    steps: Any = actor.__await__()
+    resume: Callable[[], Any] = partial(next, steps)
+    while True:
+        try:
+            awaited = (
+                resume() if env.monotonic() > until_s else _resume_with_savepoints(resume, gate)
+            )
+        except StopIteration:
+            return
+        try:
+            yield awaited
+            resume = partial(steps.send, None)
+        except GeneratorExit:
+            steps.close()
+            raise
+        except BaseException as error:  # noqa: BLE001 - the actor gets it
+            resume = partial(steps.throw, error)
+
+
+def _resume_with_savepoints(resume: Callable[[], Any], gate: RecordDeliveryGate) -> Any:
+    """Run an agent instance until it next suspends, taking savepoints before its writes.
+
+    If the agent raises, the savepoints of its last record are kept for a rollback. Otherwise they
+    are discarded.
+    """
+    undo = gate.undo = RecordUndoLog()
+    try:
+        awaited = resume()
+    finally:
+        gate.undo = None
+        undo.release()
+    undo.make_final()
+    return awaited

@@ -1,0 +1,716 @@
+"""Pauses stream readers between two records, so that an epoch can be committed.
+
+Each subscription reads through one `SubscriptionCursor`. When the gate closes, every cursor stops
+before its next record. A reader that lags behind another reader of the same partition first catches
+up. This is needed because the epoch must contain *all* effects of the records before the committed
+offset, and no effects of later records (INV-EPOCH-2, INV-EPOCH-3).
+
+Example: a reader has reached its limit in a long batch of partition 0. Next in its queue is a batch
+of partition 1, in which another reader is further ahead. If it did not requeue the first batch
+(`SubscriptionCursor.requeue_if_at_commit_limit`), the gate would wait for ever.
+
+Commits use cursor positions instead of Faust's per-message acknowledgement, which costs time per
+record and has committed past records that were still in progress (faust-streaming #606).
+
+An epoch always waits for the records in flight, however long an agent awaits. So no record is being
+processed while callbacks run or a transaction commits (INV-EPOCH-9), and no record spans two
+transactions.
+
+The hot path costs one attribute read per record (``gate.closed``). Runs on the event loop only. It
+must not know Kafka, tables or transactions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Callable, Collection, Generator, Iterable
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from threading import get_ident
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from onceflow.engine.clients.component_registry import get_component_registry
+from onceflow.engine.execution.cross_thread_calls import WorkerEventLoop
+from onceflow.engine.execution.stream_reader import (
+    FailureOffsetRange,
+    InFlightBatch,
+    StreamReader,
+    SuspectedFailureRecords,
+)
+from onceflow.errors import invariant
+from onceflow.ids import AttemptId, Partition
+
+if TYPE_CHECKING:
+    from faust.types import AppT
+
+    from onceflow.engine.execution.savepoints import RecordUndoLog
+
+
+_NO_LIMIT = 2**63 - 1
+
+
+@dataclass(slots=True, eq=False)
+class EpochAbortFlag:
+    """A flag that is set when a transaction aborts, so that its records will be reprocessed."""
+
+    is_aborted: bool = False
+
+
+class ReaderWaitQueue:
+    """A FIFO queue of stream readers that are waiting for records."""
+
+    __slots__ = ("_futures",)
+
+    def __init__(self) -> None:
+        self._futures: deque[asyncio.Future[None]] = deque()
+
+    def wake_one(self) -> None:
+        """Wake the reader that has waited longest."""
+        while self._futures:
+            future = self._futures.popleft()
+            if not future.done():
+                future.set_result(None)
+                return
+
+    def wake_all(self) -> None:
+        """Wake every waiting reader."""
+        for _ in range(len(self._futures)):
+            self.wake_one()
+
+    async def wait(self) -> None:
+        """Wait until `wake_one` or `wake_all` wakes this reader.
+
+        If the reader is cancelled after it was woken, the next waiting reader is woken instead.
+        """
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._futures.append(future)
+        try:
+            await future
+        except asyncio.CancelledError:
+            if future.done() and not future.cancelled():
+                self.wake_one()
+            raise
+
+
+@dataclass(slots=True, eq=False)
+class BufferedTakeRecords:
+    """The records of one partition that ``stream.take()`` has buffered for its next list.
+
+    For commits, buffered records count as unread. ``records`` holds (batch, index) pairs in offset
+    order. At the event loop time ``due_s``, the list is delivered even if it is not full.
+
+    Invariant: a buffer in `SubscriptionCursor.collected` is never empty.
+    """
+
+    partition: Partition
+    due_s: float
+    records: list[tuple[InFlightBatch, int]] = field(default_factory=list)
+
+    @property
+    def offset(self) -> int:
+        """Return the offset of the first record."""
+        batch, index = self.records[0]
+        return batch.run.offsets[index]
+
+
+@dataclass(slots=True, eq=False)
+class SubscriptionCursor:
+    """The queue of unread batches and the read position of one topic subscription.
+
+    All agent instances (actors) that read the subscription share this object.
+
+    Fields:
+        batches: the queued batches, in order of arrival.
+        batch, index: the current batch and the index of its next record. The stream advances
+            ``index`` *before* it delivers the record.
+        in_progress: the number of delivered records that are not finished. Invariant: it is 0 at
+            every commit.
+        done: maps each partition to the offset after its last finished batch, initially the start
+            offset. Invariant: the offset never decreases within one transaction attempt.
+        begun: maps each partly read batch in the queue to the index of its next record.
+        collected: the records that each ``take()`` has buffered.
+        taken: maps each partition to the offset after the last record that ``take()`` delivered.
+            All earlier records must be committed in the same transaction.
+        owner: the name of the reading agent, which selects the ``on_error`` policy. It is "" for
+            streams outside agents.
+        readers: the iterations over the stream that are currently running.
+        unacknowledged: the records that a ``noack()`` stream has moved past without acknowledging
+            them. It maps (partition, offset) to the batch, oldest first.
+        was_idle: whether a reader has run out of records since delivery last resumed.
+        paused: the partitions that wait for a retry or for another subscription with priority. They
+            are read only as far as a commit requires.
+        first_until_s: the time until which this subscription reads a partition before other
+            subscriptions do. A subscription gets this priority when its records fail or are slow. A
+            failing record then has no effects in other agents.
+        followers: maps each partition to the subscriptions that wait for this subscription to read
+            its queued records; see `reader_lockstep.make_readers_wait_for_priority`.
+        is_awaited: whether another reader is waiting for the records that ``take()`` has buffered.
+    """
+
+    gate: RecordDeliveryGate
+    on_batch_finished: Callable[[InFlightBatch], None]
+    batches: deque[InFlightBatch] = field(default_factory=deque)
+    batch: InFlightBatch | None = None
+    index: int = 0
+    in_progress: int = 0
+    done: dict[Partition, int] = field(default_factory=dict)
+    errors: deque[BaseException] = field(default_factory=deque)
+    waiters: ReaderWaitQueue = field(default_factory=ReaderWaitQueue)
+    collected: list[BufferedTakeRecords] = field(default_factory=list)
+    taken: dict[Partition, int] = field(default_factory=dict)
+    begun: dict[InFlightBatch, int] = field(default_factory=dict)
+    owner: str = ""
+    readers: list[StreamReader] = field(default_factory=list)
+    unacknowledged: dict[tuple[Partition, int], InFlightBatch] = field(default_factory=dict)
+    was_idle: bool = False
+    paused: set[Partition] = field(default_factory=set[Partition])
+    first_until_s: float = 0.0
+    followers: dict[Partition, list[SubscriptionCursor]] = field(default_factory=dict[Any, Any])
+    is_awaited: bool = False
+
+    def push(self, batch: InFlightBatch) -> None:
+        """Append a batch and wake one reader."""
+        # A reader that joined late begins here: for it, the queued records are the first ones.
+        self.done.setdefault(batch.partition, batch.run.offsets[0])
+        self.batches.append(batch)
+        if self.gate.closed and self._is_reply_awaited(batch):
+            # The first records of a partition: it had no position when the gate set its limits.
+            set_drain_limit(self.gate, batch.partition)
+        self.waiters.wake_one()
+
+    def throw(self, error: BaseException) -> None:
+        """Raise ``error`` in a waiting reader. If no reader waits, the next reader raises it."""
+        self.errors.append(error)
+        self.waiters.wake_one()
+
+    async def next_batch(self) -> InFlightBatch:
+        """Wait for a batch to read from, and return it. ``index`` is then its next record.
+
+        Raises:
+            BaseException: whatever was thrown into the channel, such as StopAsyncIteration.
+        """
+        while True:
+            batch = self.get_readable_batch()
+            if batch is not None:
+                return batch
+            self.gate.mark_reader_idle(self)
+            await self.waiters.wait()
+
+    def get_readable_batch(self) -> InFlightBatch | None:
+        """Return the batch to read from, or None. Raises the same errors as `next_batch`."""
+        if self.errors:
+            raise self.errors.popleft()
+        if self.batch is None and self.followers:
+            self._resume_waiting_readers()
+        if self.batch is None and self.batches:
+            self.batch = self._pop_readable_batch()
+            while self.batch is not None and self._skip_if_excluded(self.batch):
+                self.begun.pop(self.batch, None)
+                self.finish_batch(self.batch)
+                self.batch = self._pop_readable_batch() if self.batches else None
+            if self.batch is not None:
+                self.index = self.begun.pop(self.batch, 0)
+        return self.batch
+
+    def _skip_if_excluded(self, batch: InFlightBatch) -> bool:
+        """Return whether this subscription must skip a batch instead of delivering it.
+
+        A batch is skipped if it is meant only for other agents. It is also skipped if its record is
+        in the wrong partition, has exhausted its retries or has no event time. In these three
+        cases, the matching handler of `RecordDeliveryGate` is called.
+        """
+        if batch.attempt_id is not self.gate.attempt_id:
+            return False
+        if batch.belongs_to is not None:
+            self.gate.on_misrouted(batch)
+        elif batch.only and self.owner not in batch.only:
+            return True  # Even if it exhausted its retries before its version became a standby.
+        elif self.owner in batch.exhausted_by:
+            self.gate.on_exhausted(batch, self.owner)
+        elif batch.run.untimed and batch.run.offsets[0] in batch.run.untimed:
+            self.gate.on_missing_time(batch, self.owner)
+        else:
+            return False
+        # That was an effect: its epoch needs all earlier records, also those that a take() holds.
+        self.taken[batch.partition] = batch.next_offset
+        return True
+
+    def _pop_readable_batch(self) -> InFlightBatch | None:
+        """Remove and return the first queued batch that may be read now."""
+        only, closed = self.gate.only, self.gate.closed
+        if only is None and not closed and not self.paused:
+            return self.batches.popleft()
+        for batch in self.batches:
+            if batch.partition in self.paused and not self._must_read_before_commit(batch):
+                continue
+            is_open = only is None or batch.partition in only
+            if not (
+                is_open or self._is_reply_awaited(batch) or self._must_read_before_commit(batch)
+            ):
+                continue
+            if not closed or self._must_read_before_commit(batch):
+                self.batches.remove(batch)
+                return batch
+        return None
+
+    def _is_reply_awaited(self, batch: InFlightBatch) -> bool:
+        return batch.partition.topic in self.gate.awaited_topics
+
+    def _must_read_before_commit(self, batch: InFlightBatch) -> bool:
+        """Return whether a queued batch has records that must be read before the commit."""
+        limit = self.gate.limits.get(batch.partition)
+        return limit is not None and batch.run.offsets[self.begun.get(batch, 0)] < limit
+
+    def requeue_if_blocked(self, only: frozenset[Partition] | None) -> None:
+        """Put the current batch back in the queue if its partition may not be read now.
+
+        A partition may not be read if it is paused, or if ``only`` is given and does not contain
+        it. All waiting readers are woken in any case.
+        """
+        partition = None if self.batch is None else self.batch.partition
+        if self.batch is not None and (
+            partition in self.paused or (only is not None and partition not in only)
+        ):
+            self._requeue_batch(self.batch)
+        self.waiters.wake_all()
+
+    def _resume_waiting_readers(self) -> None:
+        unread = {each.partition for each in (*self.batches, *self.collected)}
+        for partition in self.followers.keys() - unread:
+            for each in self.followers.pop(partition):
+                each.paused.discard(partition)
+                each.waiters.wake_all()
+
+    def requeue_if_at_commit_limit(self, batch: InFlightBatch) -> bool:
+        """Put the current batch back if the commit needs records of another batch instead.
+
+        Return whether the batch was put back.
+        """
+        limit = self.gate.limits.get(batch.partition)
+        if limit is not None and batch.run.offsets[self.index] < limit:
+            return False
+        if not any(self._must_read_before_commit(queued) for queued in self.batches):
+            return False
+        self._requeue_batch(batch)
+        return True
+
+    def _requeue_batch(self, batch: InFlightBatch) -> None:
+        self.begun[batch] = self.index
+        self.batches.appendleft(batch)
+        self.batch = None
+
+    def requeue_unprocessed(self, parts: list[InFlightBatch]) -> None:
+        """Requeue, in order, the parts of a batch that a reader received but did not process."""
+        if self.batch is not None:
+            self._requeue_batch(self.batch)
+        self.batches.extendleft(reversed(parts))
+        self.begun.update(dict.fromkeys(parts, 0))
+
+    def finish_batch(self, batch: InFlightBatch) -> None:
+        """Mark a batch as read: each of its records was delivered or is buffered by ``take()``."""
+        self.batch = None
+        done = self.done.get(batch.partition, 0)
+        self.done[batch.partition] = max(done, batch.next_offset)  # more, if it was given back
+        self._release_batch(batch)
+
+    def drop_batch(self, batch: InFlightBatch) -> None:
+        """Drop a batch that belongs to an aborted attempt or a lost partition."""
+        if self.batch is batch:
+            self.batch = None
+            self._release_batch(batch)
+
+    def _release_batch(self, batch: InFlightBatch) -> None:
+        batch.readers_left -= 1
+        if batch.readers_left == 0:
+            self.on_batch_finished(batch)
+
+    def get_position(self, partition: Partition) -> int | None:
+        """Return the next offset to deliver, or None if the partition is not read here."""
+        begun = self._find_first_unread(partition)
+        return self.done.get(partition) if begun is None else begun
+
+    def _find_first_unread(self, partition: Partition) -> int | None:
+        """Return the first unread offset in the partition's partly read batches, or None."""
+        held = [h.offset for h in self.collected if h.partition == partition]
+        if held:
+            return min(held)
+        batch = self.batch
+        if batch is not None and batch.partition == partition:
+            offsets = batch.run.offsets
+            return offsets[self.index] if self.index < len(offsets) else batch.next_offset
+        begun = [b.run.offsets[i] for b, i in self.begun.items() if b.partition == partition]
+        return min(begun, default=None)
+
+    def is_behind(self, partition: Partition, limit: int) -> bool:
+        """Return whether this subscription has unread records before the offset ``limit``.
+
+        Comparing positions is not enough, because offsets have gaps. If a batch ends at offset 9
+        and the next batch starts at 12, a reader at position 10 is not behind the limit 12.
+        """
+        begun = self._find_first_unread(partition)
+        if begun is not None:
+            return begun < limit
+        done = self.done.get(partition)
+        if done is None or done >= limit:
+            return False
+        queued = next((b for b in self.batches if b.partition == partition), None)
+        return queued is None or queued.run.offsets[0] < limit
+
+    def acknowledge(self, batch: InFlightBatch, index: int) -> None:
+        """Count a record as finished."""
+        loop = self.gate.loop
+        if get_ident() != loop.thread_id and loop.is_other_thread:
+            loop.post(partial(self.acknowledge, batch, index))
+            return
+        if self.unacknowledged:
+            self.unacknowledged.pop((batch.partition, batch.run.offsets[index]), None)
+        if batch.attempt_id is self.gate.attempt_id:
+            self.in_progress -= 1
+            self.gate.signal_progress()
+
+    def reset(self) -> None:
+        """Forget all batches and positions, because the attempt was aborted."""
+        begun = {b.partition for b in self.list_unfinished_batches()} | {
+            h.partition for h in self.collected
+        }
+        self.drop_partitions(frozenset(self.done) | begun)
+        self.unacknowledged.clear()
+        self.paused.clear()
+        self.in_progress = 0
+
+    def drop_partitions(self, partitions: frozenset[Partition]) -> None:
+        """Forget the batches and positions of partitions."""
+        dropped = [b for b in self.list_unfinished_batches() if b.partition in partitions]
+        self.batches = deque(b for b in self.batches if b.partition not in partitions)
+        if self.batch is not None and self.batch.partition in partitions:
+            self.batch = None
+        self.paused -= partitions
+        for partition in partitions:
+            self.done.pop(partition, None)
+            self.taken.pop(partition, None)
+        self.collected = [h for h in self.collected if h.partition not in partitions]
+        for batch in dropped:
+            self.begun.pop(batch, None)
+            self._release_batch(batch)
+        self._resume_waiting_readers()
+
+    def list_unfinished_batches(self) -> list[InFlightBatch]:
+        """Return the batches with unread records."""
+        return [*([self.batch] if self.batch is not None else []), *self.batches]
+
+
+class CommitBlockingSubscription(NamedTuple):
+    """A subscription that delays a commit, because it lags or has records in progress.
+
+    ``behind`` maps each partition in which the subscription lags to its current offset and the
+    offset that it must reach.
+    """
+
+    owner: str
+    in_progress: int
+    behind: dict[Partition, tuple[int | None, int]]
+
+
+class RecordDeliveryGate:
+    """Pauses and resumes the delivery of records to all agents, so that an epoch can commit.
+
+    An epoch is the work of one Kafka transaction. The gate is *closed* while delivery is paused.
+
+    Fields:
+        awaited_topics: maps each reply topic to the number of in-flight records that await a reply
+            from it. These topics are read even while the gate is closed.
+        closed: whether delivery is paused. Streams check this before every record.
+        abort_flag: is set if the current epoch aborts. Events on in-memory channels check it.
+        on_batch_finished: is called with a batch once all its readers have read it.
+        on_exhausted: is called when an agent reaches a record for which it has no retries left.
+        closed_cursor_offsets: maps each partition to the offset reached by subscriptions that ended
+            during this epoch.
+        excluded_records: the records that were skipped or dead-lettered, or are being retried.
+            Their sink rows are dropped.
+        is_committing: true from the request to commit until the next epoch opens.
+        is_punctuating: whether callbacks are running between two records; see `punctuation`.
+        limits: while the gate is closed, maps each partition to the offset that every reader must
+            reach. Unread partitions have no entry.
+        opened: an asyncio event that is set while the gate is open.
+        partitions: the partitions that were assigned to this worker when the gate closed.
+        progress: an asyncio event that is set when a reader runs out of records or gets closer to
+            ``limits``.
+        attempt_id: identifies the current assignment and transaction attempt. Batches with a
+            different id are dropped.
+        rejected: the error for a rejected send or write of the current attempt, or None. An attempt
+            with such an error is never committed (INV-EPOCH-8).
+        loop: the worker's event loop, on which calls from other threads run.
+        on_reader_idle: is called with a subscription whose reader has run out of records.
+        on_misrouted: is called by each reader of a record that belongs in another partition.
+        targets: the offsets that the epoch must reach before it ends. They are set when records are
+            retried in isolation.
+        undo: the savepoints of the running agent instance if its agent failed recently; otherwise
+            None.
+        on_missing_time: is called by each reader of a record that has no event time.
+        only: the partitions that may be read in this epoch. None allows all partitions.
+    """
+
+    def __init__(self, attempt_id: AttemptId) -> None:
+        self.closed = True
+        self.awaited_topics: dict[str, int] = {}
+        self.closed_cursor_offsets: dict[Partition, int] = {}
+        self.excluded_records: set[Any] = set()
+        self.is_committing = False
+        self.is_punctuating = False
+        self.limits: dict[Partition, int] = {}
+        self.loop = WorkerEventLoop()
+        self.partitions: Collection[Partition] = ()
+        self.targets: dict[Partition, int] = {}
+        self.only: frozenset[Partition] | None = None
+        self.cursors: list[SubscriptionCursor] = []
+        self.abort_flag = EpochAbortFlag()
+        self.on_batch_finished: Callable[[InFlightBatch], None] = _noop_batch_callback
+        self.on_exhausted: Callable[[InFlightBatch, str], None] = _noop_batch_callback
+        self.rejected: BaseException | None = None
+        self.on_reader_idle: Callable[[SubscriptionCursor], None] = _noop_cursor_callback
+        self.on_misrouted: Callable[[InFlightBatch], None] = _noop_batch_callback
+        self.undo: RecordUndoLog | None = None
+        self.on_missing_time: Callable[[InFlightBatch, str], None] = _noop_batch_callback
+        self.attempt_id = attempt_id
+        self.opened = asyncio.Event()
+        self.progress = asyncio.Event()
+
+    def add(self, cursor: SubscriptionCursor) -> None:
+        """Register a subscription. From now on, every commit waits for its readers."""
+        self.cursors.append(cursor)
+
+    def discard(self, cursor: SubscriptionCursor) -> None:
+        """Remove the cursor of a subscription that has ended.
+
+        The records that the cursor has read are still committed with this epoch.
+        """
+        if cursor in self.cursors:
+            self.cursors.remove(cursor)
+            for partition in cursor.done:
+                position = cursor.get_position(partition)
+                if position is not None:
+                    self.closed_cursor_offsets[partition] = max(
+                        self.closed_cursor_offsets.get(partition, 0), position
+                    )
+            self.signal_progress()
+
+    def close(
+        self, partitions: Collection[Partition], read: Iterable[Partition] | None = None
+    ) -> None:
+        """Stop all readers before their next record. A reader that lags behind another reader of
+        its partition may first catch up.
+
+        Args:
+            partitions: all partitions of this worker.
+            read: the partitions from which the epoch has read; None for all.
+        """
+        self.closed = True
+        self.opened.clear()
+        self.limits, self.partitions = {}, partitions
+        moved = partitions if read is None else {*read, *self.targets, *self.closed_cursor_offsets}
+        for partition in partitions if self.awaited_topics else moved:
+            if partition in partitions:
+                set_drain_limit(self, partition)
+        for cursor in self.cursors:
+            if cursor.collected or cursor.paused:
+                # A `take()` that holds records must notice that the gate closes, and so must a
+                # reader that waits for another one.
+                cursor.waiters.wake_all()
+        self.progress.set()
+
+    @contextmanager
+    def awaiting_reply(self, topic: str) -> Generator[None]:
+        """A context manager that keeps a reply topic readable while a record awaits a reply.
+
+        A commit normally pauses all reading, and then waits for the records in flight. Without this
+        exception, the reply would never be read, and the commit would deadlock.
+        """
+        self.awaited_topics[topic] = self.awaited_topics.get(topic, 0) + 1
+        self._recompute_drain_limits(topic)
+        try:
+            yield
+        finally:
+            self.awaited_topics[topic] -= 1
+            if not self.awaited_topics[topic]:
+                del self.awaited_topics[topic]
+                self._recompute_drain_limits(topic)
+
+    def _recompute_drain_limits(self, topic: str) -> None:
+        for partition in [p for p in self.partitions if p.topic == topic]:
+            set_drain_limit(self, partition)
+        if self.closed:
+            # Wake readers and `wait_drained`, so that they see the new limits.
+            self.opened.set()
+            self.opened.clear()
+            for cursor in self.cursors:
+                cursor.waiters.wake_all()
+            self.signal_progress()
+
+    def restrict_reading(self, only: frozenset[Partition] | None) -> None:
+        """Allow only these partitions to be read; None allows all partitions.
+
+        Call this only while `is_drained` is true.
+        """
+        if only is None and self.only is None:
+            return
+        self.only = only
+        for cursor in self.cursors:
+            cursor.requeue_if_blocked(only)
+
+    def open(self) -> None:
+        """Resume all readers."""
+        self.is_committing = False
+        self.limits = {}
+        self.closed_cursor_offsets = {}
+        self.closed = False
+        self.opened.set()
+        for cursor in self.cursors:
+            cursor.was_idle = False
+            cursor.requeue_if_blocked(None)
+
+    def mark_reader_idle(self, cursor: SubscriptionCursor) -> None:
+        """Record that a reader has nothing left to read."""
+        cursor.was_idle = True
+        self.progress.set()
+        self.on_reader_idle(cursor)
+
+    def signal_progress(self) -> None:
+        """Wake `wait_drained`, because a reader has finished a record or has stopped.
+
+        The call does nothing unless delivery is paused for a commit.
+        """
+        if self.closed:
+            self.progress.set()
+
+    def is_drained(self) -> bool:
+        """Return whether no record is in flight, and all readers are at the offsets to commit."""
+        if self.is_punctuating:
+            return False
+        for cursor in self.cursors:
+            if cursor.in_progress:
+                return False
+            if any(cursor.is_behind(partition, limit) for partition, limit in self.limits.items()):
+                return False
+        return True
+
+    def list_commit_blockers(self) -> list[CommitBlockingSubscription]:
+        """Return the subscriptions that the next commit is still waiting for."""
+        found: list[CommitBlockingSubscription] = []
+        for cursor in self.cursors:
+            behind = {
+                partition: (cursor.get_position(partition), limit)
+                for partition, limit in self.limits.items()
+                if cursor.is_behind(partition, limit)
+            }
+            if cursor.in_progress or behind:
+                found.append(CommitBlockingSubscription(cursor.owner, cursor.in_progress, behind))
+        return found
+
+    def find_unacknowledged_record(self) -> SuspectedFailureRecords | None:
+        """Return the oldest record of this attempt that a ``noack()`` reader left unfinished."""
+        for cursor in self.cursors:
+            for place, batch in cursor.unacknowledged.items():
+                if batch.attempt_id is self.attempt_id:
+                    return SuspectedFailureRecords(
+                        cursor.owner, self.attempt_id, FailureOffsetRange.from_offset(*place)
+                    )
+        return None
+
+    def find_batch_read_limit(self, batch: InFlightBatch) -> int:
+        """Return the index up to which ``batch`` may still be read before the commit."""
+        limit = self.limits.get(batch.partition)
+        offsets = batch.run.offsets
+        return bisect_left(offsets, limit) if limit is not None else len(offsets)
+
+    async def wait_drained(self) -> None:
+        """Wait until `is_drained`; the caller applies the timeout."""
+        while not self.is_drained():
+            self.progress.clear()
+            await self.progress.wait()
+
+    async def wait_until_record_allowed(
+        self, cursor: SubscriptionCursor, batch: InFlightBatch
+    ) -> bool:
+        """While delivery is paused for a commit, return whether a reader may take a record.
+
+        Return True if the next record of ``batch`` must be processed before the commit. Otherwise
+        return False, possibly after waiting for delivery to resume. After False, the reader must
+        get a batch from ``cursor`` again, because ``batch`` may have been dropped or requeued.
+        """
+        if batch.attempt_id is not self.attempt_id:
+            cursor.drop_batch(batch)
+            return False
+        if cursor.requeue_if_at_commit_limit(batch):
+            return False
+        limit = self.limits.get(batch.partition)
+        if limit is not None and batch.run.offsets[cursor.index] < limit:
+            return True
+        self.signal_progress()
+        await self.opened.wait()
+        return False
+
+    def get_commit_offsets(self) -> dict[Partition, int]:
+        """Return the offsets to commit. Call it only when drained.
+
+        All readers of a partition are then at the same position (INV-EPOCH-2, INV-EPOCH-3).
+        """
+        invariant(self.is_drained(), "INV-EPOCH-2: offsets are taken only when drained")
+        return dict(self.limits)
+
+
+def set_drain_limit(gate: RecordDeliveryGate, partition: Partition) -> None:
+    """Set the offset that all readers of a partition must reach before the commit.
+
+    There is no limit while a record awaits a reply from the partition's topic.
+    """
+    positions = {c: c.get_position(partition) for c in gate.cursors}
+    # All readers finish what a `take()` handed out, so that no record below it is left.
+    reached = [max(p, c.taken.get(partition, p)) for c, p in positions.items() if p is not None]
+    if partition in gate.closed_cursor_offsets:
+        reached.append(gate.closed_cursor_offsets[partition])
+    if reached:
+        floor = _NO_LIMIT if partition.topic in gate.awaited_topics else 0
+        gate.limits[partition] = max(*reached, gate.targets.get(partition, 0), floor)
+
+
+def has_handled_later_record(cursor: SubscriptionCursor, partition: Partition, offset: int) -> bool:
+    """Return whether a subscription has already handled a record after ``offset``.
+
+    If it has, the transaction cannot end just before ``offset``. The transaction would contain the
+    effects of a record whose offset it does not commit (INV-EPOCH-3).
+    """
+    begun = cursor.begun if cursor.batch is None else {**cursor.begun, cursor.batch: cursor.index}
+    return cursor.done.get(partition, 0) > offset + 1 or any(
+        index and batch.partition == partition and batch.run.offsets[index - 1] > offset
+        for batch, index in begun.items()
+    )
+
+
+def set_attempt_id(gate: RecordDeliveryGate, attempt_id: AttemptId) -> None:
+    """Set a new transaction attempt id on the delivery gate and on all unfinished batches.
+
+    The batches thus stay valid, because only batches with an outdated id are dropped.
+    """
+    if attempt_id == gate.attempt_id:
+        return
+    gate.attempt_id = attempt_id
+    for cursor in gate.cursors:
+        held = [batch for each in cursor.collected for batch, _ in each.records]
+        for batch in [*cursor.list_unfinished_batches(), *held]:
+            batch.attempt_id = attempt_id
+
+
+def get_delivery_gate(app: AppT) -> RecordDeliveryGate:
+    """Return the `RecordDeliveryGate` of an app. The app's broker must be ``onceflow://``."""
+    return get_component_registry(app)[RecordDeliveryGate]
+
+
+def _noop_batch_callback(batch: InFlightBatch, agent: str = "") -> None:
+    del batch, agent
+
+
+def _noop_cursor_callback(cursor: SubscriptionCursor) -> None:
+    del cursor

@@ -1,0 +1,700 @@
+"""Encodes table values as JSON, in a way that preserves their Python types.
+
+JSON has no dates, sets, tuples, or numeric dict keys. After a restart, stock Faust therefore
+returns such values as plain JSON. With this module, a value is the same before and after a restart.
+
+A stored value (a *row*) is Faust's JSON, followed by a *type hint*. The hint is a small JSON text
+that names the lost types. It is encoded as whitespace, which every JSON reader skips. Stock Faust
+can therefore read the changelog, and onceflow can read Faust's values, which have no hints. Most
+values need no hint, and cost one extra comparison.
+
+Faust models need no hint, because Faust stores their class name. Other classes are restored as
+plain JSON, unless this module lists them or the table declares a type. For example, enum members
+become their values, and dataclasses become dicts.
+
+Earlier releases fail on an unknown name in a type hint, so no names can be added. Further details,
+such as a time zone or a private attribute, go into a *state hint*. A state hint is a patch that
+turns the JSON into the value's full state (see `json_type_patches`). It is placed where no earlier
+release reads. In an object or array, it follows the opening bracket. For a scalar, it is whitespace
+at the end of the type hint's JSON text.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from ast import literal_eval
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from functools import cache, lru_cache
+from itertools import chain, groupby, repeat
+from typing import Any, cast
+from uuid import UUID
+
+import orjson
+from faust.exceptions import ValueDecodeError
+from faust.models import Record, fields
+from faust.models.base import registry
+from faust.types import ModelT
+
+from onceflow.columns.builtin_scalar_conversion import to_builtin_scalar
+from onceflow.columns.json_parsing import (
+    FloatWithSourceDigits,
+    NestedTooDeepError,
+    copy_bytes_to_free_spare_buffer,
+    encode_simple_json,
+    parse_iso_time,
+    read_json,
+)
+from onceflow.engine.serde.flat_records import FlatRecordEncoder, build_flat_record_encoder
+from onceflow.engine.serde.json_codec import (
+    format_json_key,
+    get_faust_model_options,
+    write_table_json,
+)
+from onceflow.engine.serde.json_type_patches import (
+    NO_PATCH,
+    TypeTaggedValue,
+    apply_json_patch,
+    compute_json_patch,
+)
+from onceflow.engine.serde.object_serialization import (
+    FACTORIES,
+    UNTYPED,
+    StateCodec,
+    UnstorableError,
+    capture_state,
+    get_state_codec,
+    iter_nested_codecs,
+    restore_from_state,
+)
+from onceflow.engine.serde.scalar_serialization import get_zone_name
+from onceflow.state.ttl_codec import strip_write_time
+
+_STRICT = (
+    orjson.OPT_PASSTHROUGH_SUBCLASS
+    | orjson.OPT_PASSTHROUGH_DATETIME
+    | orjson.OPT_PASSTHROUGH_DATACLASS
+)
+"""The orjson options that make it reject most values that JSON would not preserve."""
+
+_BUILT_IN = frozenset({dict, list, str, int, float, bool, type(None)})
+_NESTED = frozenset({dict, list})
+_ARE_PLAIN = frozenset({str, int, bool, type(None)}).issuperset
+"""A function that checks whether all given classes are str, int, bool or NoneType.
+
+`encode_simple_json` encodes values of these classes losslessly.
+"""
+_ARE_TEXT = frozenset({str}).issuperset
+_MODEL = "__faust"
+_MODEL_BYTES = b'"__faust"'
+
+_BLANKS = " \t\n\r"
+_SPACE = ord(" ")
+_SPELLED = {
+    byte: "".join(_BLANKS[byte >> shift & 3] for shift in (6, 4, 2, 0)) for byte in range(128)
+}
+_READ = {blanks.encode(): byte for byte, blanks in _SPELLED.items()}
+"""Maps each group of four whitespace characters to the byte that it encodes."""
+
+BY_TYPE = b"\r\t"
+"""Marks a state hint that must be decoded with the table's declared value type.
+
+A state hint is whitespace inside a stored JSON value. It encodes the data that the JSON omits, and
+it begins with these two bytes.
+"""
+_BY_ROW = b"\r "
+"""Marks a state hint that is decoded without the table's declared value type.
+
+A state hint is whitespace that encodes the data missing from a stored JSON value. This prefix is
+used for Faust models and in tables without a declared type.
+"""
+_BLANKS_AT = re.compile(rb"\s*").match
+_HINTS_CACHED = 256
+"""The size of the cache of decoded state hints (patches stored with JSON values).
+
+The values of one table usually share a few hints.
+"""
+_CACHED_BYTES_MAX = 2_000
+"""State hints (patches stored with JSON values) longer than this are not cached."""
+
+_LEAVES: dict[type[Any], tuple[str, Callable[[Any], Any]]] = {
+    datetime: ("datetime", parse_iso_time),
+    date: ("date", date.fromisoformat),
+    time: ("time", time.fromisoformat),
+    Decimal: ("decimal", Decimal),
+    UUID: ("uuid", UUID),
+    bytes: ("bytes", literal_eval),
+}
+"""Maps each class that JSON writes as a string to its stored name and its parser."""
+
+_KEYS: dict[type[Any], tuple[str, Callable[[Any], Any]]] = {
+    int: ("int", int),
+    float: ("float", lambda text: math.nan if text == "null" else float(text)),
+    bool: ("bool", "true".__eq__),
+    type(None): ("none", lambda _: None),
+    **_LEAVES,
+}
+"""Maps each supported class of dict keys to its stored name and its parser.
+
+JSON turns every key into a string, so the name is stored with the value to restore the key's type.
+"""
+
+_LISTS: dict[type[Any], str] = {
+    list: "list",
+    tuple: "tuple",
+    set: "set",
+    frozenset: "frozenset",
+    deque: "deque",
+}
+_MAPPINGS: dict[type[Any], str] = {dict: "dict", Counter: "Counter", OrderedDict: "OrderedDict"}
+_LISTED = frozenset({*_BUILT_IN, *_LEAVES, *_LISTS, *_MAPPINGS, defaultdict, timedelta})
+"""The classes that can be restored from JSON and the type names stored with it."""
+
+_KEY_READERS = dict(_KEYS.values())
+_READERS: dict[str, Callable[[Any], Any]] = {
+    **dict(_LEAVES.values()),
+    **{name: made for made, name in (*_LISTS.items(), *_MAPPINGS.items())},
+    **{name: lambda _, number=float(name): number for name in ("nan", "inf", "-inf")},
+    "timedelta": lambda exactly: timedelta(microseconds=int(exactly)),
+}
+"""Maps each stored type name to the function that restores such a value from JSON."""
+
+
+def encode_typed_value(value: Any, given: type[Any] | None = None) -> tuple[bytes, Any]:
+    """Encode a table value as JSON, plus hints that preserve its Python types.
+
+    ``given`` is the Faust model that the table declares. Without a declared model, the model's name
+    is taken from the JSON.
+
+    Returns:
+        The bytes, and a copy of the value if encoding happened to create one (otherwise None). The
+        copy equals the result of `decode_typed_value`.
+
+    Raises:
+        TypeError: a part of the value has no JSON representation.
+        ValueError: two keys of a dict are the same in JSON.
+    """
+    cls = value.__class__
+    if cls is int:
+        return b"%d" % value, None
+    if (cls is list and _ARE_PLAIN(map(type, value))) or (
+        cls is dict and _is_flat_json_dict(value)
+    ):
+        try:
+            return encode_simple_json(value), value.copy()
+        except ValueError:
+            return _write_with_hints(value, given), None
+    encode_flat = None if cls in _BUILT_IN else _get_flat_record_encoder(cls)
+    row = None if encode_flat is None else encode_flat(value)
+    if row is not None and (cls is given or (given is None and row.count(_MODEL_BYTES) == 1)):
+        return row, None
+    return _write_with_round_trip(value, given)
+
+
+@cache
+def _get_flat_record_encoder(cls: type[Any]) -> FlatRecordEncoder | None:
+    """Return the encoder for a class whose flat records Faust restores exactly, or else None."""
+    encode = build_flat_record_encoder(cls)
+    return None if encode is None or _get_defaulted_fields(cls) is None else encode
+
+
+def _write_with_round_trip(value: Any, given: type[Any] | None) -> tuple[bytes, Any]:
+    """Encode a table value as JSON, and add type hints if decoding would change it.
+
+    Return the bytes and an optional copy of the value, like `encode_typed_value`.
+    """
+    cls = value.__class__
+    is_model = cls not in _BUILT_IN and isinstance(value, ModelT)
+    plain: Any = value.to_representation() if is_model else value
+    try:
+        row = copy_bytes_to_free_spare_buffer(orjson.dumps(plain, None, _STRICT))
+    except TypeError:
+        return _write_with_hints(value, given), None
+    if cls is str or (cls is float and plain - plain == 0.0):
+        return row, None
+    # orjson also writes tuples, UUIDs and NaN, but they are read back as something else.
+    copy = read_json(row)
+    if copy == plain:
+        models = row.count(_MODEL_BYTES)
+        if models == 0 and not is_model:
+            return row, copy
+        is_named = is_model and (cls is given or (given is None and models == 1))
+        if is_named and not _is_altered_by_faust_decoding(value):
+            return row, None
+    return _write_with_hints(value, given), None
+
+
+def _is_flat_json_dict(value: dict[Any, Any]) -> bool:
+    is_plain = _ARE_PLAIN(map(type, value.values()))
+    return is_plain and _ARE_TEXT(map(type, value)) and _MODEL not in value
+
+
+def decode_typed_value(row: bytes, given: type[Any] | None = None) -> Any:
+    """Decode a stored table value, and restore its original Python types.
+
+    ``given`` is the Faust model that the table declares, as for `encode_typed_value`. Bytes that
+    are not JSON are returned unchanged, because earlier versions and stock Faust stored raw bytes.
+
+    Raises:
+        NestedTooDeepError: the JSON is nested too deeply to read.
+        ValueDecodeError: the value is a Faust model that the program does not define.
+    """
+    try:
+        value = read_json(row)
+    except NestedTooDeepError:
+        raise
+    except ValueError:
+        return strip_write_time(row)
+    if value.__class__ is int:
+        return value
+    if has_type_hint(row) and has_type_hint(row := strip_write_time(row)):
+        found, hint = apply_stored_state_hint(row, _BY_ROW), read_trailing_hint(row)
+        if found is not None:
+            return restore_from_state(found[0], _get_state_hint_codec(value, found[0], given))
+        if hint is not None:
+            return apply_type_hint(value, hint)
+    if value.__class__ is dict and (given is not None or _MODEL in value):
+        options = get_faust_model_options(given) if given else None
+        namespace = options.namespace if options else _get_model_namespace(value)
+        return _create_model(namespace, _restore_nested_models(value, is_top=True))
+    return _restore_nested_models(value) if row.find(_MODEL_BYTES) > 0 else value
+
+
+def has_hints_or_nested_models(row: bytes) -> bool:
+    """Return whether an encoded Faust model has a type hint or contains other models.
+
+    Faust's decoder would ignore the hint and the nested models.
+    """
+    return has_type_hint(row) or row.count(_MODEL_BYTES) > 1
+
+
+def _write_with_hints(value: Any, given: type[Any] | None) -> bytes:
+    """Encode a value as JSON, plus the hints that are needed to restore it exactly.
+
+    A type hint names the types that JSON loses. A state hint adds further details, such as a time
+    zone.
+    """
+    row = write_with_type_hint(value, given)
+    may_need_state = _MODEL_BYTES in row or _TIME in row or _MODEL_HINT in row or given is not None
+    if not (may_need_state and _needs_state_hint(value, _accept_any_class)):
+        return row
+    is_named = value.__class__ is given or (given is None and _includes_class_metadata(value))
+    try:
+        state = capture_state(value, get_state_codec(value.__class__) if is_named else UNTYPED)
+    except UnstorableError as error:
+        # The model's own coercions may restore the part.
+        if (
+            isinstance(value, Record)
+            and _is_altered_by_faust_decoding(value)
+            and decode_typed_value(row, given) != value
+        ):
+            raise TypeError(
+                f"A value of class {type(value).__qualname__} would not be read back as it is: "
+                f"{error}. Nothing was written. Store that part as plain data, or declare its "
+                "class as the type of its field. See app/docs/table-values.md."
+            ) from error
+        return row
+    row = add_state_hint(row, state, _BY_ROW)
+    return row if has_type_hint(row) else row + b" "
+
+
+def _includes_class_metadata(value: Any) -> bool:
+    return isinstance(value, Record) and get_faust_model_options(value).include_metadata
+
+
+def _get_state_hint_codec(data: Any, state: Any, given: type[Any] | None) -> StateCodec:
+    """Return the codec that rebuilds a stored value from its captured ``state``.
+
+    It is the same codec that `_write_with_hints` used to store the value.
+    """
+    if state.__class__ is TypeTaggedValue and state.name:
+        return UNTYPED if given is None else get_state_codec(given)
+    return get_state_codec(given or _find_model_class(_get_model_namespace(data)))
+
+
+def _accept_any_class(cls: Any) -> bool:
+    del cls
+    return True
+
+
+def _needs_state_hint(value: Any, is_expected: Callable[[Any], bool]) -> bool:
+    """Return whether restoring a value takes more than its JSON and its type names.
+
+    For example, a datetime with a named time zone needs the zone's name too. Faust models can also
+    hold data that their JSON loses.
+    """
+    cls = value.__class__
+    if cls is datetime or cls is time:
+        return bool(value.fold or get_zone_name(value))
+    if isinstance(value, Record):
+        members = value.asdict().values()
+        return _is_altered_by_faust_decoding(value) or any(
+            _needs_state_hint(each, _LISTED.__contains__) for each in members
+        )
+    if not (is_expected(cls) or cls is FloatWithSourceDigits or cls.__module__ == "numpy"):
+        return True
+    if isinstance(value, dict):
+        value = [*value, *value.values()]
+    is_container = isinstance(value, list | tuple | set | frozenset | deque)
+    return is_container and any(_needs_state_hint(each, is_expected) for each in value)
+
+
+def _is_altered_by_faust_decoding(value: Any) -> bool:
+    """Return whether a Faust model might change when Faust encodes and decodes it."""
+    names = _get_defaulted_fields(value.__class__)
+    # Faust puts a field's default in the place of null.
+    return names is None or (bool(names) and None in map(value.__dict__.get, names))
+
+
+@cache
+def _get_defaulted_fields(model: Any) -> tuple[str, ...] | None:
+    """Return the names of a Faust model's fields whose default is not None.
+
+    Return None if Faust's decoder might not restore the model exactly, for example because it
+    coerces values.
+    """
+    if not issubclass(model, Record):
+        return ()
+    options = get_faust_model_options(model)
+    descriptors = cast("list[fields.FieldDescriptor[Any]]", [*options.descriptors.values()])
+    runs_code = (
+        options.coerce
+        or options.coercions
+        or options.validation
+        or hasattr(model, "__post_init__")
+        or model.__init__ is not model._model_init  # noqa: SLF001 - the one that Faust writes
+        or any(
+            each.exclude or each.coerce or type(each).__module__ != fields.__name__
+            for each in descriptors
+        )
+    )
+    is_tagged = any(each.tag for each in descriptors)
+    classes = (
+        each.cls for each in iter_nested_codecs(get_state_codec(model)) if each.cls is not None
+    )
+    has_others = not all(cls in _LISTED or issubclass(cls, Record) for cls in classes)
+    if (runs_code or has_others) and not is_tagged:
+        return None
+    return tuple(name for name, default in options.defaults.items() if default is not None)
+
+
+def add_state_hint(row: bytes, state: Any, kind: bytes) -> bytes:
+    """Embed a value's exact ``state`` in its encoded JSON, and return the new bytes.
+
+    Only the difference between the JSON and the state is stored. This patch is encoded as
+    whitespace, and begins with the prefix ``kind``.
+    """
+    hint = kind + _encode_patch(_compute_row_patch(row, state))
+    if row[:1] in b"{[":
+        return row[:1] + hint + row[1:]
+    return row + (b"" if has_type_hint(row) else encode_hint(None)) + _encode_as_whitespace(hint)
+
+
+def _compute_row_patch(row: bytes, state: Any) -> Any:
+    """Return the patch that turns the JSON in ``row`` into the value's exact ``state``."""
+    if state.__class__ is TypeTaggedValue:
+        return ["t", state.name, state.detail, _compute_row_patch(row, state.data)]
+    try:
+        if orjson.dumps(state, None, _STRICT) == row:
+            return NO_PATCH
+    except TypeError:
+        pass  # It has tags, or numbers beyond 64 bits.
+    return compute_json_patch(read_json(row), state)
+
+
+def _encode_patch(patch: Any) -> bytes:
+    if patch == NO_PATCH:
+        return b""
+    try:
+        text = orjson.dumps(patch)
+    except TypeError:
+        text = b""
+    if not (text and text.isascii()):
+        text = json.dumps(patch, separators=(",", ":")).encode()
+    return _encode_as_whitespace(text)
+
+
+def apply_stored_state_hint(row: bytes, kind: bytes) -> tuple[Any] | None:
+    """Restore a value's exact state by applying the patch that is hidden in its JSON.
+
+    The patch (the *state hint*) is encoded as whitespace. Return the state in a 1-tuple. Return
+    None if the entry has no patch with the prefix ``kind``.
+    """
+    row = row.lstrip()
+    if row[1:3] == kind and row[:1] in b"{[":
+        if row[3] > _SPACE:
+            return (read_json(row),)
+        hint = cast("re.Match[bytes]", _BLANKS_AT(row, 1))[0]
+    elif has_type_hint(row) and row[:1] not in b"{[":
+        text = _decode_whitespace(row[len(row.rstrip()) :])
+        hint = text[len(text.rstrip()) :]
+    else:
+        return None
+    if not hint.startswith(kind):
+        return None
+    blanks = hint[len(kind) :]
+    read = _cached_patch if len(blanks) <= _CACHED_BYTES_MAX else _read_patch
+    return (apply_json_patch(read_json(row), read(blanks)),)
+
+
+def count_state_hints(row: bytes) -> int:
+    """Count the state hints (patches encoded as whitespace) in stored bytes.
+
+    The bytes may contain several values, and each value may have a hint.
+    """
+    kinds = (BY_TYPE, _BY_ROW)
+    starts = (
+        start for kind in kinds for start in (b"{" + kind, b"[" + kind, _encode_as_whitespace(kind))
+    )
+    return sum(map(row.count, starts))
+
+
+def _read_patch(blanks: bytes) -> Any:
+    return read_json(_decode_whitespace(blanks)) if blanks else NO_PATCH
+
+
+_cached_patch = lru_cache(_HINTS_CACHED)(_read_patch)
+
+
+def write_with_type_hint(value: Any, given: type[Any] | None = None) -> bytes:
+    """Encode a value as Faust's JSON, followed by a hint naming the types that JSON loses.
+
+    No state hint is added, so details such as time zone names are not stored.
+    """
+    row, hint = write_table_json(value), build_type_hint(value)
+    if given is not None and isinstance(value, ModelT):
+        whole = [_format_model_name(value), None]
+        if value.__class__ is not given:
+            hint = hint or whole
+        elif hint == whole:
+            hint = None
+    return row if hint is None else row + encode_hint(hint)
+
+
+def encode_hint(hint: Any) -> bytes:
+    """Encode a type hint as whitespace, so that JSON parsers ignore it."""
+    return _encode_as_whitespace(orjson.dumps(hint))
+
+
+def _encode_as_whitespace(text: bytes) -> bytes:
+    return "".join([_SPELLED[byte] for byte in text]).encode()
+
+
+_TIME, _MODEL_HINT = _encode_as_whitespace(b"time"), _encode_as_whitespace(b"model ")
+"""Byte strings whose presence in a type hint shows that the value contains times or models."""
+
+
+def has_type_hint(row: bytes) -> bool:
+    return row[-1:] <= b" "
+
+
+def read_trailing_hint(row: bytes) -> Any:
+    """Decode the type hint in the trailing whitespace of a stored value, or return None."""
+    return _decode_hint(row[len(row.rstrip()) :])
+
+
+def read_leading_hint(row: bytes) -> Any:
+    """Decode the key's type hint from the leading whitespace of a stored value.
+
+    Return None if there is no hint.
+    """
+    return None if not row or row[:1] > b" " else _decode_hint(row[: len(row) - len(row.lstrip())])
+
+
+def _decode_hint(blanks: bytes) -> Any:
+    """Decode a type hint that is encoded as whitespace; return None for other whitespace."""
+    try:
+        return orjson.loads(_decode_whitespace(blanks))
+    except orjson.JSONDecodeError:
+        return None
+
+
+def _decode_whitespace(blanks: bytes) -> bytes:
+    try:
+        return bytes([_READ[blanks[at : at + 4]] for at in range(0, len(blanks), 4)])
+    except KeyError:
+        return b""
+
+
+def build_type_hint(value: Any) -> Any:
+    """Return a type hint: the type information that is lost when a value is written as JSON.
+
+    The hint is None if nothing is lost. For a scalar, it is a type name. For a container, it is a
+    list of the container's name, the hints of its members, and the hints of its keys.
+
+    Raises:
+        ValueError: two keys of a mapping are the same in JSON.
+    """
+    value = to_builtin_scalar(value)
+    cls = value.__class__
+    if cls is float:
+        return None if math.isfinite(value) else str(value)
+    if isinstance(value, ModelT):
+        return _build_model_hint(value)
+    if isinstance(value, dict):
+        return _build_mapping_hint(cast("dict[Any, Any]", value))
+    if isinstance(value, timedelta):
+        return f"timedelta {value // timedelta(microseconds=1)}"
+    name = "tuple" if issubclass(cls, tuple) else _LISTS.get(cls)
+    if name is None:
+        return _build_scalar_hint(value) if cls in _LEAVES else None
+    members = _run_length_encode(build_type_hint(member) for member in value)
+    if isinstance(value, deque) and value.maxlen is not None:
+        name = f"deque {value.maxlen}"
+    return None if cls is list and members is None else [name, members]
+
+
+def _build_scalar_hint(value: Any) -> str:
+    name = _LEAVES[value.__class__][0]
+    # orjson writes 10 ms of a time as 100, and omits the seconds of a UTC offset.
+    is_exact = not isinstance(value, datetime | time) or (
+        name == "datetime" and not (value.utcoffset() or timedelta()).seconds % 60
+    )
+    return name if is_exact else f"{name} {value.isoformat()}"
+
+
+def _build_mapping_hint(value: dict[Any, Any]) -> Any:
+    name = _MAPPINGS.get(value.__class__, "dict")
+    if isinstance(value, defaultdict):
+        factory = value.default_factory
+        if factory is not None and factory in FACTORIES.values():
+            name = f"defaultdict {factory.__name__}"
+    members = _run_length_encode(build_type_hint(member) for member in value.values())
+    keys = None
+    if {*map(type, value)} - {str}:
+        if len({*map(format_json_key, value)}) < len(value):
+            message = (
+                f"two keys of {value!r:.200} are identical when encoded as JSON, so one entry "
+                "would be lost"
+            )
+            raise ValueError(message)
+        keys = _run_length_encode(
+            _KEYS[type(key)][0] if type(key) in _KEYS else None for key in value
+        )
+    is_whole = name == "dict" and members is None and keys is None and _MODEL not in value
+    return None if is_whole else [name, members, keys]
+
+
+def _build_model_hint(value: ModelT) -> Any:
+    """Return the type information that a Faust model's JSON loses.
+
+    Return None if Faust can restore the model from the JSON alone.
+    """
+    options = get_faust_model_options(value)
+    plain = cast("dict[str, Any]", value.to_representation())
+    members = _run_length_encode(build_type_hint(member) for member in plain.values())
+    if members is not None:
+        data = read_json(write_table_json(plain))
+        with suppress(TypeError, ValueError):  # A coercion does not take the JSON of its field.
+            members = None if type(value).from_data(data) == value else members
+    return (
+        None
+        if members is None and options.include_metadata
+        else [_format_model_name(value), members]
+    )
+
+
+def _format_model_name(value: ModelT) -> str:
+    return f"model {cast('Any', value)._options.namespace}"  # noqa: SLF001 - as above
+
+
+def _run_length_encode(hints: Iterable[Any]) -> list[Any] | None:
+    """Run-length encode type hints as ``[count, hint, count, hint, ...]``.
+
+    Return None if every hint is None.
+    """
+    runs = [(sum(1 for _ in run), hint) for hint, run in groupby(hints)]
+    return None if all(hint is None for _, hint in runs) else list(chain.from_iterable(runs))
+
+
+def _run_length_decode(runs: list[Any] | None) -> Iterator[Any]:
+    """Expand the result of `_run_length_encode`, then yield None forever."""
+    runs = runs or []
+    each = (repeat(hint, count) for count, hint in zip(runs[::2], runs[1::2], strict=True))
+    return chain(chain.from_iterable(each), repeat(None))
+
+
+def apply_type_hint(part: Any, hint: Any) -> Any:
+    """Restore the original Python value from decoded JSON and its type hint.
+
+    Raises:
+        ValueDecodeError: the value is a Faust model that the program does not define.
+    """
+    if hint is None:
+        return _restore_nested_models(part)
+    if isinstance(hint, str):
+        name, _, exactly = hint.partition(" ")
+        return _READERS[name](exactly or part)
+    name, of_members, *of_keys = hint
+    kind, _, detail = name.partition(" ")
+    members = _apply_hints_to_members(part, of_members, *of_keys)
+    if kind == "model":
+        return _create_model(detail, members)
+    if kind == "defaultdict":
+        return defaultdict(FACTORIES[detail], members)
+    return deque(members, int(detail)) if detail else _READERS[kind](members)
+
+
+def _restore_nested_models(part: Any, *, is_top: bool = False) -> Any:
+    """Convert the dicts with ``__faust`` metadata in decoded JSON into Faust models.
+
+    A dict stays a dict if the program does not define its model. If ``is_top`` is true, only the
+    dicts inside ``part`` are converted.
+    """
+    if part.__class__ is list:
+        return [
+            _restore_nested_models(member) if member.__class__ in _NESTED else member
+            for member in part
+        ]
+    if part.__class__ is not dict:
+        return part
+    for name, member in part.items():
+        if member.__class__ in _NESTED and name != _MODEL:
+            part[name] = _restore_nested_models(member)
+    namespace = None if is_top else _get_model_namespace(part)
+    return _create_model(namespace, part) if namespace in registry else part
+
+
+def _apply_hints_to_members(part: Any, of_members: Any, of_keys: Any = None) -> Any:
+    if part.__class__ is list:
+        return [
+            apply_type_hint(member, hint)
+            for member, hint in zip(part, _run_length_decode(of_members))  # noqa: B905 - the hints are endless
+        ]
+    hints = zip(part.items(), _run_length_decode(of_members), _run_length_decode(of_keys))  # noqa: B905 - as above
+    return {
+        (name if of_key is None else _KEY_READERS[of_key](name)): apply_type_hint(member, hint)
+        for (name, member), hint, of_key in hints
+    }
+
+
+def _get_model_namespace(members: dict[Any, Any]) -> Any:
+    """Return the model namespace in a dict's ``__faust`` metadata, or None."""
+    named = members.get(_MODEL)
+    return named.get("ns") if isinstance(named, dict) else None
+
+
+def _find_model_class(namespace: Any) -> Any:
+    """Return the Faust model class with this namespace, or raise `ValueDecodeError`."""
+    model = registry.get(namespace)
+    if model is None:
+        raise ValueDecodeError(
+            f"The value was serialized from the model {namespace}, which this application does not "
+            "define: the class was renamed or moved, or is not imported. Import the class, or set "
+            "namespace= on it to that name."
+        )
+    return model
+
+
+def _create_model(namespace: Any, members: dict[str, Any]) -> Any:
+    """Create a Faust model from its JSON members."""
+    model = _find_model_class(namespace)
+    for field in model._options.descriptors.values():  # noqa: SLF001 - Faust's list
+        if field.output_name != field.input_name and field.output_name in members:
+            members[field.input_name] = members.pop(field.output_name)
+    return model.from_data(members)

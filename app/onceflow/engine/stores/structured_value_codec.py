@@ -1,0 +1,406 @@
+"""Encodes table values of types that Faust cannot decode, such as dataclasses.
+
+Another example is ``list[Order]``. A value is stored as its ordinary, public JSON. Queries show
+that JSON, and stock Faust and earlier releases can read it. A hint is stored with the JSON to
+supply the rest of the object's internal state (see `type_preserving_json` and
+`object_serialization`). The value is restored from that state without running any code of its
+class.
+
+Values written by Faust or by earlier releases have no such hint. They are decoded by the library of
+their class, such as pydantic, provided that the library does not change their content. Otherwise
+they are decoded field by field, so they can always be read.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections import deque
+from collections.abc import Iterable
+from contextlib import suppress
+from decimal import Decimal
+from functools import cached_property
+from typing import Any, Final, cast
+
+from faust.types import ModelT
+
+from onceflow.columns.json_parsing import NestedTooDeepError, read_json
+from onceflow.columns.model_decoding import ModelDataOrigin, ModelReader, to_table_storage_form
+from onceflow.columns.type_inspection import has_fields
+from onceflow.engine.serde.dict_style_access import AttributeDict
+from onceflow.engine.serde.json_codec import write_json, write_table_json
+from onceflow.engine.serde.json_type_patches import NO_PATCH, compute_json_patch
+from onceflow.engine.serde.object_attribute_access import (
+    ATTRIBUTE,
+    EXTRA,
+    declares_fields,
+    get_instance_state_accessor,
+)
+from onceflow.engine.serde.object_serialization import (
+    ANY,
+    ModelStateCodec,
+    StateCodec,
+    UnresolvedAnnotationError,
+    UnstorableError,
+    capture_state,
+    get_state_codec,
+    is_json_type,
+    iter_nested_codecs,
+    restore_from_state,
+)
+from onceflow.engine.serde.structured_type_codecs import get_model_reader
+from onceflow.engine.serde.type_preserving_json import (
+    BY_TYPE,
+    add_state_hint,
+    apply_stored_state_hint,
+    decode_typed_value,
+    has_type_hint,
+    write_with_type_hint,
+)
+from onceflow.errors import ConfigError
+from onceflow.state.ttl_codec import WRITE_TIME_SUFFIX, strip_write_time
+
+_VALIDATION_ERRORS: Final = (
+    ValueError,
+    TypeError,
+    LookupError,
+    ArithmeticError,
+    AttributeError,
+    AssertionError,
+    RuntimeError,
+    UserWarning,
+)
+"""The exceptions that validators and serializers raise for invalid data."""
+
+_MASK: Final = b"**********"
+"""The placeholder that pydantic writes instead of a secret."""
+_UNREAD: Final[Any] = object()
+_ORDERED: Final = (list, tuple, deque)
+
+
+class TypedValueCodec:
+    """Encodes and decodes table values of a type that Faust cannot decode, like a dataclass."""
+
+    def __init__(self, table: str, kind: Any, form: StateCodec) -> None:
+        self._table, self._kind, self.form = table, kind, form
+        self._is_class = has_fields(kind)
+        self._has_classes = any(
+            isinstance(each, ModelStateCodec) for each in iter_nested_codecs(form)
+        )
+
+    def encode_with_copy(self, value: Any) -> tuple[bytes, None]:
+        """Encode a value, and return ``(bytes, None)``.
+
+        Other codecs may return a copy of the value as the second item. This codec never does.
+
+        Raises:
+            TypeError: decoding would not restore the value exactly.
+        """
+        original = value
+        if self._is_class and value.__class__ is not self._kind:
+            if value.__class__ is bytes:
+                return value, None  # It is JSON already, as for Faust.
+            value = self.convert_to_declared_type({**value}) if isinstance(value, dict) else value
+        try:
+            state = capture_state(value, self.form)
+        except (UnstorableError, RecursionError) as error:
+            return self._encode_via_library(value, error), None
+        try:
+            row = self._encode_public_json(original)
+        except _VALIDATION_ERRORS:
+            row = write_table_json(_build_fallback_json(original))
+        is_plain_scalar = not self._has_classes and row[:1] not in b"{["
+        if is_plain_scalar and compute_json_patch(read_json(row), state) == NO_PATCH:
+            return row, None
+        return add_state_hint(row, state, BY_TYPE), None
+
+    def _encode_public_json(self, value: Any) -> bytes:
+        """Encode a value as ordinary JSON, without the object's internal state.
+
+        Earlier releases stored values in this format.
+        """
+        if self._is_class and not isinstance(value, tuple | ModelT):
+            return write_json(to_table_storage_form(value))
+        return write_with_type_hint(value)
+
+    def _encode_via_library(self, value: Any, error: Exception) -> bytes:
+        """Encode a value as ordinary JSON, when its internal state cannot be captured.
+
+        Decoding then relies on the class's library, such as pydantic. Raise `TypeError` if decoding
+        would not restore the value exactly.
+        """
+        try:
+            row = self._encode_public_json(value)
+            if _is_deep_equal(self.decode_value(row), value):
+                return row
+        except _VALIDATION_ERRORS:
+            pass  # The first error names the cause.
+        cause = "it contains itself" if isinstance(error, RecursionError) else error
+        raise TypeError(
+            f"Table {self._table}: a value of class {type(value).__qualname__} would not be read "
+            f"back as it is: {cause}. Nothing was written. Store that part as plain data, or "
+            "declare its class as the type of its field. See app/docs/table-values.md."
+        ) from error
+
+    def decode_value(self, row: bytes) -> Any:
+        """Decode stored bytes into a value of the table's declared type."""
+        if row.endswith(WRITE_TIME_SUFFIX):
+            row = strip_write_time(row)
+        found = apply_stored_state_hint(row, BY_TYPE)
+        if found is not None:
+            return restore_from_state(found[0], self.form)
+        data = decode_typed_value(row)
+        if not self._has_classes or data is None:
+            return restore_from_state(data, self.form)
+        # A library would replace the container that the row's type hint has restored.
+        is_restored = (
+            not self._is_class and data.__class__ not in (list, dict) and has_type_hint(row)
+        )
+        value = self._choose_closest_value(
+            _UNREAD if is_restored else self._decode_via_library(row), data, row
+        )
+        return _attach_unknown_json_fields(value, data)
+
+    def _decode_via_library(self, row: bytes) -> Any:
+        """Decode stored bytes with the declared type's library, such as pydantic.
+
+        Return `_UNREAD` if that fails.
+        """
+        reader = self._reader
+        if reader is None:
+            return _UNREAD
+        try:
+            return reader.build(decode_typed_value(row)) if has_type_hint(row) else reader.read(row)
+        except NestedTooDeepError:
+            raise
+        except _VALIDATION_ERRORS:
+            return _UNREAD
+
+    @cached_property
+    def _reader(self) -> ModelReader | None:
+        return self._create_model_reader(ModelDataOrigin.STORED)
+
+    def _create_model_reader(self, origin: ModelDataOrigin) -> ModelReader | None:
+        try:
+            return get_model_reader(self._kind, origin)
+        except ConfigError:
+            return None
+
+    def _choose_closest_value(self, validated: Any, data: Any, row: bytes) -> Any:
+        """Choose between two ways of decoding stored JSON: with validation, or without it.
+
+        ``validated`` comes from the class's library, such as pydantic, whose validators may alter
+        the data. Return the value whose JSON differs least from ``row``. ``validated`` wins a tie.
+        """
+        changed = (
+            math.inf if validated is _UNREAD else self._count_differences_from_row(validated, row)
+        )
+        if not changed:
+            return validated
+        try:
+            unchecked = restore_from_state(data, self.form)
+        except UnresolvedAnnotationError:
+            unchecked = AttributeDict(data) if data.__class__ is dict else data
+        is_closer = (
+            validated is _UNREAD or self._count_differences_from_row(unchecked, row) < changed
+        )
+        return unchecked if is_closer else validated
+
+    def _count_differences_from_row(self, value: Any, row: bytes) -> float:
+        """Count the differences between a value's JSON and the stored JSON in ``row``."""
+        form = self.form
+        has_extras = isinstance(form, ModelStateCodec) and form.layout.has_extras
+        if (
+            has_extras
+            and isinstance(value, form.cls)
+            and cast("ModelStateCodec", form).known_names & {*value.model_extra}
+        ):
+            return math.inf  # The alias of a field was taken for an extra field.
+        try:
+            return _count_json_differences(
+                read_json(self._encode_public_json(value)), read_json(row)
+            )
+        except _VALIDATION_ERRORS:
+            return math.inf
+
+    def convert_to_declared_type(self, data: Any) -> Any:
+        """Convert plain data to the declared type, or return it unchanged if it does not fit."""
+        form, origin = self.form, ModelDataOrigin.EXTERNAL
+        if isinstance(form, ModelStateCodec) and data.__class__ is dict:
+            if dataclasses.is_dataclass(form.cls) and form.find_unknown_keys(data):
+                return data
+            if data.keys() <= form.layout.fields.keys():
+                origin = ModelDataOrigin.STORED
+        reader = self._create_model_reader(origin)
+        if reader is None:
+            return data
+        try:
+            return _attach_unknown_json_fields(
+                reader.read(write_json(to_table_storage_form(data))), data
+            )
+        except _VALIDATION_ERRORS:
+            return data
+
+    def parse_user_entered_json(self, text: bytes) -> Any:
+        """Parse JSON that a user entered into a value of the table's declared type.
+
+        The JSON has the same format as the results of state queries.
+
+        Raises:
+            ValueError: the JSON does not fit the type, or contains asterisks in place of a secret.
+        """
+        if _MASK in text:
+            message = "it contains a masked secret; enter the secret itself"
+            raise ValueError(message)
+        if self._reader is None:
+            return self.decode_value(text)
+        data = read_json(text)
+        # The JSON of a topic differs from that of a row in the aliases of pydantic dataclasses.
+        with suppress(*_VALIDATION_ERRORS):
+            as_in_topics = (
+                self._create_model_reader(ModelDataOrigin.EXTERNAL) or self._reader
+            ).read(text)
+            forms = write_json(as_in_topics), self._encode_public_json(as_in_topics)
+            fits_topic, fits_row = (_has_all_json_keys(read_json(each), data) for each in forms)
+            if fits_topic and not fits_row:
+                return as_in_topics
+        validated = self._reader.read(text)
+        value = self._choose_closest_value(validated, data, text)
+        return value if value.__class__ is validated.__class__ else validated
+
+
+def create_typed_codec(table: str, kind: Any) -> TypedValueCodec | None:
+    """Return a codec for a declared value type, or None for Faust's types and plain JSON types."""
+    if kind in (None, Decimal, bytes) or (isinstance(kind, type) and issubclass(kind, ModelT)):
+        return None
+    form = get_state_codec(kind)
+    return None if is_json_type(form) else TypedValueCodec(table, kind, form)
+
+
+def convert_keys_to_declared_types(kind: Any, value: Any) -> Any:
+    """Convert the dict keys in JSON data to the declared key types, if the data fits."""
+    if not isinstance(value, dict | list) or kind in (None, dict, list):
+        return value
+    text = write_json(value)
+    with suppress(ConfigError, *_VALIDATION_ERRORS):
+        reader = get_model_reader(kind)
+        if reader is not None and read_json(write_json(typed := reader.read(text))) == value:
+            return typed
+    return value
+
+
+def encode_untyped_row(value: Any) -> bytes:
+    """Encode a value as a table without a declared type would.
+
+    If that fails, encode an approximate JSON form of the value instead.
+    """
+    try:
+        return write_with_type_hint(value)
+    except _VALIDATION_ERRORS:
+        return write_table_json(_build_fallback_json(value))
+
+
+def _attach_unknown_json_fields(value: Any, data: Any) -> Any:
+    """Copy the JSON fields that a value's class does not declare onto it as attributes.
+
+    These fields from ``data`` would otherwise be lost. Nested objects are handled too. Return the
+    value.
+    """
+    cls = value.__class__
+    inner: Iterable[tuple[Any, Any]] = ()
+    if data.__class__ is dict and declares_fields(cls):
+        form = cast("ModelStateCodec", get_state_codec(cls))
+        for name in form.find_unknown_keys(data) if form.layout.has_dict else ():
+            if isinstance(name, str) and not hasattr(cls, name):
+                value.__dict__.setdefault(name, data[name])
+        state = form.layout.get_state(value)
+        inner = [
+            (state[name], data[name])
+            for name in form.layout.fields
+            if name in state and name in data
+        ]
+    elif isinstance(value, dict) and isinstance(data, dict):
+        inner = zip(value.values(), data.values(), strict=False)
+    elif cls in _ORDERED and data.__class__ in _ORDERED:
+        inner = zip(value, data, strict=False)
+    for part, stored in inner:
+        _attach_unknown_json_fields(part, stored)
+    return value
+
+
+def _has_all_json_keys(presented: Any, typed: Any) -> bool:
+    """Return whether every JSON object key in ``typed`` also occurs in ``presented``.
+
+    Nested objects are compared too.
+    """
+    if presented.__class__ is dict and typed.__class__ is dict:
+        return all(
+            key in presented and _has_all_json_keys(presented[key], typed[key]) for key in typed
+        )
+    if presented.__class__ is list and typed.__class__ is list:
+        return all(map(_has_all_json_keys, presented, typed))
+    return True
+
+
+def _count_json_differences(presented: Any, stored: Any) -> int:
+    """Count the differences between two JSON documents.
+
+    Object keys that occur in only one of the documents are ignored.
+    """
+    if presented.__class__ is dict and stored.__class__ is dict:
+        return sum(
+            _count_json_differences(presented[key], stored[key])
+            for key in presented.keys() & stored
+        )
+    if presented.__class__ is list and stored.__class__ is list and len(presented) == len(stored):
+        # The items of a set come in any order.
+        is_reordered = sorted(map(str, presented)) == sorted(map(str, stored))
+        return 0 if is_reordered else sum(map(_count_json_differences, presented, stored))
+    return int(presented != stored and str(presented) != str(stored))
+
+
+def _build_fallback_json(value: Any) -> Any:
+    """Convert a value to approximate JSON data, for when its normal serializer fails.
+
+    Secrets stay masked.
+    """
+    cls = value.__class__
+    if declares_fields(cls):
+        state = get_instance_state_accessor(cls).get_state(value).items()
+        public = ((name, each) for name, each in state if not name.startswith((ATTRIBUTE, "_")))
+        return {name.lstrip(EXTRA): _build_fallback_json(each) for name, each in public}
+    if isinstance(value, dict):
+        return {
+            str(key): _build_fallback_json(each)
+            for key, each in cast("dict[Any, Any]", value).items()
+        }
+    if isinstance(value, list | tuple | set | frozenset | deque):
+        return [*map(_build_fallback_json, cast("list[Any]", value))]
+    try:
+        return read_json(write_table_json(value))
+    except TypeError:
+        return str(value) if cls.__str__ is not object.__str__ else cls.__name__
+
+
+def _is_deep_equal(found: Any, value: Any) -> bool:
+    """Return whether two values are equal, including attributes that ``==`` ignores."""
+    cls = value.__class__
+    if isinstance(value, dict):
+        members = cast("dict[Any, Any]", value)
+        return found.keys() == members.keys() and all(
+            _is_deep_equal(found[key], each) for key, each in members.items()
+        )
+    if declares_fields(cls):
+        state_of = get_instance_state_accessor(cls).get_state
+        return found.__class__ is cls and _is_deep_equal(state_of(found), state_of(value))
+    if isinstance(value, list | tuple):
+        items = cast("list[Any]", value)
+        return len(found) == len(items) and all(map(_is_deep_equal, found, items))
+    if cls.__eq__ is object.__eq__ and found is not value:
+        # An object without equality, such as a lock, is compared by its visible state.
+        state_of = get_instance_state_accessor(cls).get_state
+        return found.__class__ is cls and _is_deep_equal(state_of(found), state_of(value))
+    try:
+        return capture_state(found, ANY) == capture_state(value, ANY)
+    except UnstorableError:
+        return bool(found == value)

@@ -1,0 +1,549 @@
+"""Decodes the stored entries of every kind of table, for queries and inspection.
+
+The decoders also build the store keys under which a key's entries are found. Application code is
+never run unless `TableRowDecoder.decode` is set, so a pickled value is shown as bytes. JSON is
+shown as JSON. Other bytes are shown as text, or as hexadecimal digits if they are not UTF-8.
+
+A key entered by a user is a string. It is compared with stored keys in each possible encoding: as a
+JSON string, as a JSON value, and as raw text.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Any, ClassVar, NamedTuple
+
+import orjson
+from faust.exceptions import DecodeError
+
+from onceflow.columns import session_aggregation
+from onceflow.columns.aggregate_spec import AggregateSpec
+from onceflow.columns.json_parsing import bytes_to_json_value, encode_plain_json, read_json
+from onceflow.columns.window_state_codec import GRACE_KEY as GRACE_KEY_OF_AGGREGATE
+from onceflow.columns.window_state_codec import (
+    NUMBERS_KEY,
+    SIZE_KEY,
+    START_BYTES,
+    WindowRowCodec,
+    decode_window_start_ms,
+    encode_window_key_prefix,
+)
+from onceflow.decisions.event_time.versioned_values import VersionTreeHead
+from onceflow.decisions.joins.stream_join import JoinInterval, JoinSide
+from onceflow.engine.serde.json_codec import is_json_serializer, write_json
+from onceflow.engine.serde.type_preserving_json import decode_typed_value, has_type_hint
+from onceflow.engine.stores.window_type import WindowRowFormat
+from onceflow.engine.tables.timers import Timers
+from onceflow.engine.tables.versioned_table import VersionedTable
+from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
+from onceflow.state import versioned_table_codec
+from onceflow.state.join_buffer_codec import unpack_buffered_records
+from onceflow.state.restore import StoreKeyLayout
+from onceflow.state.set_table_codec import (
+    build_set_key_prefix,
+    quote_raw_bytes,
+    split_member_key,
+    unquote_raw_bytes,
+)
+from onceflow.state.timer_codec import ROWS_FROM, to_main_row_key, unpack_timer_or_session_row
+from onceflow.state.ttl_codec import is_row_expired, strip_write_time
+from onceflow.state.window_key_codec import (
+    BOUNDS_BYTES,
+    GRACE_KEY,
+    SIDES_KEY,
+    encode_sortable_seconds,
+    split_window_key,
+    to_record_key,
+)
+
+SET_LAYOUTS = {StoreKeyLayout.SETS: False, StoreKeyLayout.WINDOWED_SETS: True}
+"""Maps each key layout of set tables to whether it is windowed."""
+
+_WINDOWED = (StoreKeyLayout.WINDOWED, StoreKeyLayout.WINDOWED_SETS)
+
+
+_SAFE_DEPTH = 100
+"""The JSON nesting depth up to which a decoded value can safely be encoded again."""
+
+_FOREVER_MS = 253_402_300_799_000
+"""The end of the year 9999, shown as the end time of a versioned table's current value."""
+
+
+class WindowBounds(NamedTuple):
+    """Start and end of a window in milliseconds since 1970, as in the keys of the changelog."""
+
+    start_ms: int
+    end_ms: int
+
+
+_ALL_TIME = WindowBounds(0, 1 << 62)
+"""A placeholder window covering all time, for entries whose value holds the windows."""
+
+
+class RowKeyParts(NamedTuple):
+    """The parts of a store key: the encoded table key, the window, and the set member."""
+
+    inner: bytes
+    window: WindowBounds | None = None
+    member: bytes | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class TableRowDecoder:
+    """Decodes a table's stored keys and values for queries and inspection.
+
+    Attributes:
+        layout: the layout of the store keys.
+        json_keys, json_values: whether keys and values are JSON.
+        open_ms: a window's stored end minus the last timestamp that the window contains. The
+            default is negative, because Faust stores an early end: ``[10.0,19.9]`` contains times
+            up to 19.999.
+        size_ms: the length of the longest window; None if it is not known.
+        decode: decodes values and set members. With None, `decode_for_display` is used.
+        ttl_cutoff_ms: entries last written at or before this time have expired and are skipped.
+            None if no entry has expired.
+    """
+
+    layout: StoreKeyLayout
+    json_keys: bool
+    json_values: bool
+    open_ms: int = -99
+    size_ms: int | None = None
+    decode: Callable[[bytes], Any] | None = None
+    ttl_cutoff_ms: int | None = None
+    rows_from: ClassVar[bytes] = b""
+    """The store key at which the table's entries begin."""
+
+    @property
+    def bounds_bytes(self) -> int | None:
+        """The number of bytes that the window bounds take at the start of a store key.
+
+        It is 0 without windows, and None if a key's entries can be found only by a full scan.
+        """
+        return BOUNDS_BYTES if self.layout in _WINDOWED else 0
+
+    @property
+    def has_members(self) -> bool:
+        """Whether the table is a set table, which stores one row per set member."""
+        return self.layout in SET_LAYOUTS
+
+    @property
+    def has_one_value_per_key(self) -> bool:
+        return self.layout is StoreKeyLayout.PLAIN
+
+    def key_suffix(self, form: bytes) -> bytes:
+        """Convert an encoded table key to the part of the store key after the window bounds."""
+        return build_set_key_prefix(quote_raw_bytes(form)) if self.has_members else form
+
+    def bounds_prefix(self, start_ms: int) -> bytes:
+        """Return the lowest store key prefix of windows that start at or after ``start_ms``."""
+        return encode_sortable_seconds(start_ms / 1000)
+
+    @property
+    def metadata_keys(self) -> tuple[bytes, ...]:
+        """The store keys of metadata rows."""
+        return (GRACE_KEY, SIDES_KEY) if self.layout is StoreKeyLayout.WINDOWED else ()
+
+    def split_key(self, store_key: bytes) -> RowKeyParts:
+        if self.layout is StoreKeyLayout.PLAIN:
+            return RowKeyParts(store_key)
+        if self.layout is StoreKeyLayout.WINDOWED:
+            return RowKeyParts(split_window_key(store_key).inner, _parse_window_bounds(store_key))
+        windowed = SET_LAYOUTS[self.layout]
+        bounds, inner, member = split_member_key(store_key, windowed=windowed)
+        return RowKeyParts(inner, _parse_window_bounds(bounds) if windowed else None, member)
+
+    def format_key(self, inner: bytes) -> Any:
+        """Return a key as a JSON-serializable value."""
+        is_inside = self.layout is not StoreKeyLayout.PLAIN
+        return decode_for_display(
+            unquote_raw_bytes(inner) if is_inside else inner, is_json=self.json_keys
+        )
+
+    def record_key(self, inner: bytes) -> bytes:
+        """Convert an encoded table key to the Kafka record key that determines its partition."""
+        found = inner if self.layout is StoreKeyLayout.PLAIN else unquote_raw_bytes(inner)
+        return to_record_key(inner) if found is inner else found
+
+    def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:
+        """Decode a stored entry into (window, value) pairs with JSON-serializable values.
+
+        In a set table, the value is the set member. An expired entry gives no pairs.
+        """
+        if self.is_expired(row):
+            return []
+        if key.member is None:
+            return [(key.window, self.decode_value(row))]
+        return [
+            (
+                key.window,
+                self.decode_value(key.member if self.decode else unquote_raw_bytes(key.member)),
+            )
+        ]
+
+    def is_expired(self, row: bytes) -> bool:
+        """Return whether a row's TTL has passed."""
+        return self.ttl_cutoff_ms is not None and is_row_expired(row, 0, self.ttl_cutoff_ms)
+
+    def decode_value(self, raw: bytes | None) -> Any:
+        """Decode a value, by default into a JSON-serializable form."""
+        if raw is not None and self.json_values:  # A row keeps its write time if ttl= is removed.
+            raw = strip_write_time(raw)
+        if self.decode is not None and raw is not None:
+            return self.decode(raw)
+        return decode_for_display(raw, is_json=self.json_values)
+
+
+@dataclass(frozen=True, slots=True)
+class TimerOrSessionRowDecoder(TableRowDecoder):
+    """Decodes stored timers and session windows, whose times are part of the stored value.
+
+    Attributes:
+        gap_ms: how long after its last record a session ends.
+    """
+
+    open_ms: int = 0
+    gap_ms: int = 0
+    rows_from: ClassVar[bytes] = ROWS_FROM
+    bounds_bytes: ClassVar[int] = 0  # pyright: ignore[reportIncompatibleMethodOverride]
+
+    def key_suffix(self, form: bytes) -> bytes:
+        """Return the store key of the first entry for the encoded table key ``form``."""
+        return ROWS_FROM + form
+
+    def split_key(self, store_key: bytes) -> RowKeyParts:
+        return RowKeyParts(split_window_key(to_main_row_key(store_key)).inner, _ALL_TIME)
+
+    def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:
+        """Decode a stored entry into one (window, value) pair per session or timer.
+
+        A timer's window ends when the timer is due.
+        """
+        del key
+        return [
+            (WindowBounds(first_ms, last_ms + self.gap_ms), self.decode_value(raw))
+            for first_ms, last_ms, raw in unpack_timer_or_session_row(row).spans
+        ]
+
+
+@dataclass(frozen=True, slots=True)
+class JoinBufferDecoder(TableRowDecoder):
+    """Decodes the records buffered by a stream-stream join, for queries and inspection.
+
+    Each record's window is the time range in which it can find matches.
+    """
+
+    open_ms: int = 0
+    interval: JoinInterval = field(kw_only=True)
+    bounds_bytes: ClassVar[None] = None  # pyright: ignore[reportIncompatibleMethodOverride]
+
+    def split_key(self, store_key: bytes) -> RowKeyParts:
+        _, text, *_ = orjson.loads(split_window_key(store_key).inner)
+        key = text.encode() if isinstance(text, str) else bytes.fromhex(text["hex"])
+        return RowKeyParts(key, _ALL_TIME, store_key)
+
+    def format_key(self, inner: bytes) -> Any:
+        """Return a record key as a JSON-serializable value."""
+        return decode_for_display(inner, is_json=True)
+
+    def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:
+        """Decode a stored entry into one (window, ``{side: value}``) pair per buffered record.
+
+        The window is the time range in which the record can find matches.
+        """
+        side = JoinSide(orjson.loads(split_window_key(key.member or b"").inner)[0])
+        first_ms, last_ms = self.interval.match_range_ms(side)
+        return [
+            (
+                WindowBounds(at_ms + first_ms, at_ms + last_ms),
+                {side.value: decode_for_display(value, is_json=True)},
+            )
+            for at_ms, _, value in unpack_buffered_records(row)
+        ]
+
+
+@dataclass(frozen=True, slots=True)
+class VersionedRowDecoder(TableRowDecoder):
+    """Decodes the rows of versioned tables. Each row may hold several versions."""
+
+    open_ms: int = 1
+    has_one_value_per_key: ClassVar[bool] = True  # pyright: ignore[reportIncompatibleMethodOverride]
+    bounds_bytes: ClassVar[int] = 0  # pyright: ignore[reportIncompatibleMethodOverride]
+
+    def key_suffix(self, form: bytes) -> bytes:
+        """Return the store key that holds the current value of the encoded key ``form``."""
+        return versioned_table_codec.HEADS_FROM + form
+
+    def split_key(self, store_key: bytes) -> RowKeyParts:
+        """Split a versioned table's store key into its parts.
+
+        One table key can have several stored entries. The prefix that distinguishes them is
+        returned as ``member``.
+        """
+        bounds, inner = store_key[:BOUNDS_BYTES], split_window_key(store_key).inner
+        return RowKeyParts(inner, _ALL_TIME, bounds)
+
+    def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:
+        """Return each stored version of the value, with the period in which it was valid."""
+        del key
+        content = versioned_table_codec.unpack_version_row(row)
+        if isinstance(content, VersionTreeHead):
+            versions = [(_FOREVER_MS, content.latest)]
+        else:
+            versions = [*zip(content.ends_ms, content.versions, strict=False)]
+        return [
+            (WindowBounds(since_ms, end_ms), self.decode_value(raw))
+            for end_ms, (since_ms, raw) in versions
+            if raw is not None
+        ]
+
+
+@dataclass(frozen=True, slots=True)
+class AggregateRowDecoder:
+    """Decoder for the rows of a columnar windowed aggregate."""
+
+    spec: AggregateSpec
+    layout: StoreKeyLayout = StoreKeyLayout.PLAIN
+    metadata_keys: tuple[bytes, ...] = (GRACE_KEY_OF_AGGREGATE, NUMBERS_KEY, SIZE_KEY)
+    rows_from: ClassVar[bytes] = b""
+    open_ms: ClassVar[int] = 1
+    bounds_bytes: ClassVar[int] = START_BYTES
+    has_members: ClassVar[bool] = False
+    has_one_value_per_key: ClassVar[bool] = False
+
+    @property
+    def size_ms(self) -> int | None:
+        return self.spec.size_ms
+
+    def key_suffix(self, form: bytes) -> bytes:
+        """Convert an encoded key to the part of the store key after the window start."""
+        return self.rows_from + form
+
+    def bounds_prefix(self, start_ms: int) -> bytes:
+        """Return the lowest store key prefix of windows that start at or after ``start_ms``."""
+        return self.rows_from + encode_window_key_prefix(start_ms)
+
+    def split_key(self, store_key: bytes) -> RowKeyParts:
+        start_ms = decode_window_start_ms(store_key)
+        window = WindowBounds(start_ms, start_ms + self.spec.size_ms)
+        return RowKeyParts(store_key[START_BYTES:], window)
+
+    def format_key(self, inner: bytes) -> Any:
+        """Return a key as a JSON-serializable value."""
+        return decode_for_display(inner, is_json=False)
+
+    def record_key(self, inner: bytes) -> bytes:
+        """Return the record key, which is the stored key itself."""
+        return inner
+
+    def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:
+        """Decode a stored window into ``[(window, {"count": 2, "sum": 91, ...})]``.
+
+        Raises:
+            TaskCorrupted: the entry was written with a different list of aggregates.
+        """
+        _, count, numbers = WindowRowCodec(self.spec.numbers).unpack_row(row)
+        return [(key.window, self.aggregates_by_name(count, numbers))]
+
+    def aggregates_by_name(
+        self, count: int, numbers: Iterable[int | float]
+    ) -> dict[str, int | float | None]:
+        known: dict[str, int | float] = dict(zip(self.spec.numbers, numbers, strict=True))
+        known["count"] = count
+        if "sum" in known and count:
+            known["mean"] = known["sum"] / count
+        return {name: known.get(name) for name in self.spec.aggregates}
+
+
+@dataclass(frozen=True, slots=True)
+class SessionAggregateDecoder(AggregateRowDecoder):
+    """Decodes the rows of a session aggregate. Each row may hold several sessions."""
+
+    rows_from: ClassVar[bytes] = session_aggregation.SESSION_KEY_PREFIX
+    open_ms: ClassVar[int] = 0
+    bounds_bytes: ClassVar[int] = 0
+
+    def split_key(self, store_key: bytes) -> RowKeyParts:
+        return RowKeyParts(store_key[len(self.rows_from) :], _ALL_TIME)
+
+    def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:
+        del key
+        gap_ms = self.spec.gap_ms or 0
+        _, found = session_aggregation.SessionRowCodec(self.spec.numbers).unpack(row)
+        return [
+            (
+                WindowBounds(each.first_ms, each.last_ms + gap_ms),
+                self.aggregates_by_name(each.records, each.numbers),
+            )
+            for each in found
+        ]
+
+
+RowDecoder = TableRowDecoder | AggregateRowDecoder
+
+
+def hide_expired_entries(decoder: RowDecoder, ttl_cutoff_ms: int | None) -> RowDecoder:
+    """Return a decoder that skips the entries last written at or before ``ttl_cutoff_ms``."""
+    if ttl_cutoff_ms is None or not isinstance(decoder, TableRowDecoder):
+        return decoder
+    return replace(decoder, ttl_cutoff_ms=ttl_cutoff_ms)
+
+
+def make_decoder_return_hex_values(decoder: RowDecoder) -> RowDecoder:
+    """Return a decoder that leaves the application's values encoded, as hexadecimal digits.
+
+    Decoders of aggregates and join buffers are returned unchanged, since they do not use the
+    application's types.
+    """
+    is_own = isinstance(decoder, AggregateRowDecoder | JoinBufferDecoder)
+    return decoder if is_own else replace(decoder, decode=bytes.hex)
+
+
+@dataclass(frozen=True, slots=True)
+class RowFilter:
+    """Selects table entries by key, key prefix and time. By default, every entry matches.
+
+    Attributes:
+        keys: the allowed encoded keys; None allows any key.
+        prefixes: the allowed prefixes of the encoded key.
+        timestamp_ms: a time that the entry's window must contain.
+        until_ms: if set, all windows that overlap the range from ``timestamp_ms`` to this time
+            match.
+    """
+
+    keys: frozenset[bytes] | None = None
+    prefixes: tuple[bytes, ...] = (b"",)
+    timestamp_ms: int | None = None
+    until_ms: int | None = None
+
+    def matches_key(self, key: RowKeyParts, open_ms: int = 0) -> bool:
+        """Return whether an entry's key and window pass the filter.
+
+        ``open_ms`` is subtracted from the window's end to get its last timestamp.
+        """
+        if self.keys is not None and key.inner not in self.keys:
+            return False
+        return key.inner.startswith(self.prefixes) and self.matches_window(key.window, open_ms)
+
+    def matches_window(self, window: WindowBounds | None, open_ms: int = 0) -> bool:
+        """Return whether a window overlaps the filter's time range.
+
+        ``open_ms`` is subtracted from the window's end to get its last timestamp.
+        """
+        if self.timestamp_ms is None:
+            return True
+        until_ms = self.timestamp_ms if self.until_ms is None else self.until_ms
+        return (
+            window is not None
+            and window.start_ms <= until_ms
+            and self.timestamp_ms <= window.end_ms - open_ms
+        )
+
+
+def iter_key_encodings(text: str) -> Iterator[bytes]:
+    """Yield each possible stored encoding of a key that a user entered as text.
+
+    The usual encoding, a JSON string, comes first.
+    """
+    yield encode_plain_json(text)
+    raw = text.encode(errors="surrogateescape")  # it need not be UTF-8
+    yield raw
+    yield orjson.dumps(str(raw))
+    with suppress(ValueError, RecursionError):
+        yield encode_plain_json(read_json(text))
+
+
+def prefix_encodings(text: str) -> tuple[bytes, ...]:
+    """Return each possible stored encoding of a key prefix that a user entered as text."""
+    raw = text.encode(errors="surrogateescape")  # it need not be UTF-8
+    return raw, encode_plain_json(text)[:-1], orjson.dumps(str(raw)[:-1])[:-1]
+
+
+def decode_for_display(raw: bytes | None, *, is_json: bool) -> Any:
+    """Decode stored bytes for display: as JSON, as text, or as ``{"hex": digits}``.
+
+    None stays None. Numbers that JSON cannot represent become strings, such as ``"NaN"``. JSON that
+    is nested too deeply for Python is shown as text.
+    """
+    if raw is None:
+        return None
+    if is_json:
+        if b"null" in raw and has_type_hint(raw):
+            raw = _restore_special_floats(raw)
+        try:
+            value = read_json(raw, str)
+            if raw.count(b"[") + raw.count(b"{") > _SAFE_DEPTH:
+                _check_nesting_depth(value)
+        except (ValueError, RecursionError):
+            pass  # It is shown as text.
+        else:
+            return value
+    return bytes_to_json_value(raw)
+
+
+def _restore_special_floats(row: bytes) -> bytes:
+    """Restore the NaN and infinity values in a row.
+
+    These values are stored as JSON null, together with a type hint.
+    """
+    try:
+        return write_json(decode_typed_value(row))
+    except (DecodeError, ValueError, TypeError):
+        return row
+
+
+def _check_nesting_depth(value: Any) -> None:
+    """Raise `RecursionError` unless a value can be encoded with 100 more levels of nesting."""
+    for _ in range(_SAFE_DEPTH):
+        value = [value]
+    encode_plain_json(value)
+
+
+def row_sort_key(key: RowKeyParts) -> tuple[bytes, WindowBounds, bytes]:
+    """Return the sort key of a row: key, window, member."""
+    return key.inner, key.window or WindowBounds(0, 0), key.member or b""
+
+
+def _parse_window_bounds(store_key: bytes) -> WindowBounds:
+    parts = split_window_key(store_key)
+    return WindowBounds(round(parts.start_s * 1000), round(parts.end_s * 1000))
+
+
+def create_row_decoder(source: Any) -> RowDecoder:
+    """Return the decoder for the rows of a table or an aggregate."""
+    if isinstance(source, WindowedAggregate):
+        is_session = source.spec.gap_ms is not None
+        return (
+            SessionAggregateDecoder(source.spec) if is_session else AggregateRowDecoder(source.spec)
+        )
+    of_json = is_json_serializer(source.key_serializer), is_json_serializer(source.value_serializer)
+    if isinstance(source, Timers):
+        return TimerOrSessionRowDecoder(source.layout, *of_json)
+    if isinstance(source, VersionedTable):
+        return VersionedRowDecoder(source.layout, *of_json)
+    if isinstance(source.grace, JoinInterval):
+        return JoinBufferDecoder(source.layout, *of_json, interval=source.grace)
+    size_ms = None if source.windows is None else int(source.windows.size_s * 1000)
+    window_type = source.kind.window_type
+    decoder = TableRowDecoder(source.layout, *of_json, size_ms=size_ms)
+    return adapt_decoder_to_row_format(decoder, window_type.row_format, window_type.gap_ms)
+
+
+def adapt_decoder_to_row_format(
+    decoder: TableRowDecoder, row_format: WindowRowFormat, gap_ms: int = 0
+) -> TableRowDecoder:
+    """Return a variant of ``decoder`` for the way in which a window type stores its data.
+
+    ``decoder`` assumes one value per stored entry, which is wrong for sliding and session windows.
+    """
+    match row_format:
+        case WindowRowFormat.VALUE:
+            return decoder
+        case WindowRowFormat.BLOCK:
+            return replace(decoder, open_ms=1, size_ms=None)
+        case WindowRowFormat.SESSIONS:
+            return TimerOrSessionRowDecoder(
+                decoder.layout, decoder.json_keys, decoder.json_values, gap_ms=gap_ms
+            )

@@ -1,0 +1,158 @@
+"""Prepares changelogs so that an application can roll back to stock Faust.
+
+Stock Faust (at-least-once) has two problems with a changelog that was written in transactions:
+
+- If the log ends with a transaction marker, Faust waits forever for a last record.
+- It reads records of aborted transactions as if they were committed.
+
+This module repairs each changelog while all workers are stopped. For every row that an aborted
+transaction wrote, the module appends the row's committed value. If the log still ends with a
+transaction marker, the module appends the last record again, which changes no state. The module
+writes without a transaction. Running it twice, or stopping it half-way, does no harm.
+
+Source: `_slurp_changelogs` and `detect_aborted_tx` in
+https://github.com/faust-streaming/faust/blob/v0.15.3/faust/tables/recovery.py
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.tables.row_decoders import SET_LAYOUTS
+from onceflow.errors import ConfigError
+from onceflow.ids import Partition
+from onceflow.kafka.admin import describe_group
+from onceflow.kafka.changelog_reader import LOG_START, read_to_end
+from onceflow.kafka.configuration import ClientConfig, Isolation
+from onceflow.operate.upgrade_version_history import find_standby_copy_blockers
+from onceflow.state.restore import StoreKeyLayout
+from onceflow.state.set_table_codec import (
+    ADD,
+    DISCARD,
+    encode_operation_key,
+    set_operations_to_rows,
+    split_member_key,
+)
+
+_UNUSED_KEY = b'"onceflow: nobody has this key"'
+
+
+class ChangelogRepairResult(NamedTuple):
+    """Number of records that were added to one changelog partition."""
+
+    partition: Partition
+    records: int
+
+
+async def prepare_changelogs_for_faust(app: Any) -> list[ChangelogRepairResult]:
+    """Prepare all changelogs of an application whose workers are stopped."""
+    runtime = get_runtime(app)
+    config = runtime.clients.config
+    group = await describe_group(runtime.clients.admin, app.conf.id)
+    if group.members:
+        raise ConfigError(
+            f"Workers of {app.conf.id} are still running (members of the consumer group: "
+            f"{len(group.members)}). Nothing was changed, because their next transaction would "
+            "make the changelogs unreadable for Faust again. Stop all workers, and run the command "
+            "again."
+        )
+    if obstacles := await find_standby_copy_blockers(runtime):
+        raise ConfigError(
+            f"{app.conf.id} cannot be handed back to Faust yet: {'; '.join(obstacles)}. Nothing "
+            "was changed. See app/docs/blue-green.md."
+        )
+    results: list[ChangelogRepairResult] = []
+    sources = {
+        source.changelog_topic_name: source
+        for source in runtime.state_registry.list_state_sources()
+    }
+    for topic, description in (await runtime.clients.admin.describe_topics(sources)).items():
+        for number in range(description.partition_count):
+            partition = Partition(topic, number)
+            end = (await runtime.clients.admin.fetch_end_offsets([partition]))[partition]
+            records = await asyncio.to_thread(
+                _compute_repair_records, config, partition, end, sources[topic].layout
+            )
+            producer = runtime.clients.get_plain_producer(topic)
+            sent = [producer.send(topic, value, key, number) for key, value in records]
+            await asyncio.gather(*sent)
+            results.append(ChangelogRepairResult(partition, len(records)))
+    await runtime.clients.stop()
+    return results
+
+
+def _compute_repair_records(
+    config: ClientConfig, partition: Partition, end: int, layout: StoreKeyLayout
+) -> list[tuple[bytes, bytes | None]]:
+    """Return the records to append to a changelog so that Faust restores it correctly.
+
+    Faust also reads aborted records. The appended records overwrite them with the committed values.
+    """
+    touched: set[bytes] = set()
+    last: RawChangelogRecord | None = None
+    last_committed: RawChangelogRecord | None = None
+    committed = _read_log_records(config, partition, "read_committed")
+    next_committed = next(committed, None)
+    for record in _read_log_records(config, partition, "read_uncommitted"):
+        last = record
+        while next_committed is not None and next_committed.offset < record.offset:
+            next_committed = next(committed, None)
+        if next_committed is not None and next_committed.offset == record.offset:
+            last_committed = record
+        else:
+            touched.update(_get_changed_rows(record, layout))
+    if touched:
+        return list(_rewrite_committed_state(config, partition, touched, layout))
+    if last is None or last.offset + 1 == end:
+        return []
+    if last_committed is None or last_committed.key is None:
+        return [(_UNUSED_KEY, None)]
+    return [(last_committed.key, last_committed.value)]
+
+
+class RawChangelogRecord(NamedTuple):
+    """The offset, key and value of one changelog record."""
+
+    offset: int
+    key: bytes | None
+    value: bytes | None
+
+
+def _read_log_records(
+    config: ClientConfig, partition: Partition, isolation: Isolation
+) -> Iterator[RawChangelogRecord]:
+    """Yield the records of a partition in order, up to its present end."""
+    for runs, _ in read_to_end(config, partition, LOG_START, isolation):
+        for run in runs:
+            yield from map(RawChangelogRecord, run.offsets, run.keys, run.values)
+
+
+def _get_changed_rows(
+    record: RawChangelogRecord, layout: StoreKeyLayout
+) -> Mapping[bytes, bytes | None]:
+    """Return the table keys that a changelog record changes, with their new values."""
+    if record.key is None:
+        return {}
+    if layout in SET_LAYOUTS:
+        return set_operations_to_rows([record.key], [record.value], windowed=SET_LAYOUTS[layout])
+    return {record.key: record.value}
+
+
+def _rewrite_committed_state(
+    config: ClientConfig, partition: Partition, touched: set[bytes], layout: StoreKeyLayout
+) -> Iterator[tuple[bytes, bytes | None]]:
+    """Yield changelog records that restore the committed value of each key in ``touched``."""
+    state: dict[bytes, bytes | None] = dict.fromkeys(touched)
+    for record in _read_log_records(config, partition, "read_committed"):
+        rows = _get_changed_rows(record, layout)
+        state.update((row, value) for row, value in rows.items() if row in touched)
+    for row, value in state.items():
+        if layout in SET_LAYOUTS:
+            bounds, inner, member = split_member_key(row, windowed=SET_LAYOUTS[layout])
+            operation = DISCARD if value is None else ADD
+            yield encode_operation_key(operation, bounds, inner), member
+        else:
+            yield row, value

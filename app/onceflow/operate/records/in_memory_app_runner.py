@@ -1,0 +1,181 @@
+"""Implements ``onceflow try``: runs an application on lines of text, without Kafka.
+
+The application runs in the real engine, but its topics are in memory (`onceflow.testing`). So
+nothing outside the process changes. The results are the output records and the final table
+contents.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import AsyncExitStack
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Final, NamedTuple, Self
+
+from onceflow.engine.failures.dead_letters import ERROR, STACK, TOPIC
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.runtime.topology_description import TopicRole, describe_topology
+from onceflow.engine.runtime.ttl_cutoff import compute_ttl_cutoff_ms
+from onceflow.engine.serde.schema_codec import use_json_for_schemas
+from onceflow.engine.tables.row_decoders import create_row_decoder, decode_for_display
+from onceflow.observe.logs import strip_library_frames
+from onceflow.operate.dlq.dead_letters import split_dead_letter_headers
+from onceflow.operate.records.input_line_encoder import LineFormat, LineToRecordEncoder
+from onceflow.operate.records.input_line_reader import InputLine
+from onceflow.operate.state.table_reader import (
+    ChangelogBatch,
+    StateRow,
+    TableChangelogSource,
+    materialize_entries_from_changelog,
+)
+from onceflow.testing import TopologyDriver
+from onceflow.testing.memory_clients import PendingRecord, Record
+
+_SETTLE_TIMEOUT_S: Final = 3_600.0
+"""Timeout for processing one batch of lines. It is long because an application may be slow."""
+
+_UNBATCHED_LINES: Final = 200
+"""The number of initial input lines that are processed one by one instead of in batches.
+
+This makes their results appear in input order.
+"""
+
+
+class DecodedOutputRecord(NamedTuple):
+    """A record that the application has sent, decoded as JSON or text if possible."""
+
+    topic: str
+    key: Any
+    value: Any
+    timestamp_ms: int
+
+
+class DecodedDeadLetter(NamedTuple):
+    """A record that the application dead-lettered, decoded for display.
+
+    Fields:
+        error: the stack trace and error message, without library frames.
+    """
+
+    topic: str
+    value: Any
+    error: str
+
+
+def decode_produced_record(
+    topic: str, record: PendingRecord | Record, dead_letters: str
+) -> DecodedOutputRecord | DecodedDeadLetter:
+    """Decode a record that the application produced into a `DecodedOutputRecord` or a
+    `DecodedDeadLetter`.
+    """
+    value = decode_for_display(record.value, is_json=True)
+    if topic == dead_letters:
+        headers, _ = split_dead_letter_headers(record.headers or [])
+        return DecodedDeadLetter(
+            headers[TOPIC], value, strip_library_frames(headers.get(STACK, headers[ERROR]))
+        )
+    at_ms = (
+        record.timestamp_ms or 0 if isinstance(record, PendingRecord) else record.timestamp * 1000
+    )
+    return DecodedOutputRecord(
+        topic, decode_for_display(record.key, is_json=True), value, round(at_ms)
+    )
+
+
+class InMemoryAppRun:
+    """Runs an application with in-memory topics instead of Kafka, for ``onceflow try``.
+
+    Use it as an asynchronous context manager.
+    """
+
+    def __init__(self, app: Any, directory: Path, line_format: LineFormat) -> None:
+        topology = describe_topology(get_runtime(app))
+        self.inputs = [
+            topic.name
+            for topic in topology.topics
+            if not topic.is_own and topic.roles == (TopicRole.SOURCE,)
+        ]
+        self._app = app
+        self._line_format = line_format
+        self._hidden_topics = {topic.name for topic in topology.topics if topic.is_own}
+        self._driver = TopologyDriver(app, directory, settle_s=_SETTLE_TIMEOUT_S)
+        self._exit_stack = AsyncExitStack()
+        self._seen = 0
+        self._unbatched_left = _UNBATCHED_LINES
+
+    async def __aenter__(self) -> Self:
+        runtime = get_runtime(self._app)
+        runtime.context.settings = runtime.context.settings.model_copy(update={"retries_max": 0})
+        self._exit_stack.enter_context(use_json_for_schemas())
+        await self._exit_stack.enter_async_context(self._driver)
+        return self
+
+    async def __aexit__(
+        self,
+        error_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        await self._exit_stack.__aexit__(error_type, error, traceback)
+
+    async def process_lines(self, topic: str, lines: Sequence[InputLine]) -> None:
+        """Feed input lines to the application as records of ``topic``, and wait for processing.
+
+        Raises:
+            WorkerFailed: an error occurred that would have stopped a real worker.
+        """
+        self._hidden_topics.add(topic)
+        encoder = LineToRecordEncoder(self._app, topic, self._line_format)
+        for line in lines:
+            key, value, time_s, headers = await encoder.encode_line(line)
+            number = 0 if key is None else None  # else keyless input would split the state
+            await self._driver.feed(
+                topic,
+                value,
+                key=key,
+                partition=number,
+                timestamp=time_s,
+                headers=headers or None,
+            )
+            if self._unbatched_left:
+                self._unbatched_left -= 1
+                await self._driver.settle()
+        await self._driver.settle()
+
+    async def finish(self) -> None:
+        """Advance time at the end of the input, to close open windows and fire pending timers."""
+        await self._driver.finish()
+
+    def take_new_results(self) -> Iterator[DecodedOutputRecord | DecodedDeadLetter]:
+        """Yield the records that were sent or dead-lettered since the last call, in order."""
+        dead_letters = get_runtime(self._app).context.dead_letter_topic
+        arrived = self._driver.arrived(self._seen)
+        self._seen += len(arrived)
+        for topic, record in arrived:
+            if topic not in self._hidden_topics or topic == dead_letters:
+                yield decode_produced_record(topic, record, dead_letters)
+
+    def read_tables(self, limit: int) -> Iterator[tuple[str, list[StateRow]]]:
+        """Yield each table's name and its entries, at most ``limit`` per partition.
+
+        The internal tables of joins are skipped.
+        """
+        runtime = get_runtime(self._app)
+        join_tables = {part for join in runtime.context.joins for part in join.parts}
+        for source in runtime.state_registry.list_state_sources():
+            if f"table:{source.name}" in join_tables:
+                continue
+            changes: dict[int, list[ChangelogBatch]] = {}
+            for record in self._driver.outputs(source.changelog_topic_name):
+                changes.setdefault(record.partition, []).append(([record.key], [record.value]))
+            watermarks = runtime.tasks.watermarks
+            cutoffs_ms = {n: compute_ttl_cutoff_ms(watermarks, source, n) for n in changes}
+            state_source = TableChangelogSource(
+                source.name, source.changelog_topic_name, create_row_decoder(source), (), cutoffs_ms
+            )
+            rows: list[StateRow] = []
+            for number, each in sorted(changes.items()):
+                rows += materialize_entries_from_changelog(state_source, number, each, limit)
+            if rows:
+                yield source.name, rows

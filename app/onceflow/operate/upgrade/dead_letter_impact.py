@@ -1,0 +1,212 @@
+"""Finds the dead-letter records that affect a cutover, a reset or a version's removal."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import closing
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from msgspec import structs
+
+from onceflow.decisions.upgrade.cutover import SHADOW_STAGES
+from onceflow.decisions.upgrade.table_manifest import StandbyPlan
+from onceflow.engine.clients.cross_version_dead_letters import (
+    DeadLetterLocation,
+    ObsoleteDeadLetters,
+    build_obsolete_dead_letter_records,
+    build_standby_reset_record,
+    iter_retired_dead_letters,
+)
+from onceflow.engine.clients.offset_backup import encode_backup_record
+from onceflow.engine.clients.state_origin_records import (
+    iter_correction_keys,
+    iter_first_offset_keys,
+)
+from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
+from onceflow.engine.clients.upgrade_metadata import (
+    MetadataRecords,
+    find_manifest,
+    find_standby_plan,
+    iter_standby_metadata_keys,
+)
+from onceflow.engine.clients.upgrade_role_enforcement import find_role
+from onceflow.engine.runtime.topology_description import may_be_internal_topic
+from onceflow.engine.runtime.upgrade_dead_letter_reader import DeadLetterReader
+from onceflow.environment import env
+from onceflow.ids import Partition
+from onceflow.kafka.committed_offsets import OffsetReadConsistency
+from onceflow.limits import OFFSETS_S_MAX
+from onceflow.operate.dlq.dead_letters import DeadLetterId, RedriveReceipt, open_dlq_of_version
+from onceflow.operate.reset.planning import ResetPlan, StoppedAppState, TableResetMode
+from onceflow.operate.upgrade_version_history import (
+    AppVersionFamily,
+    find_standby_copy_blockers,
+    read_version_family,
+)
+
+if TYPE_CHECKING:
+    from onceflow.engine.runtime.runtime import EngineRuntime
+
+_REPAIR_S_MAX: Final = 5.0
+"""Timeout for a standby to process the records that were just replayed from the DLQ."""
+
+_REPAIR_POLL_S: Final = 0.1
+
+
+async def read_agent_failures(
+    runtime: EngineRuntime, family: AppVersionFamily, version: str
+) -> list[DeadLetterLocation]:
+    """Return the dead-letter records that the agents of one application version wrote.
+
+    The records are in DLQ order. Each one is marked with whether it was replayed from the DLQ.
+    """
+    failures = await DeadLetterReader(runtime.clients, version).read_new_dead_letters()
+    receipts = await _read_redrive_receipts(runtime, family, version) if failures else {}
+    return [structs.replace(each, was_replayed=each.place in receipts) for each in failures]
+
+
+async def _read_redrive_receipts(
+    runtime: EngineRuntime, family: AppVersionFamily, version: str
+) -> dict[DeadLetterId, RedriveReceipt]:
+    return await asyncio.to_thread(
+        (await open_dlq_of_version(runtime, family, version)).read_receipts
+    )
+
+
+async def count_shadow_failures(runtime: EngineRuntime, standby: str) -> int:
+    """Count the records that the standby's state lacks because they failed in shadow mode.
+
+    A record that was replayed from the DLQ still counts until the standby has processed it. If the
+    standby became active first, it would drop the replayed record.
+    """
+    failures = await DeadLetterReader(runtime.clients, standby).read_new_dead_letters()
+    if not failures:
+        return 0
+    family = await read_version_family(runtime, standby)
+    metadata, obsolete = family.notes[standby], ObsoleteDeadLetters(family.inherited_metadata)
+    skipped = (find_standby_plan(metadata) or StandbyPlan()).skipped
+    # Release c43723ae does not record the mode in which a record failed.
+    has_modes = find_manifest(metadata) is not None and family.was_active(standby)
+    lacking = [
+        each
+        for each in failures
+        if (each.is_shadow or not has_modes)
+        and each not in obsolete
+        and each.source.topic not in skipped
+    ]
+    receipts = await _read_redrive_receipts(runtime, family, standby) if lacking else {}
+    copies = [
+        (each.source, offset)
+        for each in lacking
+        if (replay := receipts.get(DeadLetterId(*each.place)))
+        and (offset := replay.offset) is not None
+    ]
+    not_replayed = sum(each.place not in receipts for each in lacking)
+    return not_replayed + await _count_unprocessed_records(runtime, standby, copies)
+
+
+async def _count_unprocessed_records(
+    runtime: EngineRuntime, version: str, records: Collection[tuple[Partition, int]]
+) -> int:
+    """Return how many of these records an application version has not yet committed.
+
+    First wait up to `_REPAIR_S_MAX` for the count to reach zero.
+    """
+    if not records:
+        return 0
+    partitions, until_s = sorted({each for each, _ in records}), env.monotonic() + _REPAIR_S_MAX
+    with closing(runtime.clients.factories.offsets(runtime.clients.config)) as offsets:
+        while True:
+            found = await offsets.fetch_committed(
+                version, partitions, OffsetReadConsistency.LATEST, OFFSETS_S_MAX
+            )
+            left = sum((found[each].offset or 0) <= offset for each, offset in records)
+            if not left or env.monotonic() >= until_s:
+                return left
+            await asyncio.sleep(_REPAIR_POLL_S)
+
+
+async def add_version_effects_to_reset_plan(
+    runtime: EngineRuntime, plan: ResetPlan, state: StoppedAppState
+) -> tuple[ResetPlan, list[tuple[Partition, int]]]:
+    """Add a reset's effects on dead-letter records and other app versions to its plan.
+
+    Returns:
+        The extended plan, and the (partition, offset) of failed records that were replayed from the
+        DLQ. The caller needs this list because a reset could process such a record twice: as the
+        original and as the replayed copy.
+    """
+    own, family = plan.app_id, await read_version_family(runtime)
+    metadata, is_standby = family.notes[own], family.get_role(own).stage in SHADOW_STAGES
+    failures = [] if is_standby else [*iter_retired_dead_letters(family.inherited_metadata)]
+    for version in [own] if is_standby else family.former:
+        failures += await read_agent_failures(runtime, family, version)
+    failures, earlier = [*dict.fromkeys(failures)], ObsoleteDeadLetters(family.inherited_metadata)
+    # A standby leaves out the records that failed in an active version, also after a reset.
+    has_modes = is_standby and family.was_active(own)
+    affected = [each for each in failures if each.is_shadow or not has_modes]
+    obsolete = {
+        each
+        for each in _find_reprocessed_failures(affected, plan, state)
+        if not each.was_replayed and each not in earlier
+    }
+    records = [*_build_lineage_reset_records(metadata, plan.tables)]
+    records += [
+        encode_backup_record(*record)
+        for record in build_obsolete_dead_letter_records(failures, obsolete)
+    ]
+    has_repairs = is_standby and plan.tables is TableResetMode.KEPT
+    replayed = [
+        (each.source, each.offset)
+        for each in affected
+        if each.was_replayed and (has_repairs or not each.is_shadow)
+    ]
+    blockers = [*plan.refusals, *await find_standby_copy_blockers(runtime)]
+    return replace(plan, notes=records, obsolete_letters=len(obsolete), refusals=blockers), replayed
+
+
+def _build_lineage_reset_records(
+    metadata: MetadataRecords, tables: TableResetMode
+) -> Iterator[tuple[bytes, bytes | None]]:
+    """Yield tombstones for the upgrade metadata that a reset makes obsolete.
+
+    This metadata says where the application's state came from: the first input offsets that were
+    read, manual edits, and a standby's progress. If the reset empties a standby's tables, a record
+    that notes the reset is also yielded.
+    """
+    outdated = [*iter_first_offset_keys(metadata)]
+    if tables is TableResetMode.EMPTIED:
+        outdated += iter_correction_keys(metadata)
+        if find_role(metadata).stage in SHADOW_STAGES:
+            outdated += iter_standby_metadata_keys(metadata)
+            yield encode_backup_record(*build_standby_reset_record(metadata))
+    for key in outdated:
+        yield encode_backup_record(key, metadata[key]).key, None
+
+
+def _find_reprocessed_failures(
+    failures: Iterable[DeadLetterLocation], plan: ResetPlan, state: StoppedAppState
+) -> list[DeadLetterLocation]:
+    """Return the dead-letter records whose original records a reset would process again.
+
+    An original in a repartition topic counts if the reset rewinds any input. Such an original is
+    produced again from an upstream input record, but the dead-letter record does not say from
+    which.
+    """
+    starts = {p: after for p, _, after in plan.moves if p not in state.made_again}
+    is_rewound = any(before is None or after < before for _, before, after in plan.moves)
+    return [
+        each
+        for each in failures
+        if each.offset >= starts.get(each.source, each.offset + 1)
+        or (is_rewound and _is_from_internal_topic(each, state))
+    ]
+
+
+def _is_from_internal_topic(failure: DeadLetterLocation, state: StoppedAppState) -> bool:
+    topic = failure.source.topic
+    is_read = any(each.topic == topic for each in state.bounds)
+    is_repartition = topic in state.between or topic.endswith(REPARTITION_SUFFIX)
+    return is_repartition or (not is_read and may_be_internal_topic(topic, f"{failure.version}-"))

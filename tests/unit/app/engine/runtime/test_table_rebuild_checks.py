@@ -1,0 +1,103 @@
+"""Features that a new version cannot use in shadow mode are rejected at its start."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+import onceflow
+from onceflow.decisions.rescale_plan import RescaledTopic, RescaleStage, RescaleState
+from onceflow.engine.clients.offset_backup import OffsetBackup
+from onceflow.engine.runtime import table_rebuild_checks
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.runtime.table_rebuild_checks import (
+    check_no_input_before_rescale,
+    check_no_wall_timers,
+)
+from onceflow.errors import ConfigError
+from onceflow.testing import TopologyDriver
+
+
+def refuse(app):
+    runtime = get_runtime(app)
+    check_no_wall_timers(runtime.context, runtime.state_registry, "shop")
+
+
+def reading(app, agent, **options):
+    return app.agent(app.topic("orders", value_type=int), **options)(agent)
+
+
+async def count(stream):
+    async for _ in stream:
+        pass
+
+
+def test_wall_clock_timers_are_rejected():
+    app = onceflow.App("shop-v2", after="shop")
+    reading(app, count)
+    refuse(app)
+
+    async def remind(key):
+        del key
+
+    app.Timers("reminders", on_due=remind, clock="wall")
+    with pytest.raises(ConfigError, match="reminders"):
+        refuse(app)
+
+
+@pytest.mark.parametrize("topic", ["orders", "others"])
+@pytest.mark.parametrize("first_ms", [999, 1_000, None])
+async def test_input_with_records_from_before_a_rescale_is_rejected(monkeypatch, topic, first_ms):
+    app = onceflow.App("shop-v2", after="shop")
+    totals = app.Table("totals", default=int)
+
+    async def total(stream):
+        async for number in stream:
+            totals[number] += 1
+
+    reading(app, total)
+    runtime = get_runtime(app)
+    runtime.context.partition_counts["orders"] = 4
+
+    async def growth(_):
+        grown = {topic: RescaledTopic("id", before=2, count=4, first=2)}
+        return RescaleState(RescaleStage.DONE, 1_000, grown)
+
+    async def earliest(partitions):
+        return dict.fromkeys(partitions, 0)
+
+    monkeypatch.setattr(OffsetBackup, "read_rescale_state", growth)
+    runtime.clients._admin = SimpleNamespace(fetch_start_offsets=earliest)
+    monkeypatch.setattr(
+        table_rebuild_checks,
+        "fetch_next_timestamps",
+        lambda _, starts, __: dict.fromkeys(starts, first_ms),
+    )
+    if topic == "orders" and first_ms == 999:
+        with pytest.raises(ConfigError, match="from before the rescale remain in orders"):
+            await check_no_input_before_rescale(
+                runtime.context,
+                runtime.state_registry,
+                runtime.graph,
+                runtime.clients,
+                runtime.topic_creator,
+                "shop",
+            )
+    else:
+        await check_no_input_before_rescale(
+            runtime.context,
+            runtime.state_registry,
+            runtime.graph,
+            runtime.clients,
+            runtime.topic_creator,
+            "shop",
+        )
+
+
+async def test_an_application_that_never_ran_cannot_be_upgraded_from(tmp_path):
+    app = onceflow.App("shop-v2", after="shop", topic_partitions=1)
+    reading(app, count)
+    with pytest.raises(ConfigError, match="No application shop has run"):
+        async with TopologyDriver(app, tmp_path):
+            pass
